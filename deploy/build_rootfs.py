@@ -20,7 +20,7 @@ from typing import Final
 
 USER_ID: Final = 65532
 PACKAGE_DIR: Final = Path(sysconfig.get_path("platlib"), "kvorum")
-SYSTEM_PROGRAMS: Final = ("/bin/sh", "/bin/grep", "/bin/sleep")
+SYSTEM_PROGRAMS: Final = ("/bin/sh", "/bin/grep", "/bin/mv", "/bin/sleep")
 """Programs used by the startup script in kubernetes.yaml and in the Helm chart."""
 SYSTEM_FILES: Final = (
     "/etc/ld.so.cache",  # tells the loader about libraries in /usr/local

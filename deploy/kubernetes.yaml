@@ -41,7 +41,7 @@ spec:
               }
 
               # The initial members bootstrap the cluster. New members, and any that lost their disk, join as learners.
-              if [ ! -d "$ETCD_DATA_DIR/member" ] && member=$(find_member); then
+              if [ ! -d "$ETCD_DATA_DIR/member/wal" ] && [ ! -f "$ETCD_DATA_DIR/member/manifest" ] && member=$(find_member); then
                 case $member in
                   *", $HOSTNAME, $peer_url, , "*) ;; # an initial member that has never started
                   *)
@@ -61,7 +61,18 @@ spec:
               }
               (until promote; do sleep 5; done) >/dev/null 2>&1 &
 
-              exec kvorum
+              kvorum &
+              server=$!
+              trap 'kill $server; wait $server; exit' TERM INT
+              wait $server && exit || code=$?
+
+              # Exit code 3 means that the log is lost. Only a majority can respond without this member, and it
+              # has all data. So move the files aside, and join as a new member after the restart.
+              if [ "$code" = 3 ] && member=$(find_member); then
+                [ -z "$member" ] || kvorumctl member remove "${member%%,*}"
+                mv --backup=numbered -T "$ETCD_DATA_DIR/member" "$ETCD_DATA_DIR/member.damaged"
+              fi
+              exit "$code"
           env:
             - name: HOSTNAME
               valueFrom: { fieldRef: { fieldPath: metadata.name } }

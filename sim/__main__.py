@@ -83,10 +83,11 @@ def run_seeds_and_report(first_seed: int, seeds: Iterable[int], processes: int) 
     """Run seeds in parallel, printing failures as they occur."""
     print(f"starting at seed {first_seed}", flush=True)
     started_at = time.monotonic()
-    failed, completed, operations = [], 0, 0
+    failed, completed, operations, advised = [], 0, 0, 0
     for report in run_seeds_in_pool(seeds, processes):
         completed += 1
         operations += report.operations
+        advised += report.needed_operator
         if not report.ok:
             failed.append(report.seed)
             print_failure(report, brief=len(failed) > MAX_DETAILED_FAILURES)
@@ -94,7 +95,7 @@ def run_seeds_and_report(first_seed: int, seeds: Iterable[int], processes: int) 
             print(f"{completed} seeds, {format_seed_rate(completed, started_at)}", flush=True)
     print(
         f"{completed} seeds from {first_seed}, {operations:,} operations,"
-        f" {format_seed_rate(completed, started_at)},"
+        f" {advised} with a member replaced as advised, {format_seed_rate(completed, started_at)},"
         f" {len(failed)} failed{': ' + ' '.join(map(str, sorted(failed))) if failed else ''}"
     )
     return 1 if failed else 0

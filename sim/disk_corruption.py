@@ -7,6 +7,7 @@ simulation makes sure that a peer that knows about the lost entries stays up.
 
 from __future__ import annotations
 
+import re
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
@@ -48,6 +49,9 @@ class CorruptionInjector:
         self._scenario = scenario
         self._interval = interval
         self._random = cluster.scheduler.derive_random("damage")
+        self.replacements = 0
+        """How often the operator has replaced the victim."""
+        self._advice = ""
         self._waiting: dict[SimMember, tuple[bytes, float]] = {}
 
     def start(self) -> None:
@@ -69,7 +73,6 @@ class CorruptionInjector:
             cluster.crash_and_restart(
                 self._others.pop(), power_cut=False, downtime=cluster.scenario.duration
             )
-        cluster.invariants.on_pending_member = self.on_pending_member
         self._schedule_corruption()
         self._monitor_repairs()
 
@@ -260,9 +263,10 @@ class CorruptionInjector:
             return
         revs = [rev for rev in tree.sorted_keys() if rev[7] % 2 == (member is self.victim)]
         if member is not self.victim:
-            # The intact copy is on the victim, which may be lagging.
-            assert self.victim.server is not None
-            revs = [rev for rev in revs if main_revision(rev) <= self.victim.server.state.store.rev]
+            # The victim may be lagging, or may lose its database next. So all others need a copy.
+            servers = [other.server for other in self._cluster.members if other.server is not None]
+            common = min(server.state.store.rev for server in servers)
+            revs = [rev for rev in revs if main_revision(rev) <= common]
         for rev in revs[-self._random.choice([1, 30, 100]) :]:
             self._flip_random_bit(tree, rev)
 
@@ -281,7 +285,11 @@ class CorruptionInjector:
         for member in cluster.running_members():
             if member.server is not None:
                 self._check_repair_progress(member, member.server)
-        if self.victim.repair_error and self._scenario.others == "etcd":
+        if not self._advice and "To replace this member" in self.victim.repair_error:
+            self._advice = self.victim.repair_error
+        if "list them in --initial-cluster" in self.victim.repair_error:
+            self.victim.initial_cluster = list(cluster.members)
+        if self._advice:
             self._replace_victim()
         for member in cluster.members:
             if "--from=COPY` there" in member.repair_error:
@@ -314,25 +322,31 @@ class CorruptionInjector:
                 self._cluster.crash_and_restart(member, power_cut=False, downtime=0.1)
 
     def _replace_victim(self) -> None:
-        """Replace the victim using ``member remove`` and ``member add``. Each call to this method
-        performs the next step."""
+        """Take the next step of the victim's advice: ``member remove``, ``member add``, or moving
+        its files aside. Meanwhile, its supervisor keeps restarting it."""
         cluster, victim = self._cluster, self.victim
         leader = cluster.find_leader()
         if leader is None or leader.server is None:
             return
         membership = leader.server.state.cluster
-        listed = [peer for peer in membership.sorted_members() if peer.peer_urls == (victim.url,)]
-        if not listed:
-            member_id, is_learner = MemberID(1000 + len(membership.removed)), self.roles[victim.url]
-            cluster.propose_conf_change(
-                conf_change_codec.make_add_change(
-                    ClusterMember(member_id, (victim.url,), is_learner=is_learner)
-                )
+        removal = re.search(r"member remove (\w+)", self._advice)
+        if removal and (old_id := MemberID(int(removal[1], 16))) in membership.members:
+            cluster.propose_conf_change(conf_change_codec.make_remove_change(old_id))
+        elif all(peer.peer_urls != (victim.url,) for peer in membership.sorted_members()):
+            new = ClusterMember(
+                MemberID(1000 + len(membership.removed)),
+                (victim.url,),
+                is_learner="--learner" in self._advice,
             )
-        elif listed[0].name:
-            cluster.propose_conf_change(conf_change_codec.make_remove_change(listed[0].id))
+            cluster.propose_conf_change(conf_change_codec.make_add_change(new))
         else:
-            victim.repair_error = ""
+            cluster.crash_and_restart(victim, power_cut=False, downtime=0.1)
+            with victim.run_as_offline_tool() as path:
+                path("/data/member").replace(path(f"/data/member.damaged-{self.replacements}"))
+            for node in victim.disk.walk(victim.disk.root):
+                node.sync()
+            victim.joins_existing, victim.repair_error, self._advice = True, "", ""
+            self.replacements += 1
 
     def _check_repair_progress(self, member: SimMember, server: Any) -> None:
         oldest = min(server.state.record_repairer.corrupt_revisions, default=b"")
@@ -361,14 +375,6 @@ class CorruptionInjector:
         )
         is_running = other.process.paused_until <= self._scheduler.now
         return is_reachable and is_running and backend.get_revision_if_intact(revision) is not None
-
-    def on_pending_member(self, member: SimMember) -> None:
-        """Randomly decide whether to crash a member that has just applied the first step of a
-        member replacement."""
-        if self._scenario.interruption == "helper" and self._random.random() < 0.5:
-            self._scheduler.call_soon(
-                lambda: self._cluster.crash_and_restart(member, power_cut=False, downtime=0.3)
-            )
 
 
 def get_learner_flags(member: SimMember) -> dict[str, bool]:

@@ -89,7 +89,6 @@ class InvariantChecker:
         self.history = ObservedRaftHistory()
         self.violations: list[str] = []
         self.applied_entries = 0
-        self.on_pending_member: Callable[[SimMember], None] = lambda member: None
         self._cluster = cluster
         self._observed: dict[SimProcess, ObservedMemberState] = {}
         self._acked: dict[MemberID, AcknowledgedRaftState] = {}
@@ -129,7 +128,7 @@ class InvariantChecker:
     def is_removed(self, member: SimMember) -> bool:
         """Return whether any running member has applied this member's removal."""
         if member.may_be_corrupt:
-            return False  # a corrupt member rejoins under a new ID
+            return False  # a corrupt member is replaced by a new one on the same machine
         removed = [
             m.server.state.cluster.removed for m in self._cluster.members if m.alive and m.server
         ]
@@ -405,8 +404,6 @@ class InvariantChecker:
         self._check_members_agree(
             observed, history.table_digests, observed.applied, server.state.digest.essential
         )
-        if batch.member_changes and server.state.cluster.pending_replacement is not None:
-            self.on_pending_member(observed.member)
         if server.state.store.rev < observed.revision:
             self.report_violation(
                 f"{observed.member} went from revision {observed.revision} to"

@@ -14,7 +14,11 @@ from kvorum.http2.server import GrpcMethod
 from kvorum.member.api.rpc.health import HealthService
 from kvorum.member.api.rpc.service_registry import build_method_table
 from kvorum.member.bootstrap.startup import bootstrap
-from kvorum.member.server.errors import LOG_LOSS_ERRORS, LogLossError, UnusableDatabaseError
+from kvorum.member.server.errors import (
+    LOG_LOSS_ERRORS,
+    BadDataDirectoryError,
+    UnusableDatabaseError,
+)
 from kvorum.member.server.repair.startup_repair import repair_and_open
 from kvorum.member.server.server import Server
 from sim.disk import SimDisk
@@ -178,8 +182,10 @@ class SimMember:
             if not self.may_be_corrupt:
                 raise
             try:
-                await repair_and_open(config, self.http, self._open_server, corruption)
-            except (UnusableDatabaseError, LogLossError) as error:
+                await repair_and_open(
+                    config, self.http, partial(self._open_server, config), corruption
+                )
+            except BadDataDirectoryError as error:
                 self.repair_error = str(error)
                 raise
         self.repair_error = ""

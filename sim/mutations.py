@@ -67,14 +67,12 @@ from kvorum.member.server.disk.wal_writer import WALWriter
 from kvorum.member.server.event_dispatcher import ServerEventDispatcher
 from kvorum.member.server.kv import txn as txns
 from kvorum.member.server.kv.request_parser import from_message
-from kvorum.member.server.repair import replace_db
-from kvorum.member.server.repair.datadir_manifest import DataDirManifest
+from kvorum.member.server.repair import operator_advice
 from kvorum.member.server.repair.log_loss import LogLossDetector
 from kvorum.member.server.repair.record_repair import RecordRepairer
-from kvorum.member.server.repair.rejoin import MemberReplacer
 from kvorum.member.server.snapshots import sender
 from kvorum.member.wal.encoder import Encoder
-from kvorum.member.wal.reader import ReadResultBuilder, read_log
+from kvorum.member.wal.reader import ReadResultBuilder
 from kvorum.pb import etcdserverpb as pb
 from kvorum.sidecar.insight.rules import autopilot as autopilot_rules
 from sim.fake_stdlib import FakeOs
@@ -862,22 +860,6 @@ def _inject_corruption_as_txn_error(patcher: MonkeyPatcher) -> None:
     patcher.wrap_attribute(StateMachine, "_apply_txn", make_wrapper)
 
 
-@register_bug("partial-log-trusted", max_seeds=200, fault="corruption")
-def _inject_partial_log_treated_as_complete(patcher: MonkeyPatcher) -> None:
-    """Treat any log that starts at entry 1 as the complete history, even after a restore."""
-
-    def make_wrapper(read: Any) -> Any:
-        def mutant(self: DataDirManifest, member_dir: Any) -> None:
-            read(self, member_dir)
-            self.data = self.data._replace(log_is_complete=True)
-
-        return mutant
-
-    patcher.wrap_attribute(DataDirManifest, "__init__", make_wrapper)
-    for module in (restart, replace_db):
-        patcher.set_attribute(module, "verify_complete_history", read_log)
-
-
 @register_bug("repair-blocks-peers", max_seeds=200, fault="corruption")
 def _inject_repair_blocks_peers(patcher: MonkeyPatcher) -> None:
     """Reject repair requests from peers while this member is waiting for one of its own records to
@@ -891,24 +873,14 @@ def _inject_repair_blocks_peers(patcher: MonkeyPatcher) -> None:
     patcher.wrap_attribute(RecordRepairer, "handle_request", make_wrapper)
 
 
-@register_bug("replacement-unfinished", max_seeds=50, fault="corruption")
-def _inject_unfinished_replacement(patcher: MonkeyPatcher) -> None:
-    """Leave a member replacement unfinished if the member that started it is killed."""
+@register_bug("learner-replaced-by-voter", max_seeds=50, fault="corruption")
+def _inject_learner_replaced_by_voter(patcher: MonkeyPatcher) -> None:
+    """When a learner loses its log, tell the operator to add a voter in its place."""
 
-    async def finish_replacements(self: MemberReplacer) -> None:
-        """Do nothing, so that only the initiating member can finish a replacement."""
+    def make_wrapper(advise: Any) -> Any:
+        return lambda *arguments: advise(*arguments).replace(" --learner", "")
 
-    patcher.set_attribute(MemberReplacer, "finish_replacements", finish_replacements)
-
-
-@register_bug("learner-rejoins-as-voter", max_seeds=50, fault="corruption")
-def _inject_learner_rejoins_as_voter(patcher: MonkeyPatcher) -> None:
-    """When a learner loses its log, add it back as a voter instead of a learner."""
-
-    def make_wrapper(plan: Any) -> Any:
-        return lambda self, old_id, urls: plan(self, old_id, urls)._replace(is_learner=False)
-
-    patcher.wrap_attribute(MemberReplacer, "_plan_replacement", make_wrapper)
+    patcher.wrap_attribute(operator_advice, "advise_replacement", make_wrapper)
 
 
 @register_bug("corrupt-record-served", max_seeds=50, fault="corruption")

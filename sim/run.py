@@ -69,6 +69,8 @@ class RunReport:
     revision: int = 0
     seconds: float = 0.0
     fingerprint: int = 0
+    needed_operator: bool = False
+    """Whether a damaged member refused to start, and the operator followed its advice."""
 
     @property
     def ok(self) -> bool:
@@ -99,7 +101,9 @@ def run_seed(
         if prepare is not None:
             prepare(simulation)
         report = simulation.run()
-    del scheduler, system, cluster, simulation
+        injector = simulation.corruption_injector
+        report.needed_operator = injector is not None and injector.replacements > 0
+    del scheduler, system, cluster, simulation, injector
     with _suppress_unraisable_errors(), _silence_logs():
         gc.collect()
     report.seconds = time.process_time() - started_at
@@ -324,8 +328,10 @@ class Simulation:
     def _finish_requests(self) -> None:
         """Wait for in-flight requests to finish. They may already have taken effect, but they are
         not in the history yet."""
-        for client in self.clients:
-            client.stopped = True
+        actors: list[WorkloadActor] = [*self.clients, *self.lease_clients]
+        for actor in actors:
+            actor.stopped = True
+        self.scheduler.run_until(self.scheduler.now + 1.0)  # lease clients do not count theirs
         self._wait_until(lambda: not any(client.in_flight for client in self.clients))
 
     def _check_apply_lag(self) -> None:

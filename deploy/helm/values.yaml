@@ -6,6 +6,7 @@ retention: 1h # how much history to keep
 cpu: 500m
 memory: 512Mi
 settings: {} # any member settings, such as ETCD_QUOTA_BACKEND_BYTES: "8589934592"
+rootSecret: "" # once authentication is on: a Secret with ETCDCTL_USER=root:PASSWORD, so that pods can join
 backup:
   to: "" # such as s3://bucket/prefix. If empty, backups are disabled
   recipient: "" # a public age key, to encrypt the backups

@@ -10,18 +10,18 @@ from typing import Final
 from scripts.reference.common import SOURCE_DIR, format_table, to_markdown
 
 PROGRAMS: Final = {
-    "server": "kvorum",
-    "framework": "kvorumctl and kvorumutl",
-    "ctl/doctor": "kvorumctl doctor",
+    "common": "kvorum",
+    "cli/framework": "kvorumctl and kvorumutl",
+    "cli/ctl/doctor": "kvorumctl doctor",
 }
-"""The heading for each package in ``cli`` that defines exit codes."""
+"""The heading for each package that defines exit codes."""
 CONSTANT_PATTERN: Final = re.compile(r'\nEXIT_\w+: Final = (\d+)\n"""(.*?)"""', re.DOTALL)
 
 
 def render() -> Iterator[str]:
     for package, program in PROGRAMS.items():
         yield f"## {program}"
-        codes = sorted(_read_codes(SOURCE_DIR / "cli" / package))
+        codes = sorted(_read_codes(SOURCE_DIR / package))
         yield format_table(("exit code", "meaning"), ((str(code), text) for code, text in codes))
 
 

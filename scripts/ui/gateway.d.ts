@@ -731,8 +731,9 @@ interface Integrity {
   disputed?: boolean;
   damaged?: number;
   blocked?: boolean;
-  last_fault?: "NONE" | "DAMAGED_DATABASE" | "DIVERGED" | "LOST_LOG";
+  last_fault?: "NONE" | "DAMAGED_DATABASE" | "DIVERGED";
   last_repair?: string;
+  former_members?: (string)[];
 }
 
 interface KeyVersion {

@@ -58,5 +58,6 @@ def test_every_client_error_is_listed() -> None:
 
 
 def test_every_exit_code_is_listed() -> None:
-    declared = find_in_sources("cli", r"\n_?EXIT_\w+(?:: Final)? = (\d+)\n")
+    pattern = r"\n_?EXIT_\w+(?:: Final)? = (\d+)\n"
+    declared = [*find_in_sources("cli", pattern), *find_in_sources("common", pattern)]
     assert Counter(find_on_page("exit-codes.md", r"^\| (\d+) ")) == Counter(declared)

@@ -73,11 +73,11 @@ class SimulatedHost:
 
         return wait_for(find_line, f"{text!r} from {self.name}", timeout=TIMEOUT_SECONDS)
 
-    def expect_up_failure(self, *flags: str) -> str:
+    def expect_up_failure(self, *flags: str, code: int = 1) -> str:
         """Run ``kvorum up``, check that it fails, and return its output."""
         self.spawn_kvorum_up(*flags)
         assert self.process is not None
-        assert wait_for_exit_code(self.process, TIMEOUT_SECONDS) == 1, self.output
+        assert wait_for_exit_code(self.process, TIMEOUT_SECONDS) == code, self.output
         return self.output
 
     def run_ctl(self, *args: str, code: int = 0) -> str:

@@ -42,7 +42,7 @@ spec:
               }
 
               # The initial members bootstrap the cluster. New members, and any that lost their disk, join as learners.
-              if [ ! -d "$ETCD_DATA_DIR/member" ] && member=$(find_member); then
+              if [ ! -d "$ETCD_DATA_DIR/member/wal" ] && [ ! -f "$ETCD_DATA_DIR/member/manifest" ] && member=$(find_member); then
                 case $member in
                   *", $HOSTNAME, $peer_url, , "*) ;; # an initial member that has never started
                   *)
@@ -62,7 +62,18 @@ spec:
               }
               (until promote; do sleep 5; done) >/dev/null 2>&1 &
 
-              exec kvorum
+              kvorum &
+              server=$!
+              trap 'kill $server; wait $server; exit' TERM INT
+              wait $server && exit || code=$?
+
+              # Exit code 3 means that the log is lost. Only a majority can respond without this member, and it
+              # has all data. So move the files aside, and join as a new member after the restart.
+              if [ "$code" = 3 ] && member=$(find_member); then
+                [ -z "$member" ] || kvorumctl member remove "${member%%,*}"
+                mv --backup=numbered -T "$ETCD_DATA_DIR/member" "$ETCD_DATA_DIR/member.damaged"
+              fi
+              exit "$code"
           env:
             - name: HOSTNAME
               valueFrom: { fieldRef: { fieldPath: metadata.name } }
@@ -76,6 +87,10 @@ spec:
             - name: ETCD_INITIAL_CLUSTER
               value: "{{ range $n := until (int .Values.replicas) }}{{ if $n }},{{ end }}{{ $.Release.Name }}-{{ $n }}=http://{{ $.Release.Name }}-{{ $n }}.{{ $.Release.Name }}:2380{{ end }}"
             - { name: ETCD_AUTO_COMPACTION_RETENTION, value: {{ .Values.retention | quote }} }
+            {{- with .Values.rootSecret }}
+            - name: ETCDCTL_USER
+              valueFrom: { secretKeyRef: { name: {{ quote . }}, key: ETCDCTL_USER } }
+            {{- end }}
             {{- with .Values.backup.to }}
             - { name: ETCD_BACKUP_TO, value: {{ quote . }} }
             {{- end }}

@@ -20,6 +20,7 @@ from kvorum.cli.server import process_setup
 from kvorum.cli.server.startup import start_from_args
 from kvorum.cli.up.default_settings import build_join_settings
 from kvorum.cli.up.errors import SetupError
+from kvorum.common.exit_codes import EXIT_LOG_LOST
 from kvorum.member.ipc.exit_report import MemberExitReport
 
 
@@ -61,7 +62,9 @@ def _become_member(node: LocalNode) -> str:
         bootstrap_cluster(node, node.state.proposal)
     if node.state.stage is NodeLifecycleStage.MEMBER:
         if not node.has_wal():
-            wait_for_majority(node)
+            wait_for_majority(
+                node, "This instance's log is missing: if you put it back, restart the program"
+            )
         if node.has_wal():
             return f"{node.state.name}={peer_url_for(node.address)}"  # the log has the others
     node.enter_stage(NodeLifecycleStage.STANDBY)
@@ -75,20 +78,24 @@ def _run_member(node: LocalNode) -> int:
     node.apps.is_member_needed = controller.is_member_needed
     threading.Thread(target=controller.run, name="membership-controller", daemon=True).start()
 
+    log_file, reasons = node.member_dir.log_file, []
+
     def on_member_exit(exit_report: MemberExitReport) -> None:
-        # A new member fails to start if the member list has just changed. The node then retries.
-        kind = "refused" if node.has_wal() else "failed"
-        node.apps.report(
-            kind, f"the member stopped: {exit_report.error} (see {node.member_dir.log_file})"
-        )
+        reasons.append(f"the member stopped: {exit_report.error} (see {log_file})")
+        node.apps.report("failed", reasons[-1])
 
     code = start_from_args(["--config-file", node.member_dir.config_file], on_member_exit)
-    if code:
+    if code == EXIT_LOG_LOST and not node.is_only_node():
+        wait_for_majority(node, f"This instance's log is lost or damaged (see {log_file})")
+    elif code:
+        # A new member fails to start if the member list has just changed. The node then retries.
+        if reasons and node.has_wal():
+            node.apps.report("refused", reasons[-1])
         return code
-    node.enter_stage(
-        NodeLifecycleStage.STANDBY
-    )  # without a signal, only a removal stops the member
-    node.apps.report("restart", REMOVED_MESSAGE)
+    # Otherwise, only a removal stops the member. The next process moves its files aside, and joins
+    # as a learner.
+    node.enter_stage(NodeLifecycleStage.STANDBY)
+    node.apps.report("restart", "this instance joins as a new member" if code else REMOVED_MESSAGE)
     return 0
 
 

@@ -157,7 +157,7 @@ class LocalNode:
         state = _load_state(member_dir)
         was_member = state.stage is NodeLifecycleStage.MEMBER if state else bool(options.cluster)
         has_lost_data = was_member and not (state and self.has_wal())
-        if has_lost_data and options.members == 1 and self._is_only_node():
+        if has_lost_data and self.is_only_node():
             raise ClusterLostError(
                 f"the data of the cluster's only member is missing from {member_dir.path}: put it"
                 " back, or delete that directory to create an empty cluster. Then restart the"
@@ -173,9 +173,9 @@ class LocalNode:
             _write_state(member_dir, state)
         return state
 
-    def _is_only_node(self) -> bool:
+    def is_only_node(self) -> bool:
         """Whether the list has no other node that could have replaced this node's member."""
-        return self._address_list.resolve() == (self._find_address(),)
+        return self.options.members == 1 and self._address_list.resolve() == (self._find_address(),)
 
     def has_wal(self) -> bool:
         return wal_exists(Path(self.member_dir.data_dir, "member", "wal"))

@@ -56,14 +56,11 @@ def find_or_create_cluster(node: LocalNode) -> None:
     node.apps.report("cluster", node.state.cluster)
 
 
-def wait_for_majority(node: LocalNode) -> None:
-    """Return once the cluster serves without this node, whose log is missing. Until then, the rest
-    of its files may be all that is left, and an operator may put the log back."""
+def wait_for_majority(node: LocalNode, problem: str) -> None:
+    """Return once the cluster serves without this node, which has this ``problem`` with its log.
+    Until then, its files may be all that is left, and an operator may put the log back."""
     while not node.fetch_members(node.filter_serving_peers(node.poll_peers())):
-        node.apps.report_waiting(
-            f"{describe_quorum_wait(node)}. This instance's log is missing: if you put it back,"
-            " restart the program"
-        )
+        node.apps.report_waiting(f"{describe_quorum_wait(node)}. {problem}")
         time.sleep(2 * FAST_POLL_SECONDS)
 
 

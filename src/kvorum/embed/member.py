@@ -39,7 +39,7 @@ from kvorum.member.peer.http_client import HttpClient
 from kvorum.member.server.bootstrap_result import BootState
 from kvorum.member.server.errors import LOG_LOSS_ERRORS, UnusableDatabaseError
 from kvorum.member.server.maintenance.defragment import defragment
-from kvorum.member.server.repair.datadir_manifest import is_corruption_error
+from kvorum.member.server.repair.health import is_corruption_error
 from kvorum.member.server.server import Server
 from kvorum.member.wal.errors import WALError
 from kvorum.member.wal.segment_names import wal_exists
@@ -270,23 +270,22 @@ class Member:
         return methods
 
     async def _open_or_repair(self, peers: BoundSockets, acceptor: TlsAcceptor | None) -> None:
-        """Open the files and start the server. Replace corrupt files with the help of the other
-        members."""
+        """Open the files and start the server. Replace a corrupt database with that of another
+        member."""
         http = self._http
         assert http is not None
 
-        async def open_with_config(config: ServerConfig) -> None:
-            self.config = config
+        async def open_member() -> None:
             early_listen = self._peer_listeners.listen_if_slower_than(REFUSE_PEERS_SECONDS)
             with early_listen if self._is_bootstrapping_cluster() else nullcontext():
                 await self._bootstrap_and_start_server(http, peers, acceptor)
 
         try:
-            await open_with_config(self.config)
+            await open_member()
         except (UnusableDatabaseError, *LOG_LOSS_ERRORS) as error:
             from kvorum.member.server.repair.startup_repair import repair_and_open
 
-            await repair_and_open(self.config, http, open_with_config, error)
+            await repair_and_open(self.config, http, open_member, error)
 
     def _is_bootstrapping_cluster(self) -> bool:
         try:

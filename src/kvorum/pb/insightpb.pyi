@@ -638,14 +638,12 @@ class Integrity(_message.Message):
         DAMAGED_DATABASE: Integrity._Fault.ValueType  # 1
         DIVERGED: Integrity._Fault.ValueType  # 2
         """its data differed from that of the majority"""
-        LOST_LOG: Integrity._Fault.ValueType  # 3
 
     class Fault(_Fault, metaclass=_FaultEnumTypeWrapper): ...
     NONE: Integrity.Fault.ValueType  # 0
     DAMAGED_DATABASE: Integrity.Fault.ValueType  # 1
     DIVERGED: Integrity.Fault.ValueType  # 2
     """its data differed from that of the majority"""
-    LOST_LOG: Integrity.Fault.ValueType  # 3
 
     AGREED_FIELD_NUMBER: _builtins.int
     SCRUBBED_FIELD_NUMBER: _builtins.int
@@ -655,6 +653,7 @@ class Integrity(_message.Message):
     BLOCKED_FIELD_NUMBER: _builtins.int
     LAST_FAULT_FIELD_NUMBER: _builtins.int
     LAST_REPAIR_FIELD_NUMBER: _builtins.int
+    FORMER_MEMBERS_FIELD_NUMBER: _builtins.int
     agreed: _builtins.int
     """when it last had the same data as a majority, and no member differed"""
     scrubbed: _builtins.int
@@ -666,11 +665,15 @@ class Integrity(_message.Message):
     blocked: _builtins.bool
     """it cannot apply the next entry without one of them"""
     last_fault: Global___Integrity.Fault.ValueType
-    """why it last replaced its database or its log"""
+    """why it last replaced its database"""
     last_repair: _builtins.int
     @_builtins.property
     def outliers(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """the members whose data differs from that of the majority"""
+
+    @_builtins.property
+    def former_members(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """the peer URLs of running members with this cluster's ID, but other data"""
 
     def __init__(
         self,
@@ -683,10 +686,11 @@ class Integrity(_message.Message):
         blocked: _builtins.bool = ...,
         last_fault: Global___Integrity.Fault.ValueType = ...,
         last_repair: _builtins.int | None = ...,
+        former_members: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_agreed", b"_agreed", "_last_repair", b"_last_repair", "_scrubbed", b"_scrubbed", "agreed", b"agreed", "last_repair", b"last_repair", "scrubbed", b"scrubbed"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_agreed", b"_agreed", "_last_repair", b"_last_repair", "_scrubbed", b"_scrubbed", "agreed", b"agreed", "blocked", b"blocked", "damaged", b"damaged", "disputed", b"disputed", "last_fault", b"last_fault", "last_repair", b"last_repair", "outliers", b"outliers", "scrubbed", b"scrubbed"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_agreed", b"_agreed", "_last_repair", b"_last_repair", "_scrubbed", b"_scrubbed", "agreed", b"agreed", "blocked", b"blocked", "damaged", b"damaged", "disputed", b"disputed", "former_members", b"former_members", "last_fault", b"last_fault", "last_repair", b"last_repair", "outliers", b"outliers", "scrubbed", b"scrubbed"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__agreed: _TypeAlias = _typing.Literal["agreed"]  # noqa: Y015
     _WhichOneofArgType__agreed: _TypeAlias = _typing.Literal["_agreed", b"_agreed"]  # noqa: Y015

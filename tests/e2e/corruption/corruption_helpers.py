@@ -6,12 +6,10 @@ from __future__ import annotations
 import json
 import os
 import re
-import subprocess
 from functools import partial
 from typing import Any
 
 from kvorum.common.errors import Code
-from kvorum.member.server.repair.datadir_manifest import DataDirManifest
 from kvorum.pb import etcdserverpb as pb
 from tests.harness.forkserver import run_cli_tool
 from tests.harness.grpc_client import (
@@ -22,7 +20,7 @@ from tests.harness.grpc_client import (
     GrpcClient,
     RpcFailedError,
 )
-from tests.harness.member_process import KVORUM_BINARY, MemberProcess
+from tests.harness.member_process import MemberProcess
 from tests.harness.polling import wait_for
 from tests.harness.process_cluster import call_member, call_with_retry, start_cluster
 
@@ -90,7 +88,6 @@ def start_member_with_lost_record(member: MemberProcess, number: int) -> MemberP
     start_populated_cluster([member])
     flush_key_index(member)
     member.stop()
-    DataDirManifest(member.data_dir / "member").update(log_is_complete=False)
     assert flip_bit_in_database(member, make_value(number))
     return member.start()
 
@@ -133,18 +130,3 @@ def get_doctor_findings(members: list[MemberProcess]) -> list[tuple[str, str]]:
         (finding["rule"], finding.get("member", ""))
         for finding in json.loads(result.stdout).get("findings", ())
     ]
-
-
-def wait_for_fatal_error(member: MemberProcess) -> str:
-    """Wait until a member exits with code 1, and return the error message from its last log
-    entry."""
-    assert member.wait_exit(timeout=60) == 1
-    return str(member.log_entries()[-1]["error"])
-
-
-def run_suggested_command(message: str) -> str:
-    """Run the first command suggested in a member's error message, and return the command's
-    output."""
-    command = re.findall("`([^`]+)`", message)[0]
-    environment = os.environ | {"PATH": f"{KVORUM_BINARY.parent}{os.pathsep}{os.defpath}"}
-    return subprocess.check_output(command, shell=True, env=environment, text=True)

@@ -3,7 +3,6 @@ peers reports any data that it cannot recover."""
 
 from __future__ import annotations
 
-import json
 import os
 import random
 import re
@@ -19,9 +18,9 @@ from typing import Any
 import pytest
 
 from kvorum.client import Client as KvorumClient
+from kvorum.client.errors import Compacted
 from kvorum.common.errors import AppliedButResponseCorrupt, Code, CorruptRecord
 from kvorum.member.mvcc.revision import REV_KEY_LEN, encode_rev_key
-from kvorum.member.server.repair.datadir_manifest import DataDirManifest
 from tests.e2e.corruption.corruption_helpers import (
     KEY_COUNT,
     assert_same_data,
@@ -30,6 +29,7 @@ from tests.e2e.corruption.corruption_helpers import (
     make_value,
     put_test_keys,
     start_member_with_lost_record,
+    start_populated_cluster,
 )
 from tests.harness.grpc_client import (
     DELETE_RANGE,
@@ -42,6 +42,11 @@ from tests.harness.grpc_client import (
     RpcMethod,
 )
 from tests.harness.member_process import KVORUM_BINARY, MemberFactory, MemberProcess
+from tests.harness.operator_advice import (
+    replace_as_advised,
+    wait_for_fatal_error,
+    wait_for_lost_log,
+)
 from tests.harness.polling import wait_for
 from tests.harness.process_cluster import call_member, start_cluster
 from tests.harness.random_seeds import make_rng
@@ -92,6 +97,10 @@ def zero_file(path: Path) -> None:
 
 def truncate_to_half(path: Path) -> None:
     os.truncate(path, path.stat().st_size // 2)
+
+
+def truncate_to_nothing(path: Path) -> None:
+    os.truncate(path, 0)
 
 
 def flip_bit_in_each_page(path: Path) -> None:
@@ -151,8 +160,10 @@ def test_repair_does_not_use_lagging_member(
     corrupt(victim.database_path())
     lagging.spawn()
     wait_for(lambda: is_port_listening(lagging.peer_port), "the lagging member")
-    victim.start()
+    victim.spawn()
+    wait_for(lambda: "ends before this member's log" in victim.log_text(), "the refusal")
     other.start()
+    victim.wait_ready()
     assert_same_data(cluster)
 
 
@@ -217,7 +228,7 @@ def test_fetched_database_covers_lost_wal_entries(
 @pytest.mark.parametrize(
     "corrupt", [flip_bit_in_wal_entry, delete_wal, truncate_wal, change_wal_record_type]
 )
-def test_member_with_lost_wal_rejoins(
+def test_member_with_lost_wal_is_replaced_as_advised(
     three_members: list[MemberProcess], corrupt: Callable[[MemberProcess], None]
 ) -> None:
     """The member gets a new ID, because it may have forgotten how it voted and which entries it
@@ -227,6 +238,10 @@ def test_member_with_lost_wal_rejoins(
         old_ids = {member.ID for member in client.call(MEMBER_LIST).members}
     victim.stop()
     corrupt(victim)
+    victim.spawn()
+    message = wait_for_lost_log(victim)
+    assert {member.ID for member in call_member(three_members[0], MEMBER_LIST).members} == old_ids
+    replace_as_advised(victim, message)
     victim.start()
     with GrpcClient(three_members[0].endpoint) as client:
 
@@ -239,14 +254,32 @@ def test_member_with_lost_wal_rejoins(
     assert_same_data(three_members)
 
 
-def test_single_member_rebuilds_database_from_wal(members: MemberFactory, kvorum: Path) -> None:
-    member = members(kvorum).start()
-    with GrpcClient(member.endpoint) as client:
-        put_test_keys(client)
+@pytest.mark.parametrize("corrupt", [Path.unlink, truncate_to_nothing, flip_bit_in_each_page])
+def test_single_member_does_not_start_without_its_database(
+    members: MemberFactory, kvorum: Path, corrupt: Callable[[Path], None]
+) -> None:
+    [member] = start_populated_cluster([members(kvorum)])
     member.stop()
-    flip_bit_in_each_page(member.database_path())
-    member.start()
-    assert_same_data([member])
+    intact = member.database_path().read_bytes()
+    corrupt(member.database_path())
+    for _ in range(2):  # a failed start must not leave an empty database for the next one
+        member.spawn()
+        assert "restore a backup" in wait_for_fatal_error(member)
+    (member.snap_dir() / "kvorum.mdb").write_bytes(intact)
+    assert_same_data([member.start()])
+
+
+def test_lost_record_ends_only_the_watches_that_need_it(
+    members: MemberFactory, kvorum: Path
+) -> None:
+    member = start_member_with_lost_record(members(kvorum), 7)
+    with KvorumClient(member.endpoint) as db, db.watch("healthy") as healthy:
+        with db.watch(prefix="k", after=2) as failing, pytest.raises(Compacted):
+            list(failing)
+        with db.watch(prefix="k", after=20) as later:
+            assert later.wait(10).revision == 21
+        db.put("healthy", "yes")
+        assert healthy.wait(10).entry is not None
 
 
 def test_single_member_reports_lost_record_and_serves_other_keys(
@@ -294,28 +327,15 @@ def test_read_transaction_closes_when_database_receiver_disconnects(
     wait_for(lambda: get_open_readers_metric() == idle, "the end of the read transaction")
 
 
-def test_running_member_cannot_be_replaced(three_members: list[MemberProcess]) -> None:
-    """This also checks that the repair endpoints require the cluster ID, so that a web page cannot
-    call them."""
-    with GrpcClient(three_members[1].endpoint) as client:
-        member_id = client.call(MEMBER_LIST).header.member_id
-    body = json.dumps({"id": member_id, "peer_urls": [three_members[1].peer_url]})
-
-    def send_peer_request(method: str, path: str, headers: dict[str, str]) -> tuple[int, bytes]:
-        connection = HTTPConnection("127.0.0.1", three_members[0].peer_port, timeout=10)
-        with closing(connection):
-            connection.request(method, path, body if method == "POST" else None, headers)
-            reply = connection.getresponse()
-            return reply.status, reply.read()
-
-    with GrpcClient(three_members[0].endpoint) as client:
-        cluster_header = {"X-Etcd-Cluster-ID": f"{client.call(MEMBER_LIST).header.cluster_id:x}"}
-        assert send_peer_request("POST", "/kvorum/rejoin", {})[0] == 412
-        assert send_peer_request("GET", "/kvorum/database", {})[0] == 412
-        assert send_peer_request("POST", "/kvorum/records", {})[0] == 412
-        status, reason = send_peer_request("POST", "/kvorum/rejoin", cluster_header)
-        assert (status, b"is running" in reason) == (503, True)
-        assert len(client.call(MEMBER_LIST).members) == 3
+@pytest.mark.parametrize(("method", "path"), [("GET", "database"), ("POST", "records")])
+def test_repair_endpoints_require_the_cluster_id(
+    members: MemberFactory, kvorum: Path, method: str, path: str
+) -> None:
+    """Otherwise, a web page could call them."""
+    member = members(kvorum).start()
+    with closing(HTTPConnection("127.0.0.1", member.peer_port, timeout=10)) as connection:
+        connection.request(method, f"/kvorum/{path}")
+        assert connection.getresponse().status == 412
 
 
 @pytest.mark.parametrize(
@@ -330,7 +350,6 @@ def test_record_with_corrupt_revision_is_repaired(
     its entire database."""
     victim = three_members[2]
     victim.stop()
-    DataDirManifest(victim.data_dir / "member").update(log_is_complete=False)
     flush_key_index(victim.start())
     with victim.database_path().open("r+b") as file:
         # LMDB stores the length of a key immediately before the key.

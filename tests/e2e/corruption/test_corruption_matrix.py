@@ -22,14 +22,14 @@ def test_selected_cases_cover_every_pair() -> None:
 
 
 @pytest.mark.parametrize(
-    "run",
+    ("run", "outcome"),
     [
-        "up,missing,wal,leader,healthy,victim",
-        "etcd,older-page,authRoles,follower,etcd,helper",
+        ("up,missing,wal,leader,healthy,victim", RecoveryOutcome.REPLACED),
+        ("etcd,older-page,authRoles,follower,healthy,helper", RecoveryOutcome.REPAIRED),
     ],
+    ids=["log", "database"],
 )
-def test_member_repairs_itself(run: str, tmp_path: Path, etcd37_binary: Path) -> None:
-    assert (
-        run_case(CorruptionCase(*run.split(",")), 1, tmp_path, etcd37_binary)
-        is RecoveryOutcome.REPAIRED
-    )
+def test_member_recovers(
+    run: str, outcome: RecoveryOutcome, tmp_path: Path, etcd37_binary: Path
+) -> None:
+    assert run_case(CorruptionCase(*run.split(",")), 1, tmp_path, etcd37_binary) is outcome

@@ -15,15 +15,12 @@ from pathlib import Path
 import lmdb
 import pytest
 
-from kvorum.common.types import LeaseID, MemberID
-from kvorum.config import ServerConfig
+from kvorum.common.types import LeaseID
 from kvorum.member.backend import Backend, lmdb_pages
-from kvorum.member.membership import ClusterMember
 from kvorum.member.mvcc.store import Store
 from kvorum.member.server.repair import scrub_subprocess
-from kvorum.member.server.repair.datadir_manifest import DataDirManifest, StorageFault
-from kvorum.member.server.repair.rejoin import PeerReportedMembership, prepare_to_rejoin
-from kvorum.member.server.repair.startup_check import undo_unfinished_rebuild
+from kvorum.member.server.repair.datadir_manifest import DataDirManifest
+from kvorum.member.server.repair.health import HealthState
 from kvorum.pb import etcdserverpb as pb
 from tests.e2e.corruption.corruption_helpers import (
     KEY_COUNT,
@@ -37,10 +34,8 @@ from tests.e2e.corruption.corruption_helpers import (
     make_value,
     overwrite_database_bytes,
     put_test_keys,
-    run_suggested_command,
     start_member_with_lost_record,
     start_populated_cluster,
-    wait_for_fatal_error,
 )
 from tests.harness.forkserver import run_cli_tool
 from tests.harness.grpc_client import (
@@ -63,6 +58,13 @@ from tests.harness.grpc_client import (
 )
 from tests.harness.lessor_helpers import FakeLessor
 from tests.harness.member_process import MemberFactory, MemberProcess
+from tests.harness.operator_advice import (
+    replace_as_advised,
+    run_suggested_command,
+    start_and_replace,
+    wait_for_fatal_error,
+    wait_for_lost_log,
+)
 from tests.harness.polling import wait_for
 from tests.harness.process_cluster import (
     call_member,
@@ -73,6 +75,7 @@ from tests.harness.process_cluster import (
     sort_leader_first,
     start_cluster,
     start_members,
+    wait_for_leader,
 )
 from tests.harness.random_seeds import make_rng
 from tests.harness.server_binaries import EtcdBinaries
@@ -138,20 +141,6 @@ def test_apply_waits_for_record_after_failed_repair(three_members: list[MemberPr
     assert call_member(follower, RANGE, key=make_key(2)).kvs[0].value == b"new"
 
 
-def test_single_member_applies_txn_on_corrupt_record_like_wal_replay(
-    members: MemberFactory, kvorum: Path
-) -> None:
-    [member] = start_populated_cluster([members(kvorum)])
-    flush_key_index(member)
-    assert flip_bit_in_database(member, make_value(2))
-    # UNAVAILABLE tells the client that the outcome is unknown, not that the transaction was
-    # rejected.
-    with pytest.raises(RpcFailedError, match="UNAVAILABLE"):
-        call_member(member, TXN, **make_cas_txn(2, b"new"))
-    assert_same_data([member])
-    assert call_member(member, RANGE, key=make_key(2)).kvs[0].value == b"new"
-
-
 def test_single_member_exits_if_txn_needs_lost_record(members: MemberFactory, kvorum: Path) -> None:
     member = start_member_with_lost_record(members(kvorum), 7)
     with pytest.raises(RpcFailedError, match="UNAVAILABLE"):
@@ -183,7 +172,6 @@ def test_starting_member_fetches_records_from_corrupt_peer(
     for member in (starting, down):
         member.stop()
     for number, member in enumerate((running, starting)):
-        DataDirManifest(member.data_dir / "member").update(log_is_complete=False)
         assert flip_bit_in_database(member, make_value(number))
     starting.start()
     assert "its database is damaged, too" in starting.log_text()
@@ -203,7 +191,6 @@ def test_error_explains_how_to_copy_records_to_waiting_member(
     other.stop()
     starting.stop()
     for number, member in ((0, running), (KEY_COUNT, starting)):
-        DataDirManifest(member.data_dir / "member").update(log_is_complete=False)
         assert flip_bit_in_database(member, make_value(number))
     running.spawn()
     starting.spawn()
@@ -240,7 +227,6 @@ def test_member_suggests_replacement_if_only_etcd_peers_have_record(
     victim = start_populated_cluster(cluster)[2]
     flush_key_index(victim)
     victim.stop()
-    DataDirManifest(victim.data_dir / "member").update(log_is_complete=False)
     assert flip_bit_in_database(victim, make_value(7))
     with pytest.raises(RpcFailedError):
         call_member(victim.start(), RANGE, key=make_key(7))
@@ -250,7 +236,7 @@ def test_member_suggests_replacement_if_only_etcd_peers_have_record(
 # Sources for a replacement database
 
 
-def test_restored_member_does_not_rebuild_database_from_wal(
+def test_single_member_without_database_restores_backup(
     members: MemberFactory, kvorum: Path, tmp_path: Path
 ) -> None:
     [source], member = start_populated_cluster([members(kvorum)]), members(kvorum)
@@ -265,19 +251,6 @@ def test_restored_member_does_not_rebuild_database_from_wal(
     assert_same_data([member.start()])
 
 
-def test_wal_is_not_replayed_with_different_max_learners(
-    members: MemberFactory, kvorum: Path
-) -> None:
-    [member] = start_populated_cluster([members(kvorum)], "--max-learners=2")
-    member.stop()
-    member.database_path().unlink()
-    member.flags.append("--max-learners=1")
-    member.spawn()
-    assert "restore a backup" in wait_for_fatal_error(member)
-    member.flags.pop()
-    assert_same_data([member.start()])
-
-
 def test_corrupt_peer_database_is_not_installed(three_members: list[MemberProcess]) -> None:
     victim = three_members[2]
     assert_same_data(three_members)
@@ -286,7 +259,6 @@ def test_corrupt_peer_database_is_not_installed(three_members: list[MemberProces
     manifest = DataDirManifest(victim.data_dir / "member")
     first = (manifest.data.peer_urls or [])[0]
     [source] = [member for member in three_members if member.peer_url == first]
-    manifest.update(log_is_complete=False)
     flush_key_index(source)
     assert flip_bit_in_database(source, make_value(30))
     victim.start()
@@ -308,12 +280,13 @@ def test_outdated_database_is_replaced(members: MemberFactory, kvorum: Path) -> 
     assert_same_data(cluster)
 
 
-def test_zeroed_page_is_repaired_on_next_start(members: MemberFactory, kvorum: Path) -> None:
-    [member] = start_populated_cluster([members(kvorum)])
-    member.stop()
-    for offset in find_pages_containing(member, make_value(30)):
-        overwrite_database_bytes(member, offset, bytes(PAGE_BYTES))
-    assert_same_data([member.start()])
+def test_zeroed_page_is_repaired_on_next_start(three_members: list[MemberProcess]) -> None:
+    victim = three_members[2]
+    victim.stop()
+    for offset in find_pages_containing(victim, make_value(30)):
+        overwrite_database_bytes(victim, offset, bytes(PAGE_BYTES))
+    victim.start()
+    assert_same_data(three_members)
 
 
 # Tables
@@ -348,10 +321,7 @@ def test_stale_page_does_not_resurrect_deleted_user(three_members: list[MemberPr
     assert call_member(victim.start(), USER_LIST).users == ["stays-here"]
 
 
-@pytest.mark.parametrize("has_log", [True, False])
-def test_stale_index_does_not_resurrect_deleted_key(
-    members: MemberFactory, kvorum: Path, has_log: bool
-) -> None:
+def test_stale_index_does_not_resurrect_deleted_key(members: MemberFactory, kvorum: Path) -> None:
     """If compaction trusted the outdated index row, it would delete the key's tombstone but keep
     its last put, and the deleted key would reappear."""
     [member] = start_populated_cluster([members(kvorum)], "--self-check-interval=0")
@@ -376,15 +346,11 @@ def test_stale_index_does_not_resurrect_deleted_key(
     call_member(member, DELETE_RANGE, key=make_key(7))
     write_and_compact()
     member.stop()
-    if has_log:
-        assert_same_data([member.start()], KEY_COUNT - 1)
-    else:
-        DataDirManifest(member.data_dir / "member").update(log_is_complete=False)
-        member.spawn()
-        message = wait_for_fatal_error(member)
-        assert "deleted keys may have come back" in message
-        run_suggested_command(message)
-        assert call_member(member.start(), RANGE, key=make_key(8)).count == 1
+    member.spawn()
+    message = wait_for_fatal_error(member)
+    assert "deleted keys may have come back" in message
+    run_suggested_command(message)
+    assert call_member(member.start(), RANGE, key=make_key(8)).count == 1
 
 
 def test_scrub_detects_stale_free_list(tmp_path: Path) -> None:
@@ -410,7 +376,7 @@ def test_migration_to_etcd_rejects_database_marked_corrupt(
 ) -> None:
     member = members(kvorum).start()
     member.stop()
-    DataDirManifest(member.data_dir / "member").update(fault=StorageFault.DIVERGED)
+    DataDirManifest(member.data_dir / "member").update(fault=HealthState.DIVERGED)
     migrate = ["kvorumutl", "migrate", "--to-etcd", f"--data-dir={member.data_dir}"]
     assert "found damage" in run_cli_tool(migrate, {}).stderr
     assert member.database_path().exists()
@@ -446,36 +412,6 @@ def test_rolled_back_leader_does_not_lose_committed_entries(
     assert_same_data(cluster, KEY_COUNT + 30)
 
 
-@pytest.mark.parametrize("steps", range(3))
-def test_interrupted_rebuild_restores_original_database(tmp_path: Path, steps: int) -> None:
-    """A rebuild first moves the original database aside, and then populates a new one. The test
-    simulates an interruption at each stage."""
-    database, manifest = tmp_path / "kvorum.mdb", DataDirManifest(tmp_path)
-    database.write_text("original")
-    manifest.update(is_rebuilding=True, can_undo_rebuild=True, last_fault=StorageFault.SUSPECT)
-    if steps:
-        database.replace(tmp_path / "kvorum.mdb.damaged")
-        database.write_text("partial" if steps == 2 else "")
-    undo_unfinished_rebuild(database, tmp_path / "wal", manifest)
-    if steps == 1:
-        assert manifest.data.is_rebuilding  # startup is about to fill the new database
-    else:
-        assert (database.read_text(), manifest.data.fault) == ("original", StorageFault.SUSPECT)
-
-
-def test_rebuild_finishes_without_peers(three_members: list[MemberProcess]) -> None:
-    for member in three_members:
-        member.stop()
-    victim = three_members[0]
-    victim.database_path().unlink()
-    victim.spawn()
-    wait_for(lambda: "rebuilding the damaged database" in victim.log_text(), "the rebuild")
-    wait_for(
-        lambda: not DataDirManifest(victim.data_dir / "member").data.is_rebuilding,
-        "the end of the rebuild",
-    )
-
-
 @pytest.mark.parametrize("has_manifest", [True, False])
 def test_force_new_cluster_member_does_not_repair_from_old_cluster(
     three_members: list[MemberProcess], has_manifest: bool
@@ -490,12 +426,11 @@ def test_force_new_cluster_member_does_not_repair_from_old_cluster(
     with GrpcClient(former[0].endpoint) as client:
         put_test_keys(client)
     forced.database_path().unlink()
-    if has_manifest:
-        assert_same_data([forced.start()], KEY_COUNT + 1)
-    else:
+    if not has_manifest:
         (forced.data_dir / "member" / "manifest").unlink()
-        forced.spawn()
-        assert "it lists a member that has been removed" in wait_for_fatal_error(forced)
+    forced.spawn()
+    reason = "No other member has a copy" if has_manifest else "a member that has been removed"
+    assert reason in wait_for_fatal_error(forced)
 
 
 def test_running_old_member_does_not_corrupt_restored_member(
@@ -549,7 +484,7 @@ def test_unfinished_restore_does_not_bootstrap_empty_cluster(
     member.stop()
     corrupt_wal(member)
     member.spawn()
-    move, restore = re.findall("`([^`]+)`", wait_for_fatal_error(member))[0].split(" && ")
+    move, restore = re.findall("`([^`]+)`", wait_for_lost_log(member))[0].split(" && ")
     run_suggested_command(f"`{move}`")
     member.spawn()
     assert "a restore has not finished" in wait_for_fatal_error(member)
@@ -564,20 +499,21 @@ def test_recovery_advice_prefers_learner_to_backup(members: MemberFactory, kvoru
     voter.database_path().unlink()
     corrupt_wal(voter)
     voter.spawn()
-    assert "restart learner once with --force-new-cluster" in wait_for_fatal_error(voter)
+    assert "restart learner once with --force-new-cluster" in wait_for_lost_log(voter)
 
 
 def test_replaced_member_does_not_reuse_original_id(three_members: list[MemberProcess]) -> None:
     victim = three_members[2]
     victim.stop()
     corrupt_wal(victim)
-    # Simulate a directory left over from an earlier restore.
-    (victim.data_dir / "member.damaged-1700000000").mkdir()
-    victim.start().stop()
+    original_flags = list(victim.flags)
+    start_and_replace(victim).stop()
     shutil.rmtree(victim.data_dir)
+    victim.flags = original_flags
     victim.spawn()
-    assert "has been replaced by" in wait_for_fatal_error(victim)
-    victim.flags.append("--initial-cluster-state=existing")
+    message = wait_for_lost_log(victim)
+    assert "has been replaced by" in message
+    replace_as_advised(victim, message)
     victim.start()
     assert_same_data(three_members)
 
@@ -590,8 +526,7 @@ def test_member_rejects_copy_of_peer_data_dir(three_members: list[MemberProcess]
     other.spawn()
     assert f"belongs to {owner.name}" in wait_for_fatal_error(other)
     shutil.rmtree(other.data_dir)
-    other.flags.append("--initial-cluster-state=existing")
-    other.start()
+    start_and_replace(other)
     assert_same_data(three_members)
 
 
@@ -603,7 +538,7 @@ def test_single_member_with_truncated_wal_suggests_recovery(
     [log] = member.wal_files()
     os.truncate(log, log.read_bytes().rindex(make_value(KEY_COUNT - 1)))
     member.spawn()
-    run_suggested_command(wait_for_fatal_error(member))
+    run_suggested_command(wait_for_lost_log(member))
     assert_same_data([member.start()])
 
 
@@ -621,8 +556,10 @@ def test_separate_wal_dir_is_not_renamed(
     flip_bit_in_middle_entry(WalSegmentEditor(segment, make_rng()))
     if size == 1:
         victim.spawn()
-        run_suggested_command(wait_for_fatal_error(victim))
-    victim.start()
+        run_suggested_command(wait_for_lost_log(victim))
+        victim.start()
+    else:
+        start_and_replace(victim)
     assert_same_data(cluster)
     assert wal.stat().st_ino == inode
     assert len(list(wal.glob("damaged-*/*.wal"))) == 1
@@ -635,7 +572,6 @@ def test_recovery_is_suggested_if_all_members_have_corrupt_records(
     assert_same_data(three_members)
     for number, member in enumerate(three_members):
         member.stop()
-        DataDirManifest(member.data_dir / "member").update(log_is_complete=False)
         assert flip_bit_in_database(member, make_value(number))
     first = three_members[0]
     first.spawn()
@@ -663,10 +599,10 @@ def test_salvage_rejects_the_records_of_another_cluster(
 # Membership
 
 
-def test_rejoining_voter_and_learner_keep_their_roles(
+def test_replaced_voter_and_learner_keep_their_roles(
     three_members: list[MemberProcess], members: MemberFactory, kvorum: Path
 ) -> None:
-    """The learner occupies the only learner slot, so the voter cannot rejoin as a learner."""
+    """The learner occupies the only learner slot, so the voter cannot return as a learner."""
     learner = join_cluster(members(kvorum, name="learner"), three_members, is_learner=True)
     before = get_learner_flags(three_members[0])
     for victim in (learner, three_members[2]):
@@ -674,12 +610,14 @@ def test_rejoining_voter_and_learner_keep_their_roles(
         victim.stop()
         corrupt_wal(victim)
         victim.spawn()
+        replace_as_advised(victim, wait_for_lost_log(victim))
+        victim.spawn()
 
-        def has_rejoined(ids: set[int] = ids) -> bool:
+        def has_returned(ids: set[int] = ids) -> bool:
             listed = call_member(three_members[0], MEMBER_LIST).members
             return any(member.name and member.ID not in ids for member in listed)
 
-        wait_for(has_rejoined, f"the return of {victim.name}", interval=0.1)
+        wait_for(has_returned, f"the return of {victim.name}", interval=0.1)
         assert get_learner_flags(three_members[0]) == before
     assert_same_data(three_members)
 
@@ -688,7 +626,18 @@ def test_initial_member_finds_peers_that_joined_later(members: MemberFactory, kv
     cluster = start_and_grow_cluster(members, kvorum)
     cluster[0].stop()
     corrupt_wal(cluster[0])
-    cluster[0].start()
+    start_and_replace(cluster[0])
+    assert_same_data(cluster)
+
+
+def test_member_without_data_dir_finds_peers_that_joined_later(
+    members: MemberFactory, kvorum: Path
+) -> None:
+    """Its flags only list the first member, which is no majority."""
+    cluster = start_and_grow_cluster(members, kvorum)
+    cluster[1].kill()
+    shutil.rmtree(cluster[1].data_dir)
+    start_and_replace(cluster[1])
     assert_same_data(cluster)
 
 
@@ -700,7 +649,7 @@ def test_initial_member_without_data_dir_does_not_remain_separate_cluster(
     first.kill()
     shutil.rmtree(first.data_dir)
     first.spawn()
-    run_suggested_command(wait_for_fatal_error(first))
+    replace_as_advised(first, wait_for_fatal_error(first))
     first.start()
     assert_same_data(cluster)
 
@@ -718,7 +667,9 @@ def test_initial_member_detects_rollback_after_removing_peer(
     with pause_members(first):
         copy_sparse_directory(first.data_dir, first.directory / "older")
     second = join_cluster(members(kvorum, name="second"), [first])
+    third = join_cluster(members(kvorum, name="third"), [first, second])
     first.kill()
+    wait_for_leader([second, third])
     copy_sparse_directory(first.directory / "older", first.data_dir)
     first.spawn()
     assert "lost or rolled back" in wait_for_fatal_error(first)
@@ -727,7 +678,7 @@ def test_initial_member_detects_rollback_after_removing_peer(
     assert "lost or rolled back" in wait_for_fatal_error(first)
     assert first.log_text().count("ready to serve client requests") == starts
     second.kill()
-    # As the error message explains, the member can start once its peer is down.
+    # The verdict only lasts as long as the others have a quorum.
     assert_same_data([first.start()])
 
 
@@ -783,9 +734,8 @@ def test_member_with_updated_url_is_not_added_twice(three_members: list[MemberPr
     victim.stop()
     corrupt_wal(victim)
     victim.spawn()
-    flag = f"--initial-advertise-peer-urls={url}"
-    assert flag in wait_for_fatal_error(victim)
-    victim.flags += [flag, f"--initial-cluster={victim.name}={url}"]
+    replace_as_advised(victim, wait_for_lost_log(victim))
+    assert f"--initial-advertise-peer-urls={url}" in victim.flags
     victim.start()
     assert len(call_member(victim, MEMBER_LIST).members) == 3
     assert_same_data(three_members)
@@ -800,20 +750,7 @@ def test_initial_member_without_manifest_does_not_assume_it_is_alone(
     DataDirManifest(first.data_dir / "member").path.unlink()
     corrupt_wal(first)
     first.spawn()
-    assert "list them in --initial-cluster" in wait_for_fatal_error(first)
+    assert "list them in --initial-cluster" in wait_for_lost_log(first)
     first.flags.append(f"--initial-cluster={cluster[-1].initial_cluster}")
-    first.start()
+    start_and_replace(first)
     assert_same_data(cluster)
-
-
-def test_interrupted_rejoin_keeps_original_files(tmp_path: Path) -> None:
-    config = ServerConfig(data_dir=str(tmp_path))
-    local, other = (ClusterMember(MemberID(n), (f"http://127.0.0.1:{n}",)) for n in (1, 2))
-    for content in ("original", "second attempt", "third attempt"):
-        (tmp_path / "member" / "wal").mkdir(parents=True)
-        (tmp_path / "member" / "wal" / f"{0:016x}-{0:016x}.wal").touch()
-        (tmp_path / "member" / "file").write_text(content)
-        prepare_to_rejoin(
-            config, PeerReportedMembership(other.peer_urls[0], 7, [local, other], local)
-        )
-    assert (tmp_path / "member.damaged" / "file").read_text() == "original"

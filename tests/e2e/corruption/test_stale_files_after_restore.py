@@ -11,14 +11,18 @@ import pytest
 from tests.e2e.corruption.corruption_helpers import (
     KEY_COUNT,
     assert_same_data,
+    get_doctor_findings,
     make_key,
-    run_suggested_command,
     start_populated_cluster,
-    wait_for_fatal_error,
 )
 from tests.harness.forkserver import run_cli_tool
 from tests.harness.grpc_client import PUT, RANGE, STATUS
 from tests.harness.member_process import MemberFactory, MemberProcess
+from tests.harness.operator_advice import (
+    start_and_replace,
+    wait_for_fatal_error,
+    wait_for_lost_log,
+)
 from tests.harness.polling import wait_for
 from tests.harness.process_cluster import (
     call_member,
@@ -81,7 +85,7 @@ def test_member_with_pre_restore_data_dir_is_rejected(three_members: list[Member
     assert "has files from before that" in wait_for_fatal_error(victim)
     shutil.rmtree(victim.data_dir)
     victim.flags.append("--initial-cluster-state=existing")
-    victim.start(timeout=60)
+    start_and_replace(victim)
     assert_same_data(three_members, KEY_COUNT + 1)
 
 
@@ -100,7 +104,7 @@ def test_single_pre_restore_file_is_rejected(
     path = member.database_path() if file == "database" else member.wal_files()[0]
     shutil.copy(member.directory / "former" / path.relative_to(member.data_dir), path)
     member.spawn()
-    message = wait_for_fatal_error(member)
+    message = wait_for_lost_log(member)
     assert "is not the one that the database has applied" in message
     assert "To continue, restore a backup" in message
 
@@ -113,12 +117,11 @@ def test_pre_restore_wal_is_not_replayed_onto_backup(members: MemberFactory, kvo
     [log] = member.wal_files()
     shutil.copy(member.directory / "former" / log.relative_to(member.data_dir), log)
     member.spawn()
-    assert "the log is from before that" in wait_for_fatal_error(member)
+    assert "the log is from before that" in wait_for_lost_log(member)
 
 
-@pytest.mark.parametrize("can_rebuild", [True, False])
 def test_pre_restore_wal_is_not_used_with_fetched_database(
-    three_members: list[MemberProcess], can_rebuild: bool
+    three_members: list[MemberProcess],
 ) -> None:
     """The log from before the restore is longer and has a higher term, so a member with that log
     would normally win an election."""
@@ -131,26 +134,10 @@ def test_pre_restore_wal_is_not_used_with_fetched_database(
     victim.stop()
     copy_sparse_directory(victim.directory / "former", victim.data_dir)
     victim.database_path().unlink()
-    if not can_rebuild:
-        (victim.data_dir / "member" / "manifest").unlink()
     victim.spawn()
-    reason = "has files from before that" if can_rebuild else "No other member could help"
-    assert reason in wait_for_fatal_error(victim)
+    assert "Some members could not help" in wait_for_fatal_error(victim)
     for member in others:
         assert call_member(member, RANGE, key=b"abandoned").kvs[0].value == b"acknowledged"
-
-
-def test_pre_restore_manifest_does_not_allow_rebuild(members: MemberFactory, kvorum: Path) -> None:
-    [member] = start_populated_cluster([members(kvorum)])
-    back_up_and_restore_cluster([member], 0)
-    member.start().stop()
-    shutil.copy(member.directory / "former/member/manifest", member.data_dir / "member/manifest")
-    member.database_path().unlink()
-    member.spawn()
-    run_suggested_command(
-        wait_for_fatal_error(member).replace("BACKUP", str(member.directory / "backup.db"))
-    )
-    assert_same_data([member.start()])
 
 
 def test_pre_restore_database_is_not_mistaken_for_truncated_wal(
@@ -164,7 +151,7 @@ def test_pre_restore_database_is_not_mistaken_for_truncated_wal(
     member.stop()
     shutil.copy(member.directory / "former/member/snap/kvorum.mdb", member.database_path())
     member.spawn()
-    assert "began with different requests" in wait_for_fatal_error(member)
+    assert "began with different requests" in wait_for_lost_log(member)
 
 
 def test_pre_restore_member_does_not_win_first_election(three_members: list[MemberProcess]) -> None:
@@ -191,6 +178,11 @@ def test_member_unreachable_during_restore_is_rejected(three_members: list[Membe
     wait_for(lambda: "is starting a new election" in stale.log_text()[-20_000:], "a campaign")
     assert call_member(leader, STATUS).header.revision == revision
     assert call_member(leader, STATUS).raftTerm < call_member(stale, STATUS).raftTerm
+    wait_for(lambda: ("former-member", leader.name) in get_doctor_findings([leader]), "a finding")
+    # The former member neither raises the alarm, nor keeps a restored one from starting.
+    follower.stop()
+    call_member(follower.start(), PUT, key=b"later")
+    assert not any("different data" in member.log_text() for member in (leader, follower))
 
 
 def test_member_started_without_data_is_not_repair_source(

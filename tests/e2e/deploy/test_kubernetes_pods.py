@@ -13,6 +13,7 @@ import subprocess
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
+from random import Random
 from typing import Any, Final
 from urllib.error import HTTPError
 from urllib.request import urlopen
@@ -21,6 +22,7 @@ import pytest
 import yaml
 
 from kvorum.client import Client
+from kvorum.common.exit_codes import EXIT_LOG_LOST
 from tests.harness.member_process import KVORUM_BINARY, wait_for_exit_code
 from tests.harness.network_namespaces import (
     NamespaceHost,
@@ -31,6 +33,7 @@ from tests.harness.network_namespaces import (
 from tests.harness.polling import wait_for
 from tests.harness.prerequisites import require_prerequisite
 from tests.harness.user_project import ROOT
+from tests.harness.wal_corruption import WalSegmentEditor, flip_bit_in_middle_entry
 
 MANIFESTS_PATH: Final = ROOT / "deploy" / "kubernetes.yaml"
 MOUNT_HOSTS_SCRIPT: Final = 'mount --bind "$0" /etc/hosts && exec "$@"'
@@ -95,6 +98,13 @@ class Pod:
             lambda: self.passes_probe("readinessProbe"), f"{self.name} to be ready", timeout=100
         )
 
+    def run_until_exit(self) -> int:
+        self.start()
+        assert self.process is not None
+        code = wait_for_exit_code(self.process, 60)
+        self.kill()  # a container's other processes end with it
+        return code
+
     def kill(self) -> None:
         if self.process is not None:
             with suppress(ProcessLookupError):  # the process group may have exited already
@@ -150,3 +160,32 @@ def test_pods_bootstrap_scale_and_recover_from_disk_loss(pods: list[Pod]) -> Non
         assert set(get_voter_ids(db)) == {first.name, second.name, third.name}
     with Client(f"http://{third.host.client_ip}:2379", timeout=20) as db:
         assert db.get("greeting").text == "hello"
+
+
+def test_pod_with_damaged_log_is_replaced_once_a_majority_serves(pods: list[Pod]) -> None:
+    first, second, third, _ = pods
+    for pod in pods[:3]:
+        pod.start()
+    for pod in pods[:3]:
+        pod.wait_ready()
+    with Client(f"http://{first.host.client_ip}:2379", timeout=20) as db:
+        db.put("greeting", "hello")
+        before = get_voter_ids(db)
+        assert second.process is not None
+        second.process.terminate()  # the script must pass this on
+        assert wait_for_exit_code(second.process, 60) == 128 + signal.SIGTERM
+        third.kill()
+        [segment] = third.data_dir.glob("member/wal/*.wal")
+        flip_bit_in_middle_entry(WalSegmentEditor(segment, Random(0)))
+
+        assert third.run_until_exit() == EXIT_LOG_LOST
+        assert segment.exists()
+        second.start()
+        second.wait_ready()
+        wait_for(lambda: third.run_until_exit() and not segment.exists(), "the removal")
+        third.start()
+        wait_for(
+            lambda: get_voter_ids(db).get(third.name, before[third.name]) != before[third.name],
+            "promotion of the third pod under a new member ID",
+        )
+    assert (third.data_dir / "member.damaged/wal" / segment.name).exists()

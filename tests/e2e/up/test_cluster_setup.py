@@ -19,6 +19,7 @@ from kvorum.cli.up.ca import create_ca, issue_member_certificate
 from kvorum.cli.up.join_token import generate_join_token, parse_join_token
 from kvorum.cli.up.member_dir import read_text_or_empty
 from kvorum.client import AccessDenied, Client, Unavailable
+from kvorum.common.exit_codes import EXIT_LOG_LOST
 from tests.harness.forkserver import get_fork_server
 from tests.harness.member_process import KVORUM_BINARY
 from tests.harness.polling import wait_for
@@ -272,6 +273,18 @@ def test_machine_with_missing_data_rejoins_as_new_member(cluster: ThreeMemberClu
         )
     assert sorted(ids) == ["n1", "n2", "n3"]
     assert ids["n3"] != old_id
+
+
+def test_machine_with_lost_log_is_replaced_as_advised(cluster: ThreeMemberCluster) -> None:
+    third = cluster.third
+    third.stop()
+    shutil.rmtree(f"{third.member_dir.data_dir}/member/wal")
+    output = third.expect_up_failure(code=EXIT_LOG_LOST)
+    [move] = re.findall(r"run `(mv [^`]*)`. Then run `kvorumctl member token`", output)
+    subprocess.run(move, shell=True, check=True)
+    third.up("--join", cluster.first.run_ctl("member", "token").strip())
+    with cluster.first.make_client() as client:
+        assert sorted(member.name for member in client.cluster.members()) == ["n1", "n2", "n3"]
 
 
 def test_first_member_refuses_to_start_with_missing_data(machines: SimulatedHostFactory) -> None:

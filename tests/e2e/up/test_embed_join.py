@@ -48,6 +48,7 @@ from tests.harness.network_namespaces import NamespaceNetwork, get_netns_skip_re
 from tests.harness.polling import wait_for
 from tests.harness.prerequisites import require_prerequisite, skip_unless
 from tests.harness.random_seeds import get_session_seed
+from tests.harness.wal_corruption import WalSegmentEditor, flip_bit_in_middle_entry
 
 WriterFactory = Callable[..., WriterAppProcess]
 
@@ -146,6 +147,28 @@ def test_only_member_keeps_its_files_while_wal_is_missing(writer_factory: Writer
     moved_dir.rename(wal_dir)
     start_all([member])
     assert set(read_ack_times(writers)) <= member.fetch_keys()
+
+
+def test_instance_with_damaged_log_is_replaced_once_a_majority_serves(
+    writer_factory: WriterFactory,
+) -> None:
+    addresses = allocate_addresses(3)
+    writers = [writer_factory(instances=addresses, address=address) for address in addresses]
+    start_all(writers)
+    kill_all(writers)
+    victim, second, third = writers
+    [segment] = Path(victim.member_dir.data_dir, "member/wal").glob("*.wal")
+    flip_bit_in_middle_entry(WalSegmentEditor(segment, random.Random(0)))
+    victim.start()
+    second.start()
+    wait_for(lambda: "log is lost" in victim.output, "the reason", timeout=TIMEOUT_SECONDS)
+    assert segment.exists()
+    assert not Path(f"{victim.member_dir.data_dir}.removed").exists()
+    third.start()
+    wait_for(lambda: "promote" in second.log + third.log, "the promotion", timeout=TIMEOUT_SECONDS)
+    assert get_voter_addresses(second) == set(addresses)
+    assert Path(f"{victim.member_dir.data_dir}.removed/member/wal", segment.name).exists()
+    assert set(read_ack_times(writers)) <= second.fetch_keys()
 
 
 def test_instance_rolled_back_before_handover_does_not_form_second_cluster(

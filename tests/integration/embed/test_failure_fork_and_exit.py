@@ -270,16 +270,6 @@ def test_data_dir_resolves_dotdot_after_symlink(tmp_path: Path) -> None:
     assert (tmp_path / "releases" / "data" / "member").exists()
 
 
-def test_rejoin_marker_for_another_member_is_discarded(tmp_path: Path) -> None:
-    with embed.run(**make_settings(tmp_path)) as member, Client(member.client_url) as db:
-        db.put("a", "kept")
-        [peer_url] = member.config.initial_advertise_peer_urls
-    (tmp_path / "data" / "joining-again").write_text(f"{peer_url} http://127.0.0.1:1\n")
-    with embed.run(**make_settings(tmp_path)) as member, Client(member.client_url) as db:
-        assert db.get("a").text == "kept"
-    assert not (tmp_path / "data" / "joining-again").exists()
-
-
 def test_broken_logger_does_not_stop_member(tmp_path: Path) -> None:
     class BrokenLogger(logging.Logger):
         def isEnabledFor(self, level: int) -> bool:

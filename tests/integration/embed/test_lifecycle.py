@@ -21,7 +21,7 @@ from kvorum.member.api import listeners
 from kvorum.member.backend import CommitError, CorruptIndexFileError, DatabaseLockedError
 from kvorum.member.bootstrap.startup import BootState, bootstrap
 from kvorum.member.server.disk.aio_fsync import AioFileSyncer
-from kvorum.member.server.errors import BadDataDirectoryError, StartError
+from kvorum.member.server.errors import BadDataDirectoryError, StartError, UnusableDatabaseError
 from kvorum.member.server.maintenance.attribute_publisher import MemberAttributePublisher
 from kvorum.member.server.server import Server
 from kvorum.member.wal.errors import WALWriteError
@@ -317,16 +317,15 @@ async def test_start_fails_if_data_dir_is_locked(tmp_path: Path) -> None:
 
 
 @async_test
-async def test_unreadable_database_is_rebuilt_from_wal(tmp_path: Path) -> None:
+async def test_start_fails_with_advice_if_database_is_unreadable(tmp_path: Path) -> None:
     """The member finds the corrupt record late in startup, after it has opened the WAL and the
-    database. It can still recover, because the WAL has all the entries needed to rebuild the
-    database."""
+    database. It must close both, or it could not look for a repair."""
     config = make_member_config(tmp_path)
     async with run_member_with_config(config) as (member, client):
         await client.put(b"k")
         member.server.state.backend.put("lease", b"odd", b"\xff\xff")
-    async with run_member_with_config(config) as (_, client):
-        assert await client.put(b"k") == 3
+    with pytest.raises(UnusableDatabaseError, match="restore a backup"):
+        await Member(config).start()
 
 
 @async_test

@@ -85,6 +85,17 @@ def _try_create_join_token(client: Client) -> str:
         return ""
 
 
+def _print_join_command(client: Client) -> bool:
+    """Print how a machine replaces a removed member. Return false if the cluster has no tokens."""
+    if token := _try_create_join_token(client):
+        write_stdout(
+            f"On the machine that replaces it, run: kvorum up --join {token}\n"
+            "To use the same machine again, first stop its member, and rename the directory `data`"
+            " next to its kvorum.yaml.\n"
+        )
+    return bool(token)
+
+
 def _format_manual_join_steps(example: Member, last_command: str) -> str:
     return _MANUAL_JOIN_STEPS.format(
         scheme=example.peer_urls[0].partition(":")[0], last=last_command
@@ -109,10 +120,10 @@ def run_member_replace(invocation: Invocation) -> int:
         if fetch_corrupt_member_ids(Connection(invocation)):
             if (remaining := remove_corrupt_member(invocation, members, old)) is not None:
                 with _make_client(remaining) as remaining_client:
-                    if new is None:
-                        re_add_member(remaining, remaining_client, old)
-                    else:
+                    if new is not None:
                         _promote_if_learner(remaining_client, new)
+                    elif not _print_join_command(remaining_client):
+                        re_add_member(remaining_client, old)
             return 0
         if is_member_running(
             old, partial(_make_client_for_urls, Connection(invocation).session.settings)
@@ -122,9 +133,7 @@ def run_member_replace(invocation: Invocation) -> int:
         write_stdout(f"Removed {name} from the cluster. It was not running.\n")
         if new is not None:
             _promote_if_learner(client, new)
-        elif token := _try_create_join_token(client):
-            write_stdout(f"On the machine that replaces it, run: kvorum up --join {token}\n")
-        else:
+        elif not _print_join_command(client):
             write_stdout(_format_manual_join_steps(old, "member promote ID"))
     return 0
 

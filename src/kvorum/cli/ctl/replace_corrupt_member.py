@@ -1,40 +1,29 @@
 """The part of ``member replace`` that resolves a CORRUPT alarm.
 
 The alarm blocks all writes, so no replacement could join first. Instead, the member is removed, the
-alarm is cleared, and a new member is added with the same URLs, so that the machine can rejoin.
+alarm is cleared, and a learner is added with the same URLs, so that the machine can join again.
 """
 
 from __future__ import annotations
 
-import os
-import time
 from collections import Counter
-from contextlib import suppress
 from functools import partial
-from typing import Final
 
 from kvorum.cli.ctl.connection import Connection
-from kvorum.cli.ctl.doctor.local_member_files import add_local_launch_info
 from kvorum.cli.ctl.endpoint_commands import query_endpoints
-from kvorum.cli.ctl.insight_client import MEMBERS
 from kvorum.cli.ctl.printer import write_stdout
 from kvorum.cli.framework.argparser import Invocation
 from kvorum.cli.framework.errors import CommandError
-from kvorum.cli.up.member_replacement import RETRY_INTERVAL_SECONDS, retry_request
+from kvorum.cli.up.default_settings import format_initial_cluster
+from kvorum.cli.up.member_replacement import retry_request
 from kvorum.client import Client
-from kvorum.client.errors import Error
 from kvorum.client.results import Member
 from kvorum.client.rpc_methods import ALARM, HASH_KV, MEMBER_REMOVE
 from kvorum.common import errors
 from kvorum.pb import etcdserverpb as pb
-from kvorum.pb import insightpb
-from kvorum.sidecar.insight.rules import remediation
-from kvorum.sidecar.insight.rules.report_sanitizer import sanitize_member_report
 
 MemberHashes = dict[str, tuple[int, int]]
 """By member name: the hash of its keys, and the revision of its last compaction."""
-_REPORT_TIMEOUT_SECONDS: Final = 5.0
-"""How long to wait until the members' reports include a member that has just been added."""
 
 
 def fetch_corrupt_member_ids(connection: Connection) -> list[int]:
@@ -123,62 +112,18 @@ def refuse_if_hash_matches_majority(name: str, hashes: MemberHashes, member_coun
         )
 
 
-def re_add_member(invocation: Invocation, client: Client, old: Member) -> None:
-    """Add a member with the URLs and the role of a removed one, and print how to start it."""
-    # A second voter that has not started yet would stop the first.
-    learner = old.learner or sum(not member.learner for member in client.cluster.members()) == 1
+def re_add_member(client: Client, old: Member) -> None:
+    """Add a learner with the URLs of a removed member, and print how to start it."""
     retry_request(
-        lambda: client.cluster.add_member(*old.peer_urls, learner=learner),
-        errors.PeerURLExist.message,
+        lambda: client.cluster.add_member(*old.peer_urls, learner=True), errors.PeerURLExist.message
     )
     members = client.cluster.members()
     new = next(member for member in members if member.peer_urls == old.peer_urls)
-    promote = f"Once it is running, let it vote:\n    kvorumctl member promote {new.id:x}\n"
-    promote = promote if learner and not old.learner else ""
-    report, reports = wait_for_member_report(Connection(invocation), new.id)
-    if command := remediation.build_rejoin_command(report, reports):
-        instruction = "Run it on its machine" if remediation.get_command_host(report) else "Run it"
-        write_stdout(
-            f"{old.name} can now rejoin. {remediation.explain_rejoin_command(report.launch)}"
-            f" {instruction}, then run `kvorumctl doctor` again:\n{command}\n{promote}"
-        )
-        return
-    cluster = ",".join(
-        f"{old.name if member == new else member.name}={url}"
-        for member in members
-        for url in member.peer_urls
-    )
-    data_dir = report.launch.data_dir or "the value of its --data-dir"
+    cluster = format_initial_cluster(members, new.id, old.name)
     write_stdout(
-        f"{old.name} can now rejoin. Run `kvorumctl doctor` on its machine, which may know a single"
-        f" command for that. If it does not, rename the data directory ({data_dir}), and start"
-        f" {old.name} in the same way as before, but with these settings:\n"
-        f"    --initial-cluster={cluster} --initial-cluster-state=existing\n{promote}"
+        f"{old.name} can now join again. Stop it, rename its data directory, and start it in the"
+        " same way as before, but with these settings:\n"
+        f"    --initial-cluster={cluster} --initial-cluster-state=existing\n"
     )
-
-
-def wait_for_member_report(
-    connection: Connection, member_id: int
-) -> tuple[insightpb.MemberReport, list[insightpb.MemberReport]]:
-    """Return the report on a member that has just been added, and the reports on all members. The
-    first has no launch if no member knows how it ran."""
-    deadline = time.monotonic() + _REPORT_TIMEOUT_SECONDS
-    while True:
-        is_pending = False
-        for name in connection.endpoints:
-            with suppress(Error):  # etcd does not have this method
-                request = insightpb.MembersRequest()
-                response = connection.request(
-                    MEMBERS, request, endpoint=connection.make_endpoint(name)
-                )
-                reports = list(map(sanitize_member_report, response.members))
-                add_local_launch_info(reports, os.environ)
-                report = next(
-                    (candidate for candidate in reports if candidate.id == member_id), None
-                )
-                if report is not None and report.launch.data_dir:
-                    return report, reports
-                is_pending |= report is None
-        if not is_pending or time.monotonic() > deadline:
-            return insightpb.MemberReport(), []
-        time.sleep(RETRY_INTERVAL_SECONDS)
+    if not old.learner:
+        write_stdout(f"Once it is running, let it vote:\n    kvorumctl member promote {new.id:x}\n")

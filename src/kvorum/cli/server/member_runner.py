@@ -8,6 +8,7 @@ import os
 import signal
 from collections import deque
 from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
@@ -16,6 +17,7 @@ import uvloop
 from kvorum.cli.server import process_setup
 from kvorum.cli.up.member_dir import find_member_dir_by_data_dir
 from kvorum.common import log
+from kvorum.common.exit_codes import EXIT_FAILED, EXIT_LOG_LOST
 from kvorum.config import ServerConfig
 from kvorum.config.server_config import format_single_member_cluster
 from kvorum.embed import Member
@@ -25,10 +27,11 @@ from kvorum.member.ipc.exit_report import MemberExitReport
 from kvorum.member.server.errors import (
     BadInitialClusterError,
     DiscoveryError,
+    LogLossError,
     MemberRemovedError,
     StartError,
 )
-from kvorum.member.server.repair.datadir_manifest import is_corruption_error
+from kvorum.member.server.repair.health import is_corruption_error
 from kvorum.member.server.repair.startup_check import enable_crash_report
 from kvorum.member.wal.errors import WALError
 from kvorum.net.urls import join_urls
@@ -51,9 +54,8 @@ class MemberDiedError(Exception):
 
 
 def run_member(config: ServerConfig, on_error: Callable[[MemberExitReport], None]) -> int:
-    """Run a member until a signal arrives, which then terminates the process. Otherwise, return the
-    exit code: 0 if the member was removed from its cluster, and 1 after an error. ``on_error``
-    is called with the reason for an error."""
+    """Run a member until a signal arrives, which then terminates the process. Otherwise, return
+    one of the `exit_codes`. ``on_error`` is called with the reason for an error."""
     exit_reporter = MemberExitReporter(config)
     exit_reporter.withdraw_previous_report()
 
@@ -65,7 +67,8 @@ def run_member(config: ServerConfig, on_error: Callable[[MemberExitReport], None
             signum = runner.run(_serve_with_restarts(config, exit_reporter))
         except StartFailedError as failure:
             write_report(failure.__cause__ or failure)
-            return _report_failed_start(config, failure)
+            _log_failed_start(config, failure)
+            return EXIT_LOG_LOST if isinstance(failure.__cause__, LogLossError) else EXIT_FAILED
         except MemberDiedError as error:
             _report_and_exit(error, write_report)
     return 0 if signum is None else process_setup.exit_by_signal(signum)
@@ -183,7 +186,7 @@ def _watch_signals(loop: asyncio.AbstractEventLoop) -> asyncio.Future[signal.Sig
     return first_signal
 
 
-def _report_failed_start(config: ServerConfig, failure: StartFailedError) -> int:
+def _log_failed_start(config: ServerConfig, failure: StartFailedError) -> None:
     cause = failure.__cause__
     assert cause is not None
     fields: dict[str, object] = {"error": cause}
@@ -193,7 +196,8 @@ def _report_failed_start(config: ServerConfig, failure: StartFailedError) -> int
         _log_initial_cluster_hints(config)
     if isinstance(cause, DiscoveryError):
         _log_discovery_token_hint(config, cause)
-    lg.fatal("failed to start", **fields)
+    with suppress(SystemExit):  # the caller chooses the exit code
+        lg.fatal("failed to start", **fields)
 
 
 def _log_initial_cluster_hints(config: ServerConfig) -> None:

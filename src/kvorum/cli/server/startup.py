@@ -5,13 +5,14 @@ from __future__ import annotations
 import os
 import sys
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Final, NoReturn
+from typing import TYPE_CHECKING, NoReturn
 
 from kvorum import compiled_modules
 from kvorum.cli.server import process_setup
 from kvorum.cli.up.member_dir import find_member_dir_by_data_dir
 from kvorum.common import failpoint, log
 from kvorum.common.buildinfo import format_version_output
+from kvorum.common.exit_codes import EXIT_BAD_FLAGS, EXIT_FAILED, EXIT_OK
 from kvorum.common.fast_imports import pause_gc_then_freeze, preload_btrees
 from kvorum.common.redact import redact_arguments
 from kvorum.config import ConfigError, FlagError, ResolvedConfig, ServerConfig, load_config
@@ -22,13 +23,6 @@ from kvorum.config.startup_log_fields import build_startup_log_fields
 if TYPE_CHECKING:
     from kvorum.member.ipc.exit_report import MemberExitReport
 
-EXIT_OK: Final = 0
-"""The command succeeded, or the member stopped because it was removed from its cluster."""
-EXIT_FAILED: Final = 1
-"""The settings are invalid, the start failed, or an error such as a full disk stopped the member.
-The end of the output or the log says why."""
-EXIT_BAD_FLAGS: Final = 2
-"""A flag is unknown, or its value cannot be parsed. The two proxies exit with 1 instead."""
 
 USAGE_HINT = "\nUsage: kvorum [flags]\nSee kvorum --help for all flags.\n"
 
@@ -38,9 +32,8 @@ lg = log.get_logger()
 def start_from_args(
     args: list[str], on_error: Callable[[MemberExitReport], None] = lambda _: None
 ) -> int:
-    """Run ``kvorum`` with these arguments. Return the exit code: 0 for help, version and a clean
-    exit, 1 for invalid settings or a failed start, and 2 for an invalid command line. If the member
-    stops because of an error, ``on_error`` is called with the reason."""
+    """Run ``kvorum`` with these arguments. Return one of the `exit_codes`. If the member stops
+    because of an error, ``on_error`` is called with the reason."""
     try:
         _start_failpoints()
         loaded = load_config(args, os.environ)

@@ -121,6 +121,12 @@ ROOT_COMMAND: Final = Command(
         ),
     ],
     commands=[
+        Command(
+            "accept-log-loss",
+            "Let a member start with an outdated log, after all members were rolled back together",
+            ".utl.salvage:run_accept_log_loss",
+            Flag("data-dir", STRING, "data directory of the stopped member"),
+        ),
         runner.COMPLETION_COMMAND,
         Command(
             "defrag",

@@ -41,8 +41,6 @@ from kvorum.member.server.cluster.storage_version import (
 )
 from kvorum.member.server.cluster.storage_version import detect_storage_version as version_of
 from kvorum.member.server.repair import datadir_manifest
-from kvorum.member.server.repair.applied_index_file import AppliedIndexFile
-from kvorum.member.server.repair.replace_db import read_applied_index
 from kvorum.member.snap.snapshotter import DB_SUFFIX
 from kvorum.member.wal.reader import find_latest_snapshot, read_log
 
@@ -154,13 +152,7 @@ def _convert_to_etcd(data_dir: Path, timeout: float) -> None:
             " Kvorum first, which repairs it or says what to do"
         )
     _check_etcd_database_is_not_newer(snap_dir, timeout)
-    applied_file = AppliedIndexFile(str(snap_dir.parent))
     with open_database_readonly(kvorum_db, timeout) as source:
-        if 0 < read_applied_index(kvorum_db) < applied_file.read_index():
-            raise CommandError(
-                f"the database is older than {applied_file.path}, which etcd would not know of."
-                " Start the member with Kvorum first, which repairs it or says what to do"
-            )
         for received in snap_dir.glob(f"*{DB_SUFFIX}"):
             # The member has received this file from a leader, but has not installed it yet. etcd
             # will do that.
@@ -178,7 +170,6 @@ def _convert_to_etcd(data_dir: Path, timeout: float) -> None:
         # etcd does not maintain the manifest, and its database is the current one from now on.
         # The deletion must be durable before the rename, or Kvorum's database would look lost.
         (snap_dir.parent / datadir_manifest.FILE_NAME).unlink(missing_ok=True)
-        applied_file.path.unlink(missing_ok=True)
         fsync_directory(snap_dir.parent)
         durable_rename(kvorum_db, backup_path)
     sys.stdout.write(

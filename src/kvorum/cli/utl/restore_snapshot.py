@@ -50,7 +50,6 @@ from kvorum.member.server.apply.meta_bucket import write_consistent_index
 from kvorum.member.server.errors import StartError
 from kvorum.member.server.repair.startup_check import (
     QUARANTINE_SUFFIX,
-    REJOIN_REQUEST_FILE,
     UNFINISHED_RESTORE_DIR,
 )
 from kvorum.member.snap.snapshotter import SnapshotFiles
@@ -174,9 +173,6 @@ def restore_data_dir(
         write_initial_wal(
             target.wal_dir or temp_dir / "wal", snap_dir, target.cluster, initial_members
         )
-        (target.data_dir / REJOIN_REQUEST_FILE).unlink(
-            missing_ok=True
-        )  # it was for the former member
         durable_rename(temp_dir, target.data_dir / "member")
     except BaseException:
         shutil.rmtree(temp_dir, ignore_errors=True)

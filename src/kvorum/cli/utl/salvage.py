@@ -1,4 +1,5 @@
-"""``salvage``, which lets a member start again by replacing or dropping its corrupt records."""
+"""The commands that let a member start again: ``salvage``, which replaces or drops its corrupt
+records, and ``accept-log-loss``."""
 
 from __future__ import annotations
 
@@ -21,31 +22,52 @@ from kvorum.member.membership import RaftCluster
 from kvorum.member.mvcc.integrity_checks import list_corrupt_revisions
 from kvorum.member.mvcc.revision import SCHEDULED_COMPACT_KEY, encode_rev_key, main_revision
 from kvorum.member.mvcc.store_reader import StoreReader
-from kvorum.member.server.repair.datadir_manifest import DataDirManifest, StorageFault
+from kvorum.member.server.repair.datadir_manifest import DataDirManifest
+from kvorum.member.server.repair.health import DataHealth, HealthEvent, HealthState
 from kvorum.member.server.repair.replace_db import write_records
+from kvorum.member.server.repair.startup_check import lock_database
 
 BACKUP_SUFFIX = ".before-salvage"
 
 
 def run_salvage(invocation: Invocation) -> int:
+    path = _find_database(invocation)
+    with translate_file_errors():
+        health = DataHealth(DataDirManifest(path.parent.parent))
+        is_corrupt = _has_corrupt_records(path)
+        if invocation["from"] and is_corrupt:
+            # This does not fix a suspect index, so clearing that fault takes another run.
+            result = _repair_records_from(path, Path(invocation["from"]))
+        else:
+            result = (_drop_corrupt_records if is_corrupt else _discard_suspect_index)(path, health)
+            if health.state is HealthState.SUSPECT:
+                health.manifest.update(last_scrub=0.0)
+                health.handle(HealthEvent.DATABASE_SALVAGED)
+    sys.stdout.write(f"{result}\n")
+    return 0
+
+
+def run_accept_log_loss(invocation: Invocation) -> int:
+    path = _find_database(invocation)
+    with translate_file_errors(), lock_database(path):
+        health = DataHealth(DataDirManifest(path.parent.parent))
+        was_lost = health.state is HealthState.LOG_LOST
+        health.handle(HealthEvent.LOG_LOSS_ACCEPTED)
+    sys.stdout.write(
+        "You can start the member again. It still refuses while another member remembers what it"
+        " has lost.\n"
+        if was_lost
+        else "No other member has reported that this one's log is outdated. Nothing was changed.\n"
+    )
+    return 0
+
+
+def _find_database(invocation: Invocation) -> Path:
     if not invocation["data-dir"]:
         raise UsageError('required flag(s) "data-dir" not set')
     path = get_snap_dir(Path(invocation["data-dir"])) / DB_FILE_NAME
     check_exists(path)
-    with translate_file_errors():
-        manifest = DataDirManifest(path.parent.parent)
-        is_corrupt = _has_corrupt_records(path)
-        if invocation["from"] and is_corrupt:
-            result = _repair_records_from(path, Path(invocation["from"]))
-        else:
-            result = (_drop_corrupt_records if is_corrupt else _discard_suspect_index)(
-                path, manifest
-            )
-        # Copying records does not fix a suspect index, so clearing that fault takes another run.
-        if manifest.data.fault == StorageFault.SUSPECT and not (invocation["from"] and is_corrupt):
-            manifest.update(fault=StorageFault.NONE, last_scrub=0.0)
-    sys.stdout.write(f"{result}\n")
-    return 0
+    return path
 
 
 def _has_corrupt_records(path: Path) -> bool:
@@ -60,9 +82,9 @@ def _has_corrupt_records(path: Path) -> bool:
     return False
 
 
-def _discard_suspect_index(path: Path, manifest: DataDirManifest) -> str:
+def _discard_suspect_index(path: Path, health: DataHealth) -> str:
     """Delete an index that may be wrong, and return a summary."""
-    if manifest.data.fault != StorageFault.SUSPECT:
+    if health.state is not HealthState.SUSPECT:
         return f"{path} has no damaged records. Nothing was changed."
     with closing(Backend(path)) as backend:
         backend.index_file.remove()
@@ -117,7 +139,7 @@ def _read_raw_records(path: Path, revisions: list[bytes]) -> dict[bytes, bytes]:
         raise CommandError(f"cannot read {path} as a member's database: {error}") from error
 
 
-def _drop_corrupt_records(path: Path, manifest: DataDirManifest) -> str:
+def _drop_corrupt_records(path: Path, health: DataHealth) -> str:
     """Delete the corrupt records, and return a summary."""
     with closing(Backend(path)) as backend:
         cluster, store = RaftCluster(0, MemberID(0), backend), StoreReader(backend)
@@ -125,10 +147,10 @@ def _drop_corrupt_records(path: Path, manifest: DataDirManifest) -> str:
         store.load_compaction_markers()
         shutil.copy(path, f"{path}{BACKUP_SUFFIX}")
         lost = list_corrupt_revisions(backend)
-        # The log would rebuild the database as it was, not as clients see it from now on.
-        manifest.update(log_is_complete=False)
+        # From the log, a new member would get the data as it was, not as clients see it from now.
+        health.manifest.update(log_is_complete=False)
         if has_peers := len(cluster.members) > 1:
-            manifest.update(fault=StorageFault.DIVERGED)
+            health.handle(HealthEvent.DIVERGENCE_CONFIRMED)
         backend.index_file.remove()
         backend.delete_revisions(lost)
         # Without this, a watch would skip the lost revisions without an error.

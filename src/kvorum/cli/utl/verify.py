@@ -24,7 +24,6 @@ from kvorum.cli.utl.verify_database import DatabaseVerifier
 from kvorum.cli.utl.verify_findings import VerifyFindings
 from kvorum.cli.utl.verify_wal import verify_snap_files, verify_wal
 from kvorum.common.stdio import escape_lines_for_terminal
-from kvorum.member.server.repair.applied_index_file import AppliedIndexFile
 
 
 def run_verify(invocation: Invocation) -> int:
@@ -49,10 +48,7 @@ def _verify_path(path: Path, wal_dir: str, timeout: float) -> list[VerifyFinding
     database = DatabaseVerifier(resolve_database_path(path), timeout)
     if not path.is_dir():
         return [database.findings]
-    ever_applied = AppliedIndexFile(str(get_snap_dir(path).parent)).read_index()
-    log = verify_wal(
-        Path(wal_dir) if wal_dir else get_wal_dir(path), database.applied_index, ever_applied
-    )
+    log = verify_wal(Path(wal_dir) if wal_dir else get_wal_dir(path), database.applied_index)
     return [database.findings, log, verify_snap_files(get_snap_dir(path))]
 
 

@@ -17,9 +17,9 @@ from kvorum.member.wal.segment_names import list_segments
 from kvorum.member.wal.snapshot_record import SnapshotRecord
 
 
-def verify_wal(directory: Path, applied: int | None, ever_applied: int = 0) -> VerifyFindings:
+def verify_wal(directory: Path, applied: int | None) -> VerifyFindings:
     """Check a log. ``applied`` is the last entry that was applied to the database, if it is
-    known, and ``ever_applied`` the one in the member's `AppliedIndexFile`."""
+    known."""
     findings = VerifyFindings(directory)
     scanner = _WALScanner()
     torn_notice = ""
@@ -39,11 +39,6 @@ def verify_wal(directory: Path, applied: int | None, ever_applied: int = 0) -> V
     )
     if findings.is_intact and applied is not None:
         _compare_wal_with_database(findings, directory, scanner.last, applied)
-    if findings.is_intact and ever_applied > scanner.last:
-        findings.add_problem(
-            f"the log ends at entry {scanner.last}, but entry {ever_applied} was applied",
-            f"all writes after entry {scanner.last}",
-        )
     return findings
 
 

@@ -93,19 +93,15 @@ class Backend(BackendReader):
 
     The owner can set these hooks:
         pre_commit: called right before a commit takes the pending writes. It can add more.
-        on_write: called with the content of each commit once it is on disk, in the thread that
-        has written it.
         on_commit: called after each commit, when `size` may have changed.
         on_replace: called by `replace` in the same step in which reads start to see the new
         content, so that nothing cached from the old content is used with the new.
         on_fatal: called with an error after which the member must stop: a `CommitError`, after
         which nothing is committed any more, or a `CorruptIndexFileError`.
         on_corruption: called with each error that a read is about to raise because of corruption.
-            Any
-        thread may call it.
+        Any thread may call it.
         wait_for_repair: waits until corrupt records can be read. Raises errors.CorruptRecord if
-            they
-        cannot be repaired.
+        they cannot be repaired.
         on_change: called before a row of a bucket other than ``key`` changes, with the bucket, the
         key, and the new value or None.
         observe_duration: called with the name of an operation (``commit``, ``defrag``, ``hash``,
@@ -127,7 +123,6 @@ class Backend(BackendReader):
         `Database` explains ``synced``, and the kinds of DatabaseOpenError that this raises.
         """
         self.pre_commit: Callable[[], None] = _noop
-        self.on_write: Callable[[CommitBatches], None] = _noop
         self.on_commit: Callable[[], None] = _noop
         self.on_replace: Callable[[], None] = _noop
         self.on_fatal: Callable[[BackendError], None] = _noop

@@ -47,14 +47,12 @@ class Bucket(StrEnum):
 
 INDEX_OWNER_KEY: Final = b"kvorumIndexOwner"
 """The key in bucket ``meta`` that identifies the index file of the database."""
-PENDING_MEMBER_KEY: Final = b"kvorumPendingMember"
-"""The key in bucket ``meta`` for `RaftCluster.pending_replacement`."""
 RECORD_CHECKSUM_KEY: Final = b"kvorumRecordSum"
 """The key in bucket ``meta`` for the checksum by which members compare the records they have
 written."""
 HISTORY_ID_KEY: Final = b"kvorumHistory"
 """The key in bucket ``meta`` that tells the histories before and after a restore apart."""
-KVORUM_META_KEYS: Final = (HISTORY_ID_KEY, INDEX_OWNER_KEY, PENDING_MEMBER_KEY, RECORD_CHECKSUM_KEY)
+KVORUM_META_KEYS: Final = (HISTORY_ID_KEY, INDEX_OWNER_KEY, RECORD_CHECKSUM_KEY)
 """The only keys that etcd's buckets do not have. They are excluded from hashes, and from files for
 etcd."""
 

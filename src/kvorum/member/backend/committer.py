@@ -230,9 +230,7 @@ class Committer:
     def _make_write_job(self) -> Callable[[], DatabaseSizes]:
         """Return a function that writes the current batches, in any thread."""
         backend = self._backend
-        return partial(
-            _write_commit, backend.database, self._batches, backend.commit_delay, backend.on_write
-        )
+        return partial(_write_commit, backend.database, self._batches, backend.commit_delay)
 
     def _on_write_done(self, result: DatabaseSizes | BaseException) -> None:
         """Handle the end of a commit.
@@ -304,12 +302,7 @@ class Committer:
             self._on_write_done(self._try_write())
 
 
-def _write_commit(
-    database: Database,
-    batches: CommitBatches,
-    delay: float,
-    on_write: Callable[[CommitBatches], None],
-) -> DatabaseSizes:
+def _write_commit(database: Database, batches: CommitBatches, delay: float) -> DatabaseSizes:
     """Write one commit after ``delay`` seconds, which come from failpoints on the event loop.
 
     The failpoints have the same names as in etcd, which starts a transaction as soon as the last
@@ -325,7 +318,6 @@ def _write_commit(
     sizes = database.write(batches)
     if failpoint.active:
         failpoint.hit("afterCommit")
-    on_write(batches)
     return sizes
 
 

@@ -33,6 +33,8 @@ EXIT_CORRUPT: Final = 3
 """The exit code of a checking process that has found corruption."""
 EXIT_WRONG_CHECKSUM: Final = 4
 """The exit code if the only corruption is in rows whose checksums show it."""
+EXIT_BAD_PAGES: Final = 5
+"""The exit code of a scrub if the pages do not add up."""
 CRASH_EXIT_CODES: Final = (-signal.SIGABRT, -signal.SIGBUS, -signal.SIGSEGV, -signal.SIGFPE)
 """The exit codes of a process that LMDB has crashed. Other signals say nothing about the file."""
 _CHUNK_ROWS: Final = 64

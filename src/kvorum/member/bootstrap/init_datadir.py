@@ -25,7 +25,6 @@ from kvorum.member.server.bootstrap_result import (
     MemberDirectories,
     open_backend,
 )
-from kvorum.member.server.repair.applied_index_file import AppliedIndexFile
 from kvorum.member.server.repair.datadir_manifest import DataDirManifest
 from kvorum.member.server.repair.force_new_cluster_guard import record_force_new_cluster_flag
 from kvorum.member.snap.snapshotter import SnapshotFiles
@@ -70,12 +69,8 @@ def init_data_dir(
         # complete.
         backend = open_backend(config, loop, directories.snap, manifest)
         stack.callback(backend.close)
-        AppliedIndexFile(config.member_dir).path.unlink(
-            missing_ok=True
-        )  # it describes an earlier log
-        record_force_new_cluster_flag(
-            config
-        )  # before the log, or the next start would obey the flag
+        # This comes before the log, or the next start would obey the flag.
+        record_force_new_cluster_flag(config)
         wal = WAL.create(
             directories.wal, metadata.SerializeToString(), unsafe_no_fsync=config.unsafe_no_fsync
         )
@@ -83,9 +78,8 @@ def init_data_dir(
         manifest.update(
             member_id=identity.member,
             cluster_id=identity.cluster,
-            joined=not identity.initial_members,
+            peer_urls=[url for other in identity.remotes for url in other.peer_urls] or None,
             log_is_complete=True,
-            max_learners=[config.max_learners],
             last_scrub=time.time(),  # there is nothing to scrub yet
         )
         storage = write_initial_entries(wal, identity.initial_members)

@@ -40,7 +40,6 @@ from kvorum.member.server.errors import (
     ClusterJoinError,
     LogLossError,
 )
-from kvorum.member.server.repair.startup_check import is_rejoining
 
 MEMBERS_TIMEOUT_SECONDS: Final = 10.0
 """Timeout in seconds for each request for the member list."""
@@ -70,11 +69,7 @@ async def join_existing_cluster(
     # The operator has added this member before starting it, so it is on the list.
     others = [member for member in running.members if member.id != local]
     queries = PeerQueryClient(http, config.request_timeout)
-    # A downgrade keeps new members of this release out, but not one that is being repaired.
-    is_new = not is_rejoining(config)
-    downgrading = (
-        is_new and _others_have_quorum(running, others) and await queries.is_downgrading(others)
-    )
+    downgrading = _others_have_quorum(running, others) and await queries.is_downgrading(others)
     if not await _is_cluster_version_compatible(
         others, queries, *_allowed_version_range(downgrading)
     ):

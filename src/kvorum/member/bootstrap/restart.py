@@ -40,37 +40,36 @@ from kvorum.member.server.bootstrap_result import (
 )
 from kvorum.member.server.errors import (
     TOO_MANY_LEARNERS_TEXT,
-    AlreadyBootstrappedError,
     BadDataDirectoryError,
     LogDatabaseMismatchError,
     LogLossError,
     UnusableDatabaseError,
 )
-from kvorum.member.server.repair.applied_index_file import AppliedIndexFile, check_log_not_truncated
 from kvorum.member.server.repair.cluster_lineage import (
     check_applied_entry_matches_log,
     check_origin_matches_log,
 )
-from kvorum.member.server.repair.datadir_manifest import DataDirManifest, StorageFault
+from kvorum.member.server.repair.datadir_manifest import DataDirManifest
 from kvorum.member.server.repair.force_new_cluster_guard import (
     record_force_new_cluster_flag,
     should_force_new_cluster,
 )
+from kvorum.member.server.repair.health import DataHealth, HealthEvent
 from kvorum.member.server.repair.startup_check import (
-    check_log_is_not_lost,
     check_member_identity,
+    has_content,
     wrap_corruption_errors,
 )
 from kvorum.member.server.snapshots.bolt_import import (
     BOLT_FILE_NAME,
     convert_if_bolt,
     import_bolt_database,
+    retire_bolt_database,
 )
 from kvorum.member.snap.snapshotter import TEMPORARY_PREFIX, SnapshotFiles
 from kvorum.member.snap.wal_loader import open_wal_at_latest_snapshot
-from kvorum.member.wal.errors import SegmentLockedError, WALError
-from kvorum.member.wal.log import WAL, open_log
-from kvorum.member.wal.reader import INITIAL_SNAPSHOT, ReadResult, verify_complete_history
+from kvorum.member.wal.log import WAL
+from kvorum.member.wal.reader import INITIAL_SNAPSHOT, ReadResult
 from kvorum.member.wal.snapshot_record import SnapshotRecord
 from kvorum.net.urls import urls_to_strings
 from kvorum.pb import etcdserverpb as pb
@@ -119,7 +118,7 @@ async def restart_from_data_dir(
         was_installed = await _finish_snapshot_install(files)
         cluster = _load_membership(config, files)
         applied, term = _read_applied_index_and_term(files)
-        _check_log_matches_database(config, files, applied)
+        _check_log_matches_database(files, applied)
         check_member_identity(config, cluster)
         remotes: Sequence[ClusterMember] = ()
         # The first entries count only together with the hard state, which is written after them.
@@ -129,20 +128,16 @@ async def restart_from_data_dir(
             EMPTY_HARD_STATE,
         )
         is_forced = should_force_new_cluster(config) and not is_empty
-        if not is_forced:
-            check_log_is_not_lost(manifest)
         if is_empty:
             storage, remotes = await _resume_first_start(config, files, cluster, resolve_identity)
         else:
             storage = _build_raft_storage(config, files, cluster, applied, is_forced=is_forced)
-        manifest.update(
-            member_id=cluster.local,
-            cluster_id=cluster.id,
-            # --force-new-cluster accepts the loss of log entries.
-            fault=StorageFault.NONE,
-            was_forced=is_forced or manifest.data.was_forced,
-            max_learners=sorted({*(manifest.data.max_learners or ()), config.max_learners}),
-        )
+        if is_forced:
+            DataHealth(manifest).handle(HealthEvent.LOG_LOSS_ACCEPTED)
+        if files.was_converted:
+            manifest.update(log_is_complete=files.snapshot == INITIAL_SNAPSHOT)
+        manifest.update(member_id=cluster.local, cluster_id=cluster.id)
+        retire_bolt_database(directories.snap)
         if was_installed:
             # Until the manifest was updated, a failure would have discarded the converted copy.
             files.snapshots.delete_dbs_before(files.snapshot.index + 1)
@@ -168,7 +163,6 @@ async def restart_from_data_dir(
         term=term,
         snapshot_index=files.snapshot.index,
         remotes=remotes,
-        was_converted=files.was_converted,
         removed_by_log=find_removed_members(_unapplied_committed_entries(storage, applied)),
     )
 
@@ -200,37 +194,18 @@ async def _open_data_dir(
         stack.push(lambda _type, error, _trace: _discard_converted_copy(database, sources, error))
         # In a thread, because this takes a few seconds per gigabyte.
         await run_in_thread_to_completion(import_bolt_database, bolt_database, database)
-    elif not database.exists():
-        raise UnusableDatabaseError(f"the database {database} is missing")
+    elif not has_content(database):
+        raise UnusableDatabaseError(f"the database {database} is missing or empty")
     # Otherwise, the database comes first, because its lock also keeps other processes away from
     # the other files.
     backend = open_backend(config, loop, directories.snap, manifest)
     stack.callback(backend.close)
     if not needs_conversion:
-        with wrap_corruption_errors(backend):
-            is_empty = not read_consistent_index(backend)[0]
-        if is_empty and manifest.data.can_replay_log(config.max_learners):
-            wal, log, snapshot = _open_wal_from_start(directories.wal, database, no_fsync=no_fsync)
-        else:
-            wal, log, snapshot = open_wal_at_latest_snapshot(
-                directories.wal, snapshots, no_fsync=no_fsync
-            )
+        wal, log, snapshot = open_wal_at_latest_snapshot(
+            directories.wal, snapshots, no_fsync=no_fsync
+        )
         stack.callback(wal.close)
     return _OpenedStorageFiles(backend, wal, log, snapshot, snapshots, manifest, needs_conversion)
-
-
-def _open_wal_from_start(
-    wal_path: Path, database: Path, *, no_fsync: bool
-) -> tuple[WAL, ReadResult, SnapshotRecord]:
-    """Open the log at its first entry, to fill an empty database. Raises UnusableDatabaseError."""
-    try:
-        verify_complete_history(wal_path)
-        return *open_log(wal_path, INITIAL_SNAPSHOT, unsafe_no_fsync=no_fsync), INITIAL_SNAPSHOT
-    except SegmentLockedError:
-        raise
-    except WALError as error:
-        reason = f"the database {database} is empty, and cannot be rebuilt from the log: {error}"
-        raise UnusableDatabaseError(reason) from error
 
 
 def _unapplied_committed_entries(storage: MemoryStorage, applied: Index) -> list[Entry]:
@@ -334,9 +309,7 @@ def _discard_converted_copy(
         fsync_directory(database.parent)
 
 
-def _check_log_matches_database(
-    config: ServerConfig, files: _OpenedStorageFiles, applied: Index
-) -> None:
+def _check_log_matches_database(files: _OpenedStorageFiles, applied: Index) -> None:
     """Raise BadDataDirectoryError unless the last applied entry is between the snapshot and the end
     of the log.
 
@@ -358,7 +331,6 @@ def _check_log_matches_database(
             f"the log ends at entry {last_index}, but the database contains the result of entry"
             f" {applied}: the log was truncated, or belongs to another database"
         )
-    check_log_not_truncated(last_index, files.manifest, AppliedIndexFile(config.member_dir))
     if applied > snapshot_index:
         with wrap_corruption_errors(files.backend):
             check_applied_entry_matches_log(
@@ -388,9 +360,9 @@ def _check_log_matches_database(
             f"the database {path} ends at entry {applied}, before the snapshot at entry"
             f" {snapshot_index}"
         )
-    # The log starts at entry 1 even if the member's initial data came from a backup.
-    can_replay = files.manifest.data.can_replay_log(config.max_learners)
-    if commit and not (applied or files.was_converted or can_replay):
+    # A new member may have been killed before its first commit. But the log also starts at entry 1
+    # if the member's initial data came from a backup.
+    if commit and not (applied or files.was_converted or files.manifest.data.log_is_complete):
         raise UnusableDatabaseError(f"the database {path} is empty")
 
 
@@ -403,13 +375,10 @@ async def _resume_first_start(
     """Write the first entries, because the first start was interrupted before it did so. A member
     that joins a cluster writes none: its log stays empty until the leader sends entries."""
     files.manifest.update(log_is_complete=True)
-    # A rejoining member still has the flags of its first start.
-    if not config.is_new_cluster or files.manifest.data.joined:
+    # Only a member that has joined knows of peers by now. Its flags may have changed since.
+    if not config.is_new_cluster or files.manifest.data.peer_urls:
         return MemoryStorage(), []
-    try:
-        identity = await resolve_identity()
-    except AlreadyBootstrappedError as error:
-        raise LogLossError(f"the log is empty, but {error}") from error
+    identity = await resolve_identity()
     # The ids are computed from the flags, and the log already contains those of the first start.
     if (identity.member, identity.cluster) != (cluster.local, cluster.id):
         raise BadDataDirectoryError(

@@ -9,10 +9,8 @@ from __future__ import annotations
 
 import asyncio
 import os
-import time
 from pathlib import Path
 
-from kvorum.common.fsync import fsync_directory
 from kvorum.common.log import get_logger
 from kvorum.config import ServerConfig
 from kvorum.member.backend import DB_FILE_NAME
@@ -26,17 +24,18 @@ from kvorum.member.server.bootstrap_result import (
     make_missing_wal_error,
 )
 from kvorum.member.server.errors import (
-    AlreadyBootstrappedError,
     BadDataDirectoryError,
     LogLossError,
 )
-from kvorum.member.server.repair.datadir_manifest import DataDirManifest, StorageFault
-from kvorum.member.server.repair.force_new_cluster_guard import warn_if_force_flag_ignored
+from kvorum.member.server.repair.datadir_manifest import DataDirManifest, ManifestData
+from kvorum.member.server.repair.force_new_cluster_guard import (
+    should_force_new_cluster,
+    warn_if_force_flag_ignored,
+)
+from kvorum.member.server.repair.health import DataHealth, HealthState
 from kvorum.member.server.repair.startup_check import (
-    REJOIN_REQUEST_FILE,
-    check_log_is_usable,
-    check_restore_is_finished,
-    undo_unfinished_rebuild,
+    check_no_files_were_moved,
+    find_directory_manager,
 )
 from kvorum.member.server.snapshots.bolt_import import BOLT_FILE_NAME
 from kvorum.member.wal.segment_names import wal_exists
@@ -64,17 +63,18 @@ async def bootstrap(
         WALError, BackendError: a file cannot be opened, is corrupt, or is in use.
     """
     _reject_managed_directory(config)
-    check_restore_is_finished(config)
+    check_no_files_were_moved(config)
     directories = MemberDirectories.create(config)
     manifest = DataDirManifest(Path(config.member_dir))
     warn_if_force_flag_ignored(config)
-    check_log_is_usable(config, manifest)
-    undo_unfinished_rebuild(directories.snap / DB_FILE_NAME, directories.wal, manifest)
 
     async def resolve_identity() -> BootstrapMembership:
         return await _resolve_identity(config, http, resolver or DnsResolver())
 
     if wal_exists(directories.wal):
+        is_lost = DataHealth(manifest).state is HealthState.LOG_LOST
+        if is_lost and not should_force_new_cluster(config):
+            raise LogLossError("the log has lost votes or entries that other members had received")
         # A discovery token that was left in the flags is harmless, but its lack of effect may
         # surprise the operator.
         if config.discovery_endpoints:
@@ -98,39 +98,23 @@ async def bootstrap(
         # Check this first, because the cluster would only report that it already knows this member.
         if has_applied_entries(directories.snap / DB_FILE_NAME):
             raise make_missing_wal_error(directories.snap / DB_FILE_NAME, directories.wal)
-        if manifest.data.member_id:
+        former_id = manifest.data.member_id
+        identity = None if former_id and config.is_new_cluster else await resolve_identity()
+        # Only the manifest is left. That is fine if the member has been replaced.
+        if identity is None or identity.member == former_id:
             raise LogLossError(
                 f"the member has lost both its database and its log in {directories.wal}"
             )
-        try:
-            cluster = await resolve_identity()
-        except AlreadyBootstrappedError:
-            lg.error(
-                "this member has run before, but its data directory is empty. If the data is lost,"
-                " start it with --initial-cluster-state=existing, and the others will replace it",
-                data_dir=config.data_dir,
-            )
-            raise
-        booted = init_data_dir(config, loop, directories, cluster, manifest=manifest)
-        _clear_rejoin_request(config, manifest)
+        manifest.update(**ManifestData()._asdict())
+        booted = init_data_dir(config, loop, directories, identity, manifest=manifest)
     return booted
-
-
-def _clear_rejoin_request(config: ServerConfig, manifest: DataDirManifest) -> None:
-    """Delete the rejoin request, now that the new member has a log."""
-    request_path = Path(config.data_dir) / REJOIN_REQUEST_FILE
-    if request_path.exists():
-        manifest.update(last_fault=StorageFault.LOG_LOST, last_repair=time.time(), is_copy=True)
-        request_path.unlink()
-        fsync_directory(request_path.parent)
 
 
 def _reject_managed_directory(config: ServerConfig) -> None:
     """Raise BadDataDirectoryError for a directory of ``kvorum up`` or ``embed.join``. Their data is
     one level deeper, and a new, empty member would make it look lost."""
     directory = Path(config.data_dir)
-    if os.path.exists(directory / "kvorumctl.env") and not os.path.exists(config.member_dir):
-        owner = "embed.join" if os.path.exists(directory / "copy.json") else "`kvorum up`"
+    if (owner := find_directory_manager(directory)) and not os.path.exists(config.member_dir):
         raise BadDataDirectoryError(
             f"{directory} belongs to {owner}: start its member with {owner}, or choose a different"
             " data directory"

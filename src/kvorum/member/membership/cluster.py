@@ -6,7 +6,6 @@ Every change comes from the raft log, so all members have the same list at the s
 from __future__ import annotations
 
 from collections.abc import Container, Iterable
-from typing import Final
 
 from kvorum.common import errors
 from kvorum.common.gocompat.json import encode_go_json, parse_json
@@ -14,9 +13,6 @@ from kvorum.common.types import BucketStore, MemberID
 from kvorum.member.membership.cluster_version import MAX_SUPPORTED_VERSION, parse_version
 from kvorum.member.membership.member import ClusterMember
 from kvorum.version import ETCD_VERSION
-
-_PENDING_MEMBER_KEY: Final = b"kvorumPendingMember"
-"""`kvorum.member.backend.bucket.PENDING_MEMBER_KEY`."""
 
 
 class UnsupportedClusterVersionError(ValueError):
@@ -48,9 +44,6 @@ class RaftCluster:
 
     IDs in ``removed`` are never added again, because a removed member that is still running must
     not rejoin.
-
-    ``pending_replacement`` is a member that has yet to be added to replace one that was just
-    removed. Any other membership change cancels this.
     """
 
     def __init__(
@@ -61,7 +54,6 @@ class RaftCluster:
         self.max_learners = max_learners
         self.members: dict[MemberID, ClusterMember] = {}
         self.removed: set[MemberID] = set()
-        self.pending_replacement: ClusterMember | None = None
         self.version = ""
         self.downgrade_target = ""
         self._backend = backend
@@ -80,11 +72,6 @@ class RaftCluster:
         # The keys are IDs in hex, as in etcd. The values have no meaning.
         for key, _ in self._backend.range("members_removed", b"", None):
             self.removed.add(MemberID(int(key, 16)))
-        pending = self._backend.get("meta", _PENDING_MEMBER_KEY)
-        # Restoring from this database starts a new cluster, which has no removed members.
-        self.pending_replacement = (
-            ClusterMember.from_json(pending) if pending and self.removed else None
-        )
         version = (self._backend.get("cluster", b"clusterVersion") or b"").decode()
         # Check the version before using it, because a member that is too old must not start.
         if version:
@@ -227,14 +214,6 @@ class RaftCluster:
         self._backend.delete("members", _encode_member_key(member))
         # This is etcd's value. Only the key matters.
         self._backend.put("members_removed", _encode_member_key(member), b"removed")
-
-    def set_pending_replacement(self, member: ClusterMember | None) -> None:
-        """Store ``pending_replacement``. Call this after every membership change."""
-        if member is not None:
-            self._backend.put("meta", _PENDING_MEMBER_KEY, member.to_json())
-        elif self._backend.get("meta", _PENDING_MEMBER_KEY) is not None:
-            self._backend.delete("meta", _PENDING_MEMBER_KEY)
-        self.pending_replacement = member
 
     def set_attributes(self, member: MemberID, name: str, client_urls: Iterable[str]) -> None:
         """Store the name and client URLs that a member has published.

@@ -49,21 +49,9 @@ def make_update_change(member: ClusterMember) -> ConfChange:
     return ConfChange(ConfChangeType.UPDATE_NODE, member.id, member.to_json())
 
 
-def make_remove_change(member: MemberID, replacement: ClusterMember | None = None) -> ConfChange:
-    """Return the change that removes a member. A ``replacement`` is added by a later change, and is
-    recorded until then. etcd ignores the context of a removal."""
-    context = b"" if replacement is None else replacement.to_json()
-    return ConfChange(ConfChangeType.REMOVE_NODE, member, context)
-
-
-def parse_replacement_member(change: ConfChange) -> ClusterMember | None:
-    """Return the member that is meant to replace the one that a change removes, if any."""
-    if change.type is not ConfChangeType.REMOVE_NODE or not change.context:
-        return None
-    try:
-        return ClusterMember.from_json(change.context)
-    except ValueError:
-        return None
+def make_remove_change(member: MemberID) -> ConfChange:
+    """Return the change that removes a member."""
+    return ConfChange(ConfChangeType.REMOVE_NODE, member, b"")
 
 
 def is_promotion(change: ConfChange) -> bool:

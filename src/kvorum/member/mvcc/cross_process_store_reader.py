@@ -65,8 +65,10 @@ class CrossProcessStoreReader:
                 break
             store.reader.end_read()
         disk = None if tables is None else DiskIndex(tables)
+        # A file has no checkpoint until its first write is complete, and is not used until then.
         if version == self._index_version:
-            store.index.disk = disk  # the same content in another transaction
+            if store.index.disk is not None:
+                store.index.disk = disk  # the same content in another transaction
             self._replay_new_records(store.index)
         else:
             checkpoints = [] if disk is None else disk.read_checkpoints()

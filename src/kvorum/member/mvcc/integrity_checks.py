@@ -9,11 +9,10 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from typing import Final
-from zlib import crc32
 
 from kvorum.common.types import RevKey
 from kvorum.member.backend.reader import BackendReader
-from kvorum.member.mvcc.index.layered_index import OPEN_RANGE_END, IndexMismatchError
+from kvorum.member.mvcc.index.layered_index import IndexMismatchError
 from kvorum.member.mvcc.kv_codec import decode_key, decode_lease_id
 from kvorum.member.mvcc.revision import is_valid_next_revision, main_revision
 from kvorum.member.mvcc.store_reader import StoreReader
@@ -31,19 +30,6 @@ def iter_corrupt_revisions(reader: BackendReader) -> Iterator[list[bytes]]:
 def list_corrupt_revisions(reader: BackendReader) -> list[bytes]:
     """Return all results of `iter_corrupt_revisions` at once."""
     return [rev for revisions in iter_corrupt_revisions(reader) for rev in revisions]
-
-
-def compute_content_checksum(store: StoreReader) -> int:
-    """Return a checksum of all records that a client can read, at any revision. It does not depend
-    on how far a compaction has progressed. This blocks. Raises CorruptDatabaseError,
-    CorruptRecordError."""
-    oldest, checksum = max(store.compact_rev, 1), 0
-    for revs in store.iter_revision_batches(b"\0", OPEN_RANGE_END, oldest, ROWS_PER_STEP):
-        for rev in revs:
-            checksum = crc32(store.reader.get_revisions_uncached([rev])[0], checksum)
-    for _, _, record, _ in store.history(oldest + 1, store.rev):
-        checksum = crc32(record, checksum)
-    return checksum
 
 
 def _iter_committed_revisions(reader: BackendReader) -> Iterator[list[bytes]]:

@@ -22,8 +22,8 @@ from kvorum.member.membership import ClusterMember, RaftCluster
 from kvorum.member.raft.storage import MemoryStorage
 from kvorum.member.raft.types import NO_INDEX, NO_TERM
 from kvorum.member.server.errors import BadDataDirectoryError, LogLossError, UnusableDatabaseError
-from kvorum.member.server.repair.applied_index_file import AppliedIndexFile
 from kvorum.member.server.repair.datadir_manifest import DataDirManifest
+from kvorum.member.server.repair.health import DataHealth
 from kvorum.member.server.repair.startup_check import (
     check_database_files,
     remove_unclean_shutdown_marker,
@@ -43,9 +43,9 @@ class BootState:
     contains the entries after it, which are applied (again) once they are known to be committed.
     ``snapshot_index`` is that of the snapshot at the start of the log, and never exceeds
     ``applied``. ``remotes`` are the members of a cluster that this member joins. The transport
-    connects to them before the member list arrives through the log. ``was_converted`` is whether
-    an etcd data directory was converted at startup. ``removed_by_log`` are the members that
-    committed entries remove, as after ``--force-new-cluster``, even if ``cluster`` still has them.
+    connects to them before the member list arrives through the log. ``removed_by_log`` are the
+    members that committed entries remove, as after ``--force-new-cluster``, even if ``cluster``
+    still has them.
     """
 
     cluster: RaftCluster
@@ -58,7 +58,6 @@ class BootState:
     applied: Index = NO_INDEX
     term: Term = NO_TERM
     snapshot_index: Index = NO_INDEX
-    was_converted: bool = False
     removed_by_log: frozenset[MemberID] = frozenset()
 
 
@@ -136,7 +135,7 @@ def open_backend(
     or `BackendError`."""
     path = snap_dir / DB_FILE_NAME
     # Check before reading anything, because LMDB may crash the process on a corrupt page.
-    check_database_files(path, manifest)
+    check_database_files(path, DataHealth(manifest))
     try:
         backend = Backend(
             path,
@@ -151,7 +150,6 @@ def open_backend(
         if isinstance(error, CorruptDatabaseError):
             raise UnusableDatabaseError(str(error)) from error
         raise
-    backend.on_write = AppliedIndexFile(config.member_dir).write_index
     return backend
 
 

@@ -41,6 +41,8 @@ from kvorum.member.server.observability.apply_metrics import ApplyMetricsRecorde
 from kvorum.member.server.observability.slow_requests import SlowRequestLogger
 from kvorum.member.server.observability.slow_steps import SlowStepTracker
 from kvorum.member.server.observability.watch_latency import InstrumentedWatchHub
+from kvorum.member.server.repair.cluster_lineage import ClusterLineageTracker
+from kvorum.member.server.repair.log_loss import AckTracker
 from kvorum.member.server.repair.metadata_bucket_digest import BackendTableDigestTracker
 from kvorum.member.server.repair.record_repair import RecordRepairer
 from kvorum.member.server.repair.service import RepairService
@@ -82,6 +84,8 @@ class ConsensusComponents(NamedTuple):
     reads: LinearizableReadQueue
     applier: Applier
     raft: RaftNode
+    acks: AckTracker
+    lineage: ClusterLineageTracker
 
 
 class PeerComponents(NamedTuple):

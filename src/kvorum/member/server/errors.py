@@ -49,23 +49,28 @@ class DivergedDatabaseError(CorruptDatabaseError):
     """Raised when a running member finds that its data differs from that of the majority."""
 
 
-class RebuildLogIncompleteError(CorruptDatabaseError):
-    """Raised when a database that is being rebuilt turns out to lack data that predates the log."""
+class UnverifiedDatabaseError(CorruptDatabaseError):
+    """Raised when a running member sees signs of damage that it can only check on closed files."""
 
 
 class LogLossError(BadDataDirectoryError):
     """Raised when the log lacks entries that this member has acknowledged."""
 
 
-class RolledBackLogError(LogLossError):
-    """Raised when only the `AppliedIndexFile` shows that the log has lost its end."""
-
-
 class LogDatabaseMismatchError(LogLossError):
     """Raised when the log and the database belong to different histories."""
 
 
+class BadInitialClusterError(StartError):
+    """Raised when the flags do not describe a cluster that this member could start."""
+
+
+class AlreadyBootstrappedError(BadInitialClusterError):
+    """Raised when the cluster knows this member, although its directory is empty."""
+
+
 LOG_LOSS_ERRORS: Final = (
+    AlreadyBootstrappedError,
     CorruptLogError,
     MissingSegmentError,
     LogNotFoundError,
@@ -76,14 +81,6 @@ LOG_LOSS_ERRORS: Final = (
 )
 """The startup errors that mean that the log may lack something that this member has
 acknowledged."""
-
-
-class BadInitialClusterError(StartError):
-    """Raised when the flags do not describe a cluster that this member could start."""
-
-
-class AlreadyBootstrappedError(BadInitialClusterError):
-    """Raised when the cluster knows this member, although its directory is empty."""
 
 
 class ClusterJoinError(StartError):

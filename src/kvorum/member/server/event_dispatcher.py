@@ -31,6 +31,7 @@ from kvorum.member.server.components import ServerComponents
 from kvorum.member.server.consensus.applied_feed import AppliedBatch, AppliedBatchFeed
 from kvorum.member.server.errors import BadDataDirectoryError, MemberRemovedError
 from kvorum.member.server.observability.slow_steps import MIN_STEP_SECONDS
+from kvorum.member.server.repair.health import DataHealth, HealthEvent
 from kvorum.member.server.snapshots.snapshotter import MEMORY_SNAPSHOT_COUNT
 from kvorum.member.server.task_manager import TaskManager
 from kvorum.member.wal.log import WriteSyncDurations
@@ -55,13 +56,15 @@ class ServerEventDispatcher:
     reported until `attach_components` has been called.
 
     The functions in ``leader_listeners`` are called when the leader changes or is lost. Those in
-    ``sync_listeners`` are called with the duration of each WAL sync, in seconds.
+    ``sync_listeners`` are called with the duration of each WAL sync, in seconds. Those in
+    ``repair_listeners`` are called like `on_record_repaired`.
     """
 
     tasks: TaskManager
     failure: asyncio.Future[BaseException]
     """Receives the reason when the member cannot continue: a failure of the log, of the database,
     or while applying an entry."""
+    health: DataHealth
     disk_metrics: DiskMetrics
     clock: Callable[[], float]
     """Returns monotonic time, in seconds."""
@@ -72,6 +75,7 @@ class ServerEventDispatcher:
         self.feed = AppliedBatchFeed(self.report_error)
         self.leader_listeners: list[Callable[[], None]] = []
         self.sync_listeners: list[Callable[[float], None]] = []
+        self.repair_listeners: list[Callable[[int, str], None]] = []
         self._last_leader = NONE
         self._leaderless_since = self.clock()
         # The last applied entry and the configuration that the current commit writes to disk.
@@ -93,7 +97,7 @@ class ServerEventDispatcher:
     def on_fatal_error(self, error: BaseException) -> None:
         """Stop the member: after this error, nothing may be acknowledged."""
         if not self.failure.done():
-            error = self._repair.manifest.record_failure(error)
+            error = self.health.record_failure(error)
             lg.error(FAILURE_MESSAGE, error=str(error))
             self._stop_serving()
             self.failure.set_result(error)
@@ -125,7 +129,7 @@ class ServerEventDispatcher:
         self._consensus.proposer.close(errors.Stopped)
         self._consensus.reads.close(errors.Stopped)
         self._consensus.raft.stop()
-        self._repair.stop()
+        self.health.handle(HealthEvent.MEMBER_STOPPED)
 
     # Leaders
 
@@ -220,6 +224,21 @@ class ServerEventDispatcher:
         """Handle an entry that cannot be applied until some records are repaired."""
         self._repair.on_apply_blocked(error)
 
+    def on_record_repaired(self, revision: int, source: str) -> None:
+        """Handle a record that was replaced with a copy from the member named ``source``."""
+        for listener in self.repair_listeners:
+            listener(revision, source)
+
+    # Other members
+
+    def on_peer_connected(self, member: MemberID, urls: Sequence[str]) -> None:
+        """Handle a request from a member with this cluster's ID, and the URLs that it announces."""
+        self._repair.on_peer_connected(member, urls)
+
+    def on_snapshot_failed(self) -> None:
+        """Handle a snapshot that was not delivered. The receiver may have found it damaged."""
+        self._repair.scrubber.requested.set()
+
     # The backend
 
     def _should_pause_apply(self) -> bool:
@@ -260,7 +279,7 @@ class ServerEventDispatcher:
         if applier.index:
             write_consistent_index(backend, applier.index, applier.term)
             self._repair.checkpoints.save_checksum()
-            self._repair.lineage.save()
+            self._consensus.lineage.save()
         if applier.conf_changed:
             write_conf_state(backend, applier.conf_state)
             applier.conf_changed = False
@@ -290,7 +309,7 @@ class ServerEventDispatcher:
     def save_snapshot(self, snapshot: Snapshot) -> None:
         """Write the ``.snap`` file. Called in the log's thread."""
         # This must be on disk first, because the snapshot replaces entries of the log.
-        self._repair.manifest.mark_copied_from_peer()
+        self.health.manifest.mark_copied_from_peer()
         self._maintenance.snapshots.save_snap_file(snapshot)
 
     def install_snapshot(self, snapshot: Snapshot) -> None:

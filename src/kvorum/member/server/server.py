@@ -35,6 +35,7 @@ from kvorum.member.server.errors import StartError
 from kvorum.member.server.event_dispatcher import ServerEventDispatcher
 from kvorum.member.server.maintenance.lease_expiry import EXPIRY_INTERVAL_SECONDS
 from kvorum.member.server.observability.apply_metrics import bind_memory_budget_metrics
+from kvorum.member.server.repair.health import DataHealth, HealthEvent
 from kvorum.member.server.sidecar.request_forwarder import SidecarRequestForwarder
 from kvorum.member.server.sidecar.supervisor import REPORT_INTERVAL_SECONDS
 from kvorum.member.server.snapshots.snapshotter import PURGE_DELAY_SECONDS, PURGE_INTERVAL_SECONDS
@@ -90,9 +91,11 @@ class Server:
         self.budget = MemoryBudget(config.memory_budget)
         """The memory that all listeners share."""
         bind_memory_budget_metrics(telemetry.memory, self.budget)
+        self.health = DataHealth(boot_state.manifest)
         self.events = ServerEventDispatcher(
             self.tasks,
             self.failure,
+            self.health,
             telemetry.disk,
             clock=loop.time,
             report_error=make_counting_error_reporter(telemetry.server.serving_failures),
@@ -129,12 +132,7 @@ class Server:
             self.authn = authn = wiring.make_auth_components(deps, state, consensus)
             self.corruption = wiring.make_corruption_checker(deps, state, consensus)
             self.repair = repair = wiring.make_repair_service(
-                deps,
-                state,
-                consensus,
-                host=peers.host,
-                members=coordinator.members,
-                corruption=self.corruption,
+                deps, state, consensus, peers.host, self.corruption
             )
             components = ServerComponents(
                 state, consensus, peers, maintenance, coordinator, authn, repair
@@ -150,15 +148,17 @@ class Server:
             backend.pre_commit = events.before_commit
             backend.on_commit = events.after_commit
             backend.on_fatal = events.on_fatal_error
+            backend.on_corruption = repair.report_corruption
+            backend.wait_for_repair = state.record_repairer.wait_for_repair
             backend.observe_duration = events.record_backend_latency
 
     async def check_log_with_peers(self) -> None:
         """Ask the other members whether this one may take part under its ID. Call this before
         `start`. Raises LogLossError or BadDataDirectoryError, and then the server is stopped."""
         try:
-            await self.repair.check_log_with_peers()
+            await self.repair.check_with_peers()
         except StartError as error:
-            self.repair.manifest.record_failure(error)
+            self.health.record_failure(error)
             await self.stop()
             raise
 
@@ -246,7 +246,7 @@ class Server:
         # the files are closed.
         self.tasks.cancel_timers()
         consensus.raft.stop()
-        self.repair.stop()
+        self.health.handle(HealthEvent.MEMBER_STOPPED)
         await consensus.raft.transport.close()
         await self.peers.installer.stop()
         await self.sidecar.stop()
@@ -332,8 +332,6 @@ class Server:
     def _purge_old_files(self) -> None:
         """Delete old ``.snap`` and ``.wal`` files, keeping as many as ``--max-snapshots`` and
         ``--max-wals`` allow."""
-        if self.repair.manifest.data.is_rebuilding:
-            return  # after an interruption, the whole log is needed again
         self.maintenance.snapshots.purge_old_files(
             self.config.max_snapshots,
             self.config.max_wals,
@@ -353,15 +351,15 @@ class Server:
             if self.maintenance.watches.sync_step():
                 self._schedule_watch_sync()
         except CorruptRecordError as corruption:
-            self.state.record_repairer.call_when_repaired(corruption, self._resume_watches)
+            resume = partial(self._resume_watches, corruption)
+            self.state.record_repairer.call_when_repaired(corruption, resume)
         except Exception as error:
             self.events.report_error("catching up watches", error)
 
-    def _resume_watches(self, is_repaired: bool) -> None:
-        if is_repaired:
-            self._sync_watches()
-        else:
-            self.state.hub.abort_all_streams()  # so that clients watch at another member
+    def _resume_watches(self, corruption: CorruptRecordError, is_repaired: bool) -> None:
+        if not is_repaired:
+            self.state.hub.give_up_on(corruption.revisions)
+        self._sync_watches()
 
     def _send_progress_notifications(self) -> None:
         """Send the progress notifications that are due, and schedule the next ones."""

@@ -41,7 +41,11 @@ from kvorum.member.server.authn.token_provider import ReloadingTokenProvider
 from kvorum.member.server.bootstrap_result import BootState
 from kvorum.member.server.cluster.cluster_version import ClusterVersionMonitor, MemberVersionFetcher
 from kvorum.member.server.cluster.coordinator import ClusterComponentCoordinator
-from kvorum.member.server.cluster.corruption import CorruptionCheckDependencies, CorruptionChecker
+from kvorum.member.server.cluster.corruption import (
+    WHOLE_CLUSTER_ID,
+    CorruptionCheckDependencies,
+    CorruptionChecker,
+)
 from kvorum.member.server.cluster.downgrade import DowngradeManager
 from kvorum.member.server.cluster.fast_failover import FastFailover
 from kvorum.member.server.cluster.late_heartbeats import LateHeartbeatDetector
@@ -93,9 +97,15 @@ from kvorum.member.server.observability.slow_steps import SlowStepTracker
 from kvorum.member.server.observability.watch_latency import InstrumentedWatchHub
 from kvorum.member.server.repair.checksum_checkpoints import ChecksumCheckpointTracker
 from kvorum.member.server.repair.cluster_lineage import ClusterLineageTracker
+from kvorum.member.server.repair.divergence import DivergenceMonitor
+from kvorum.member.server.repair.former_members import FormerMemberDetector
+from kvorum.member.server.repair.log_loss import AckTracker, LogLossDetector
 from kvorum.member.server.repair.metadata_bucket_digest import BackendTableDigestTracker
 from kvorum.member.server.repair.peer_client import PeerClient
+from kvorum.member.server.repair.peer_comparison import PeerStateComparator
 from kvorum.member.server.repair.record_repair import RecordRepairer
+from kvorum.member.server.repair.scrubber import DatabaseScrubber
+from kvorum.member.server.repair.serve_db import DatabaseSender
 from kvorum.member.server.repair.service import RepairService
 from kvorum.member.server.repair.startup_check import (
     check_index_if_store_is_small,
@@ -108,6 +118,7 @@ from kvorum.member.server.sidecar.supervisor import SidecarSupervisor
 from kvorum.member.server.snapshots.install import SnapshotInstaller
 from kvorum.member.server.snapshots.sender import OutgoingSnapshotSource
 from kvorum.member.server.snapshots.snapshotter import RaftSnapshotter
+from kvorum.pb import etcdserverpb as pb
 
 if TYPE_CHECKING:
     from kvorum.member.server.autopilot.agent import AutopilotAgent
@@ -215,9 +226,9 @@ def make_member_state(
         revision_bytes=config.memory_budget // 4,
         progress_interval=config.watch_progress_notify_interval,
     )
-    repairer = RecordRepairer(store, cluster, PeerClient(deps.http, cluster.id))
-    chunked_reads = ChunkedReadScheduler(store, header, deps.loop)
-    chunked_reads.call_when_repaired = repairer.call_when_repaired
+    repairer = RecordRepairer(
+        store, cluster, PeerClient(deps.http, cluster.id), deps.events.on_record_repaired
+    )
     return ReplicatedStateComponents(
         backend=backend,
         cluster=cluster,
@@ -239,7 +250,7 @@ def make_member_state(
             wake=wake_watches,
             now=deps.loop.time(),
         ),
-        chunked_reads=chunked_reads,
+        chunked_reads=ChunkedReadScheduler(store, header, deps.loop, repairer.call_when_repaired),
         record_repairer=repairer,
         digest=digest,
     )
@@ -282,6 +293,7 @@ def make_consensus_components(
     # The log is replayed from here: the backend already contains everything up to this entry.
     applier.index, applier.term = boot_state.applied, boot_state.term
     applier.conf_state = boot_state.storage.initial_state()[1]
+    acks = AckTracker(state.cluster)
     raft = RaftNode(
         node=RawNode(_make_raft_config(deps)),
         storage=boot_state.storage,
@@ -291,12 +303,14 @@ def make_consensus_components(
         proposer=proposer,
         reads=reads,
         observer=deps.events,
+        on_message=acks.record_message,
         # `make_peer_components` replaces this with the real transport. That transport calls a
         # `ServerTransportCallbacks`, which needs this object.
         transport=NullTransport(),
         loop=loop,
     )
-    return ConsensusComponents(writer, proposer, reads, applier, raft)
+    lineage = ClusterLineageTracker(raft.core.log, applier, state.backend, lambda: state.store.rev)
+    return ConsensusComponents(writer, proposer, reads, applier, raft, acks, lineage)
 
 
 def _make_raft_config(deps: ServerDependencies) -> RaftConfig:
@@ -343,6 +357,10 @@ def make_peer_components(
         source=source,
         on_removed=events.on_self_removed,
         on_peer_down=FastFailover(raft, config.tick_seconds, events.tasks.call_later).on_peer_down,
+        on_snapshot_failed=events.on_snapshot_failed,
+        on_sender=events.on_peer_connected,
+        get_history_id=consensus.lineage.get_history_id,
+        may_send_data=lambda: events.health.may_send_data,
     )
     raft.transport = deps.make_transport(host)
     late_heartbeats = deps.telemetry.server.late_heartbeats
@@ -546,7 +564,7 @@ def subscribe_to_applied_batches(
         maintenance.snapshots,
         # These come last, because nothing waits for them.
         components.repair.checkpoints,
-        components.repair.lineage,
+        consensus.lineage,
         reporter.writes,
         reporter,
     )
@@ -570,6 +588,7 @@ def subscribe_to_applied_batches(
         ),
     )
     deps.events.sync_listeners.append(reporter.record_wal_sync)
+    deps.events.repair_listeners.append(reporter.on_record_repaired)
     deps.events.leader_listeners.append(reporter.on_leader_changed)
 
 
@@ -619,7 +638,6 @@ def make_sidecar(
         open_in_sidecar=lambda: sidecar.call("open files"),
     )
     cluster = components.state.cluster
-    components.state.record_repairer.on_repaired = reporter.on_record_repaired
     sidecar = SidecarSupervisor(
         reporter,
         init_args=(pickle.dumps(deps.config), (cluster.local, cluster.id, deps.unix_time())),
@@ -686,48 +704,110 @@ def make_repair_service(
     deps: ServerDependencies,
     state: ReplicatedStateComponents,
     consensus: ConsensusComponents,
-    *,
     host: ServerTransportCallbacks,
-    members: MembershipManager,
     corruption: CorruptionChecker,
 ) -> RepairService:
     """Create the components that detect and repair corruption."""
-    applier, metrics = consensus.applier, deps.telemetry.server
-    checkpoints = ChecksumCheckpointTracker(
-        state.digest,
-        applier,
-        state.backend,
-        get_revision=lambda: state.store.rev,
-        new_epoch=lambda: deps.rng.getrandbits(53),
-    )
-    repair = RepairService(
-        config=deps.config,
-        removed_by_log=deps.boot_state.removed_by_log,
-        manifest=deps.boot_state.manifest,
-        store=state.store,
-        cluster=state.cluster,
-        alarms=state.alarms,
-        raft=consensus.raft,
+    config, cluster, manifest = deps.config, state.cluster, deps.boot_state.manifest
+    peers, scrub_requested = PeerClient(deps.http, cluster.id), asyncio.Event()
+    former_members = FormerMemberDetector(
+        config=config,
+        cluster=cluster,
+        manifest=manifest,
+        lineage=consensus.lineage,
+        peers=peers,
         reads=consensus.reads,
-        members=members,
-        host=host,
-        checkpoints=checkpoints,
-        lineage=ClusterLineageTracker(
-            consensus.raft.core.log, applier, state.backend, lambda: state.store.rev
+        clock=deps.loop.time,
+    )
+    divergence = _make_divergence_monitor(
+        deps,
+        state,
+        consensus,
+        corruption=corruption,
+        former_members=former_members,
+        request_scrub=scrub_requested.set,
+    )
+    metrics = deps.telemetry.server
+    metrics.repaired_records.set_function(lambda: state.record_repairer.repaired_count)
+    metrics.last_agreement_time.set_function(lambda: divergence.last_agreed_at)
+    metrics.last_scrub_time.set_function(lambda: manifest.data.last_scrub)
+    return RepairService(
+        config=config,
+        health=deps.events.health,
+        backend=state.backend,
+        cluster=cluster,
+        raft=consensus.raft,
+        checkpoints=divergence.comparator.checkpoints,
+        log_loss=LogLossDetector(
+            raft=consensus.raft.core,
+            cluster=cluster,
+            peers=peers,
+            acks=consensus.acks,
+            get_history_id=consensus.lineage.get_history_id,
+            ignored=deps.boot_state.removed_by_log,
+            known_urls=manifest.get_peer_urls(config.other_peer_urls),
+        ),
+        former_members=former_members,
+        divergence=divergence,
+        scrubber=DatabaseScrubber(
+            store=state.store,
+            cluster=cluster,
+            record_repairer=state.record_repairer,
+            manifest=manifest,
+            peers=peers,
+            reads=consensus.reads,
+            divergence=divergence,
+            requested=scrub_requested,
+            interval=config.self_check_interval,
+            unix_time=deps.unix_time,
         ),
         record_repairer=state.record_repairer,
-        peers=PeerClient(deps.http, state.cluster.id),
+        database_sender=DatabaseSender(host, deps.events.tasks.spawn),
         tasks=deps.events.tasks,
-        unix_time=deps.unix_time,
-        raise_alarm=corruption.raise_alarm,
         on_fatal_error=deps.events.on_fatal_error,
     )
-    if deps.boot_state.was_converted:
-        repair.record_etcd_baseline()
-    metrics.repaired_records.set_function(lambda: state.record_repairer.repaired_count)
-    metrics.last_agreement_time.set_function(lambda: repair.last_agreed_at)
-    metrics.last_scrub_time.set_function(lambda: repair.manifest.data.last_scrub)
-    return repair
+
+
+def _make_divergence_monitor(
+    deps: ServerDependencies,
+    state: ReplicatedStateComponents,
+    consensus: ConsensusComponents,
+    *,
+    corruption: CorruptionChecker,
+    former_members: FormerMemberDetector,
+    request_scrub: Callable[[], None],
+) -> DivergenceMonitor:
+    def raise_alarm() -> None:
+        if not state.alarms.is_active(pb.CORRUPT):
+            corruption.raise_alarm(WHOLE_CLUSTER_ID)
+
+    comparator = PeerStateComparator(
+        checkpoints=ChecksumCheckpointTracker(
+            state.digest,
+            consensus.applier,
+            state.backend,
+            get_revision=lambda: state.store.rev,
+            new_epoch=lambda: deps.rng.getrandbits(53),
+        ),
+        raft=consensus.raft.core,
+        cluster=state.cluster,
+        peers=PeerClient(deps.http, state.cluster.id),
+        manifest=deps.boot_state.manifest,
+        lineage=consensus.lineage,
+        # The monitor is created a few lines below.
+        get_outliers=lambda: monitor.get_outliers(),
+        request_scrub=request_scrub,
+        on_former_member=former_members.record,
+    )
+    monitor: DivergenceMonitor = DivergenceMonitor(
+        comparator=comparator,
+        cluster=state.cluster,
+        health=deps.events.health,
+        request_scrub=request_scrub,
+        raise_alarm=raise_alarm,
+        unix_time=deps.unix_time,
+    )
+    return monitor
 
 
 def _should_persist_lease_checkpoints(config: ServerConfig, cluster: RaftCluster) -> bool:

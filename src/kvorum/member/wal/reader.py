@@ -194,26 +194,6 @@ def read_log(directory: Path, snapshot: SnapshotRecord = INITIAL_SNAPSHOT) -> Re
         return collector.build_result()
 
 
-def verify_complete_history(directory: Path) -> None:
-    """Raise `WALError` unless the log has every entry since the first.
-
-    A leader's snapshot replaces the entries up to its index, but they stay in the file. So each
-    snapshot must match the entry at its index.
-    """
-    log = read_log(directory)
-    with ExitStack() as stack:
-        sources = _open_segments(directory, segment_names.list_segments(directory), stack)
-        snapshots, _ = _scan_snapshots_and_commit(sources, allow_torn_tail=True)
-    terms = [INITIAL_SNAPSHOT.term, *(entry.term for entry in log.entries)]
-    for snapshot in snapshots:
-        if snapshot.term == 1:  # before the first election
-            raise EntryGapError(directory, "the log began with the data of a backup")
-        if terms[snapshot.index : snapshot.index + 1] != [snapshot.term]:
-            raise EntryGapError(
-                directory, f"a snapshot has replaced the entries up to {snapshot.index}"
-            )
-
-
 def find_latest_snapshot(directory: Path) -> SnapshotRecord:
     """Return the newest recorded snapshot up to the log's commit index, or `INITIAL_SNAPSHOT` if
     there is none.

@@ -15,7 +15,7 @@ from kvorum.common.log import get_logger
 from kvorum.member.wal.errors import LogNotFoundError, MissingSegmentError
 
 QUARANTINE_DIR_PREFIX: Final = "damaged-"
-"""The prefix of subdirectories in which a repair has quarantined a log."""
+"""The prefix of subdirectories to which an operator has moved a damaged log."""
 _NAME_PATTERN: Final = re.compile(r"([0-9a-f]{16})-([0-9a-f]{16})\.wal")
 
 lg = get_logger()
@@ -96,8 +96,3 @@ def select_segments_after(directory: Path, index: int) -> list[SegmentName]:
                 directory, f"a segment is missing between {before} and {after}"
             )
     return names[start:]
-
-
-def has_first_segment(directory: Path) -> bool:
-    """Whether there is a log from which no segment has been purged."""
-    return wal_exists(directory) and list_segments(directory)[0].sequence == 0

@@ -59,7 +59,7 @@ FIELD_VISIBILITY: Final[Mapping[str, _FieldVisibility]] = {
         "by name namespace has_tokens member", root="command pid data_dir"
     ),
     "insightpb.Integrity": _FieldVisibility(
-        "agreed scrubbed outliers disputed damaged blocked last_fault last_repair"
+        "agreed scrubbed outliers disputed damaged blocked last_fault last_repair former_members"
     ),
     "insightpb.AutopilotReport": _FieldVisibility(
         "paused busy min_history aged_revision sync_low sync_high transferred defragmented"

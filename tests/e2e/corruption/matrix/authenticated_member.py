@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 import grpc
+import yaml
 
 from kvorum.cli.up.member_dir import MemberDir
 from tests.harness.free_ports import find_free_port_pair
@@ -63,6 +64,18 @@ class AuthenticatedMember(MemberProcess):
             f"--peer-trusted-ca-file={up_dir.ca_cert_file}",
             "--peer-client-cert-auth",
         ]
+
+    def add_flags(self, flags: list[str]) -> None:
+        """Use these flags from now on. ``kvorum up`` reads them from its settings."""
+        if self.up_dir is None:
+            self.flags += flags
+            return
+        config = Path(self.up_dir.config_file)
+        settings = yaml.safe_load(config.read_text())
+        for flag in flags:
+            name, _, value = flag.removeprefix("--").partition("=")
+            settings[name] = value or True
+        config.write_text(yaml.safe_dump(settings))
 
     def launch(self) -> None:
         """Start the process, and remember where its output begins in the log file."""

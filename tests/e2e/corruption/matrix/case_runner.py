@@ -3,17 +3,15 @@ operator, and then checks the cluster."""
 
 from __future__ import annotations
 
-import os
 import random
 import re
+import shlex
 import shutil
-import subprocess
 import tempfile
 import time
 import traceback
 from contextlib import closing, suppress
 from enum import StrEnum
-from functools import partial
 from pathlib import Path
 
 import pytest
@@ -23,10 +21,19 @@ from tests.e2e.corruption.matrix import file_corruption
 from tests.e2e.corruption.matrix.authenticated_member import AuthenticatedMember
 from tests.e2e.corruption.matrix.cluster_builder import MatrixCluster
 from tests.e2e.corruption.matrix.pairwise_cases import CorruptionCase
-from tests.harness.grpc_client import MEMBER_LIST, MOVE_LEADER, RANGE, STATUS, RpcFailedError
-from tests.harness.member_process import KVORUM_BINARY
+from tests.harness.grpc_client import (
+    MEMBER_ADD,
+    MEMBER_LIST,
+    MEMBER_REMOVE,
+    MOVE_LEADER,
+    RANGE,
+    STATUS,
+    RpcFailedError,
+)
+from tests.harness.operator_advice import REPLACEMENT_PATTERN, run_suggested_command
 from tests.harness.polling import WaitTimeoutError, wait_for
 from tests.harness.porcupine import require_porcupine
+from tests.harness.process_cluster import format_initial_cluster
 from tests.harness.wal_corruption import copy_sparse_directory
 
 RECOVERY_TIMEOUT_SECONDS = 150.0
@@ -240,39 +247,42 @@ class _CaseRunner:
         node.launch()
 
     def _follow_recovery_advice(self, node: AuthenticatedMember, output: str) -> None:
-        commands = re.findall(r"`((?:kvorum|mv )[^`]+)`", output)
-        assert commands, f"{node.name} exited with {node.exit_code} and no advice: {output[-900:]}"
-        command = commands[0]
         if "If other members are down, start them" in output and self.stopped_nodes:
             self.outcomes.add(RecoveryOutcome.WAITED)
             self._start_stopped_members()
             return
         if survivor := re.search(r"restart (\w+) once with --force-new-cluster", output):
             self._force_new_cluster(next(peer for peer in self.nodes if peer.name == survivor[1]))
-        elif "kvorumctl" in command:
+        elif "To replace this member" in output:
             self.outcomes.add(RecoveryOutcome.REPLACED)
+            self._replace(node, output.partition("To replace this member")[2])
+            for other in self.corrupt_nodes:
+                if other is not node and not self.cluster.is_caught_up(other):
+                    other.kill()
+                    other.launch()  # its advice has to include the new member
         else:
             assert self.case.role == "single", (
                 f"{node.name} suggests abandoning its peers: {output}"
             )
-            command = self._prepare_lossy_recovery(command)
-        for step in command.split(" && "):
-            wait_for(partial(self._run_command, step), f"the success of {step}", interval=1.0)
+            self._recover_with_loss(output)
 
-    def _run_command(self, command: str) -> bool:
-        environment = os.environ | self.cluster.get_admin_env()
-        environment["PATH"] = f"{KVORUM_BINARY.parent}{os.pathsep}{os.defpath}"
-        result = subprocess.run(
-            command, shell=True, env=environment, capture_output=True, text=True, check=False
+    def _replace(self, node: AuthenticatedMember, advice: str) -> None:
+        cluster = self.cluster
+        run_suggested_command(advice, cluster.get_admin_env())
+        if steps := REPLACEMENT_PATTERN.search(advice):
+            node.add_flags(shlex.split(steps[2]))
+            return
+        # Only this member runs `kvorum up`, so nobody can issue the token that it asks for.
+        voter, old = cluster.get_running_voter(), cluster.get_member_list_entry(node)
+        if old.ID:
+            voter.call_with_retry(MEMBER_REMOVE, "not found", ID=old.ID)
+        fields = {"peerURLs": [node.peer_url], "isLearner": old.isLearner}
+        voter.call_with_retry(MEMBER_ADD, "already exists", **fields)
+        listed = format_initial_cluster(
+            n for n in self.nodes if cluster.get_member_list_entry(n).ID
         )
-        # As in etcd, a member rejects membership changes for five seconds after it starts.
-        is_too_early = "unhealthy cluster" in result.stderr or "not enough started" in result.stderr
-        assert result.returncode == 0 or is_too_early, f"{command} failed: {result.stderr}"
-        if dropped := re.search(r"Dropped the damaged writes .*: (.*)\.", result.stdout):
-            self.workload.allow_loss_of_revisions(
-                {int(revision) for revision in dropped[1].split(", ")}
-            )
-        return not is_too_early
+        node.add_flags([f"--initial-cluster={listed}", "--initial-cluster-state=existing"])
+        node.data_dir.mkdir()
 
     def _force_new_cluster(self, survivor: AuthenticatedMember) -> None:
         if RecoveryOutcome.FORCED in self.outcomes:
@@ -289,7 +299,10 @@ class _CaseRunner:
                 shutil.rmtree(node.data_dir)
                 self.cluster.add_member(node)
 
-    def _prepare_lossy_recovery(self, command: str) -> str:
+    def _recover_with_loss(self, output: str) -> None:
+        commands = re.findall(r"`((?:kvorum|mv )[^`]+)`", output)
+        assert commands, f"the member has exited without advice: {output[-900:]}"
+        command = commands[0]
         if "salvage" in command:
             self.outcomes.add(RecoveryOutcome.SALVAGED)
             self.workload.history.stop()
@@ -299,7 +312,9 @@ class _CaseRunner:
             self.workload.allow_loss_of_prefix(prefix=b"new-")
         else:
             self.outcomes.add(RecoveryOutcome.RESTORED)
-        return command.replace("BACKUP", str(self.backup))
+        result = run_suggested_command(f"`{command.replace('BACKUP', str(self.backup))}`")
+        if dropped := re.search(r"Dropped the damaged writes .*: (.*)\.", result):
+            self.workload.allow_loss_of_revisions(set(map(int, dropped[1].split(", "))))
 
     # Final checks
 

@@ -154,11 +154,7 @@ class MatrixCluster:
         """
         node.stop()
         (node.data_dir / "member" / "forced-new-cluster").unlink(missing_ok=True)
-        if node.up_dir is None:
-            node.flags.append("--force-new-cluster")
-        else:
-            config = Path(node.up_dir.config_file)
-            config.write_text(f"{config.read_text()}force-new-cluster: true\n")
+        node.add_flags(["--force-new-cluster"])
         node.launch()
         node.call_with_retry(RANGE, key=b"k")
         if node.binary != KVORUM_BINARY:

@@ -21,7 +21,6 @@ _FILE_GLOBS = {
     "database": "snap/kvorum.mdb",
     "index": "snap/index.mdb",
     "manifest": "manifest",
-    "applied": "applied-index",
 }
 
 

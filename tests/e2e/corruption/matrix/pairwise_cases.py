@@ -11,7 +11,7 @@ from kvorum.member.backend import Bucket, bucket_checksums
 
 PAGE_CORRUPTIONS: Final = ("flipped-bit", "zeroed-page", "older-page")
 FILE_CORRUPTIONS: Final = ("missing", "empty", "truncated", "older-file")
-TARGET_FILES: Final = ("wal", "snap", "database", "index", "manifest", "applied")
+TARGET_FILES: Final = ("wal", "snap", "database", "index", "manifest")
 TARGET_TABLES: Final = (*map(str, Bucket), bucket_checksums.TABLE_NAME)
 
 

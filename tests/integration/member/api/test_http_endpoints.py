@@ -54,7 +54,7 @@ class FakeHealthCheckedServer:
     pending: dict[int, object] = field(default_factory=dict)
     failed = slow = view_count = 0
     is_defragmenting = False
-    repair = SimpleNamespace(rejection_error=None)
+    health = SimpleNamespace(rejection_error=None)
     limit = 1 << 31
 
     def __post_init__(self) -> None:

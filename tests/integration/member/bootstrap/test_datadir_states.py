@@ -316,26 +316,12 @@ def test_database_without_wal_is_rejected(config: ServerConfig) -> None:
     assert not get_wal_dir(config).exists()
 
 
-def test_lost_database_is_rebuilt_from_complete_wal(config: ServerConfig) -> None:
-    create_data_dir(config, snapshot=15)
+def test_empty_database_file_is_rejected(config: ServerConfig) -> None:
+    create_data_dir(config)
     for path in get_snap_dir(config).glob("kvorum.mdb*"):
         path.write_bytes(b"")
-    with boot_member(config) as booted:
-        assert (booted.applied, booted.snapshot_index) == (0, 0)
-        assert (booted.storage.first_index(), booted.storage.last_index()) == (1, 20)
-        assert booted.storage.initial_state()[1] == ConfState()
-        assert booted.cluster.members == {}
-
-
-def test_lost_database_with_purged_wal_is_rejected(config: ServerConfig) -> None:
-    create_data_dir(config, snapshot=15)
-    for path in get_snap_dir(config).glob("kvorum.mdb*"):
-        path.write_bytes(b"")
-    (segment,) = get_wal_dir(config).glob("*.wal")
-    segment.rename(segment.with_name("0000000000000001-000000000000000c.wal"))
-    message = expect_boot_error(config, BadDataDirectoryError)
-    assert "is empty, and cannot be rebuilt from the log" in message
-    assert "the oldest one starts at 12" in message
+    for _ in range(2):
+        assert "is missing or empty" in expect_boot_error(config, BadDataDirectoryError)
 
 
 def test_stray_bolt_file_is_ignored(config: ServerConfig) -> None:
@@ -344,7 +330,7 @@ def test_stray_bolt_file_is_ignored(config: ServerConfig) -> None:
     create_data_dir(config)
     write_bolt_file(get_snap_dir(config) / "db", {})
     with boot_member(config) as booted:
-        assert (booted.applied, booted.was_converted) == (20, False)
+        assert booted.applied == 20
 
 
 @pytest.mark.parametrize("buckets", [{}, {b"key": [], b"meta": []}])

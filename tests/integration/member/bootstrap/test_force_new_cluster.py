@@ -22,7 +22,7 @@ from kvorum.member.raft.types import (
 )
 from kvorum.member.server.apply.meta_bucket import write_consistent_index
 from kvorum.member.server.errors import BadDataDirectoryError, LogLossError
-from kvorum.member.server.repair.datadir_manifest import StorageFault
+from kvorum.member.server.repair.health import HealthState
 from kvorum.member.wal.reader import INITIAL_SNAPSHOT, ReadResult, read_log
 from kvorum.member.wal.snapshot_record import SnapshotRecord
 from tests.harness.fake_backend import InMemoryBackend
@@ -271,7 +271,7 @@ def test_leftover_flag_does_not_override_lost_log_error(tmp_path: Path) -> None:
     with boot_member(force_config) as booted:
         # The removals are found in the log even though they have not been applied.
         assert booted.removed_by_log == removed
-        booted.manifest.update(fault=StorageFault.LOG_LOST)
+        booted.manifest.update(fault=HealthState.LOG_LOST)
     expect_boot_error(force_config, LogLossError)
     expect_boot_error(config, LogLossError)
     # The flag is still ignored, because it takes effect again only after a successful start without
@@ -280,5 +280,4 @@ def test_leftover_flag_does_not_override_lost_log_error(tmp_path: Path) -> None:
     expect_boot_error(force_config, LogLossError)
     (Path(config.member_dir) / "forced-new-cluster").unlink()
     with boot_member(force_config) as booted:
-        assert booted.manifest.data.was_forced
-        assert booted.manifest.data.fault == StorageFault.NONE
+        assert booted.manifest.data.fault == HealthState.HEALTHY

@@ -7,12 +7,12 @@ from pathlib import Path
 
 import pytest
 
-from kvorum.common.types import Index, MemberID, Term
+from kvorum.common.types import MemberID
 from kvorum.config import ServerConfig
 from kvorum.member.backend import Backend
 from kvorum.member.bootstrap import restart
 from kvorum.member.membership import ClusterMember
-from kvorum.member.raft.types import ConfState, Entry, EntryType
+from kvorum.member.raft.types import ConfState
 from kvorum.member.server.errors import BadDataDirectoryError
 from kvorum.member.snap.bolt_writer import write_bolt_file
 from tests.integration.member.bootstrap.datadir_fixtures import (
@@ -117,17 +117,3 @@ def test_obsolete_snapshot_db_is_not_imported(
     monkeypatch.delattr(restart, "import_bolt_database")
     with boot_member(config) as booted:
         assert booted.applied == 18
-
-
-def test_lost_database_cannot_be_rebuilt_after_received_snapshot(tmp_path: Path) -> None:
-    """The log has a gap before the snapshot, and the snapshot's database file no longer exists."""
-    config = make_member_config(tmp_path)
-    with boot_member(config) as booted:
-        write_snapshot(booted, 50)
-        next_entry = Entry(Term(1), Index(51), EntryType.NORMAL, b"")
-        booted.wal.write(booted.wal.encode(None, [next_entry]))
-    for path in get_snap_dir(config).glob("kvorum.mdb*"):
-        path.write_bytes(b"")
-    assert "is empty, and cannot be rebuilt from the log" in expect_boot_error(
-        config, BadDataDirectoryError
-    )

@@ -181,7 +181,7 @@ async def send_raw_request(node: PeerTransportHarness, data: bytes) -> bytes:
             b"413",
         ),
         pytest.param(
-            b"POST /kvorum/rejoin HTTP/1.1\r\nConnection: close\r\nContent-Length: 150000\r\n"
+            b"POST /kvorum/records HTTP/1.1\r\nConnection: close\r\nContent-Length: 150000\r\n"
             + PEER_HEADERS
             + b"\r\n"
             + b"[]," * 50_000,

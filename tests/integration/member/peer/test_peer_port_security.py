@@ -14,7 +14,7 @@ from tests.harness.grpc_client import PUT, STATUS, GrpcClient
 from tests.harness.member_process import MemberFactory, MemberProcess
 from tests.harness.polling import wait_for
 
-KVORUM_PATHS = ("database", "records", "rejoin", "checkpoints/1", "last-words", "insight/Members")
+KVORUM_PATHS = ("database", "records", "checkpoints/1", "last-words", "insight/Members")
 
 
 @pytest.fixture(scope="module")

@@ -31,7 +31,7 @@ async def stall_manifest_update(member: Member) -> AsyncIterator[None]:
         durable_rename(source, target)
 
     repair = member.server.repair
-    repair.manifest.update(peer_urls=["http://removed.example:2380"])
+    repair.health.manifest.update(peer_urls=["http://removed.example:2380"])
     with patch.object(datadir_manifest, "durable_rename", rename_when_resumed):
         try:
             repair.reload_state()
@@ -52,7 +52,7 @@ async def test_stop_waits_for_manifest_update(tmp_path: Path) -> None:
             with pytest.raises(DatabaseLockedError):
                 await Member(make_member_config(tmp_path)).start()
         await stop
-        assert not member.server.repair.manifest.data.peer_urls
+        assert not member.server.repair.health.manifest.data.peer_urls
 
 
 @async_test

@@ -92,6 +92,13 @@ def test_corrupt_records_finding_names_member_that_may_have_copies() -> None:
 @pytest.mark.parametrize(("age", "count"), [(DAY_MS - 1, 1), (DAY_MS, 0)])
 def test_repair_is_reported_for_one_day(age: int, count: int) -> None:
     repaired = make_integrity_report(
-        "n3", last_fault=pb.Integrity.LOST_LOG, last_repair=NOW_MS - age
+        "n3", last_fault=pb.Integrity.DIVERGED, last_repair=NOW_MS - age
     )
     assert len(get_findings("replaced", N1, N2, repaired)) == count
+
+
+def test_former_member_is_a_warning() -> None:
+    contacted = make_integrity_report("n3", former_members=["http://old:2380"])
+    [finding] = get_findings("former-member", N1, N2, contacted)
+    assert (finding.severity, finding.member) == (pb.WARNING, "n3")
+    assert "http://old:2380" in finding.figures

@@ -3,13 +3,11 @@
 from __future__ import annotations
 
 from typing import Any
-from unittest.mock import Mock
 
 import pytest
 
 from kvorum.cli.ctl.replace_corrupt_member import (
     refuse_if_hash_matches_majority,
-    wait_for_member_report,
 )
 from kvorum.cli.framework.errors import CommandError
 from kvorum.config import ResolvedConfig, load_config
@@ -167,14 +165,4 @@ def make_rejoining_report() -> pb.MemberReport:
 def test_rejoining_member_is_identified_by_name() -> None:
     [finding] = get_findings("silent", N1, N2, make_rejoining_report())
     assert format_finding(finding).startswith("n3 has not rejoined the cluster yet.")
-    assert "quarantines its old data" in finding.figures
-
-
-def test_replace_waits_until_the_added_member_is_reported() -> None:
-    connection = Mock(endpoints=["n1"])
-    connection.request.side_effect = [
-        pb.MembersResponse(members=members) for members in ([N1], [N1, make_rejoining_report()])
-    ]
-    report, _ = wait_for_member_report(connection, 171)
-    assert (report.id, report.launch.data_dir) == (171, "/d")
-    assert not report.launch.command, "a command line from the network is not trusted"
+    assert "an empty data directory" in finding.figures

@@ -14,10 +14,12 @@ import pytest
 from kvorum.common.types import LeaseID
 from kvorum.member.backend import Backend, Bucket, CorruptDatabaseError
 from kvorum.member.mvcc import integrity_checks
+from kvorum.member.mvcc.index.disk_index import INDEX_TABLES, KEYS_PER_TXN, plan_flush_steps
 from kvorum.member.mvcc.index.layered_index import IndexMismatchError
 from kvorum.member.mvcc.integrity_checks import check_store_integrity
 from kvorum.member.mvcc.revision import encode_rev_key
 from kvorum.member.mvcc.store import Store
+from kvorum.member.server.repair.scrub_subprocess import scrub_database
 from tests.harness.compaction_runner import run_compaction_sync
 from tests.harness.lessor_helpers import FakeLessor
 from tests.harness.random_seeds import parametrize_seeds
@@ -59,6 +61,21 @@ def test_concurrent_writes_and_compactions_are_not_reported_as_corruption(
             run_compaction_sync(
                 store.compact(rng.randint(max(store.compact_rev, 0) + 1, store.rev))
             )
+
+
+def test_unfinished_first_write_of_index_is_not_reported_as_corruption(tmp_path: Path) -> None:
+    path = tmp_path / "kvorum.mdb"
+    with closing(Backend(path)) as backend:
+        store = Store(backend, FakeLessor(5))
+        store.restore()
+        for number in range(2 * KEYS_PER_TXN):
+            store.put(b"%06d" % number, b"", LeaseID(0))
+        backend.commit_now()
+        checkpoint = store.index_manager._current_checkpoint()
+        first_step, *_ = plan_flush_steps(store.index.freeze_memtable(), checkpoint, iter)
+        backend.index_file.create(INDEX_TABLES)
+        backend.index_file.write(first_step)
+    scrub_database(path, is_urgent=True)
 
 
 @pytest.mark.parametrize("is_compacted", [False, True])

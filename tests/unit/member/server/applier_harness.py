@@ -111,7 +111,9 @@ class ApplierHarness:
             self.proposer,
             self.header,
             latency=WriteLatencyRecorder(MemberMetricGroups().server, lambda: 0.0),
-            long_reads=ChunkedReadScheduler(self.state.store, self.header, loop=None),  # type: ignore[arg-type]
+            long_reads=ChunkedReadScheduler(
+                self.state.store, self.header, None, lambda _, done: done(False)
+            ),  # type: ignore[arg-type]
             reject_no_space=self._reject_with_nospace,
             report_error=self._fail_test,
         )

@@ -216,6 +216,7 @@ class RaftNodeHarness:
             )
         )
         self.raft = RaftNode(
+            on_message=lambda message: None,
             node=self.node,
             storage=self.storage,
             wal=self.log,  # type: ignore[arg-type]

@@ -65,7 +65,9 @@ class ChunkedReadHarness:
         for number in range(2 * KEY_COUNT):
             self.store.put(b"%03d" % (number % KEY_COUNT), b"%d" % number, NO_LEASE)
         self.header = ResponseHeaderEncoder(1, MemberID(2))
-        self.reads = ChunkedReadScheduler(self.store, self.header, self.loop)
+        self.reads = ChunkedReadScheduler(
+            self.store, self.header, self.loop, lambda _, done: done(False)
+        )
 
     def compute_expected_response(self, request: pb.RangeRequest) -> bytes:
         body, revision = execute_range(self.store, request), self.store.rev

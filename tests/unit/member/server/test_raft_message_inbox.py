@@ -50,6 +50,7 @@ class InboxHarness:
             self.node,
             self.proposer,
             wake=self._wake,
+            on_message=lambda message: None,
             is_connected=lambda member: self.connected,
             validate_entry=self.validate_entry,
         )

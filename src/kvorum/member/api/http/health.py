@@ -155,7 +155,7 @@ class HealthCheckHandler:
             raise HealthCheckError("not supported for learner")
 
     async def _check_serializable_read(self) -> None:
-        if (refusal := self._server.repair.rejection_error) is not None:
+        if (refusal := self._server.health.rejection_error) is not None:
             raise HealthCheckError(refusal.message)
         try:
             self._server.state.store.range_kvs(FIRST_KEY, b"", limit=1)

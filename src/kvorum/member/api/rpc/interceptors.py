@@ -60,7 +60,7 @@ class InterceptorChain:
     def start(self) -> None:
         """Subscribe to changes of the member's state."""
         self._server.events.leader_listeners.append(self.update_handlers)
-        self._server.repair.listeners.append(self._on_repair_state_change)
+        self._server.health.listeners.append(self._on_repair_state_change)
         self._server.events.feed.subscribe_to_non_kv_changes(self)
         self.update_handlers()
         self._schedule_leader_check()
@@ -79,7 +79,7 @@ class InterceptorChain:
 
     def _on_repair_state_change(self) -> None:
         self.update_handlers()
-        if self._server.repair.rejection_error is not None:
+        if self._server.health.rejection_error is not None:
             self._server.state.hub.abort_all_streams()  # so that clients move to another member
 
     def update_handlers(self) -> None:
@@ -87,7 +87,7 @@ class InterceptorChain:
         auth_enabled = self._server.state.auth.enabled
         is_learner = self._server.state.cluster.is_learner()
         leaderless = not self._server.consensus.raft.leader
-        error = self._server.repair.rejection_error
+        error = self._server.health.rejection_error
         for path, method in self._methods.items():
             handler = self._base_handlers[path]
             if error is not None and path.startswith(_DATA_METHOD_PREFIXES):

@@ -21,7 +21,7 @@ from collections import deque
 from collections.abc import Callable, Sequence
 
 from kvorum.common import failpoint
-from kvorum.common.errors import ResponseExceedsMemoryBudget
+from kvorum.common.errors import CorruptRecord, ResponseExceedsMemoryBudget
 from kvorum.common.metrics.definitions import MvccMetrics
 from kvorum.common.metrics.types import MetricRegistry
 from kvorum.common.types import Revision
@@ -115,6 +115,7 @@ class WatchHub:
         self.blocked_total = 0
         self.streams: set[WatchStream] = set()
         self._sync_scheduled = False
+        self._lost_records: set[bytes] = set()
         self._new_slices = 0.0  # how much history has been added since the last `sync_step`
         self._synced = WatcherGroup()
         self._future = WatchersByRevision()
@@ -261,7 +262,7 @@ class WatchHub:
         """
         for response in responses:
             if response.is_too_large and watcher.writable(0):
-                self._cancel_oversized_watch(watcher, response.first_rev)
+                self._cancel_at(watcher, response.first_rev, ResponseExceedsMemoryBudget.message)
                 return response
             size = response.size
             if not size or self._step_bytes_left <= 0 or not watcher.writable(size):
@@ -283,16 +284,15 @@ class WatchHub:
             self.event_total += len(response.events)
         return None
 
-    def _cancel_oversized_watch(self, watcher: Watcher, rev: int) -> None:
-        """End a watch whose events at this revision do not fit into memory."""
+    def _cancel_at(self, watcher: Watcher, rev: int, reason: str) -> None:
+        """End a watch whose events at this revision cannot be sent. Clients know how to recover
+        from a compaction, so it looks like one."""
         if watcher.state not in (WatcherSyncState.SYNCED, WatcherSyncState.UNSYNCED):
             return  # a send has closed its stream
         self._remove_from_group(watcher)
         watcher.set_state(WatcherSyncState.COMPACTED)
         self._unregister_watcher(watcher)
-        body = encode_cancel_body(
-            compact_rev=Revision(rev + 1), reason=ResponseExceedsMemoryBudget.message
-        )
+        body = encode_cancel_body(compact_rev=Revision(rev + 1), reason=reason)
         watcher.send(self._encode_header(Revision(0)) + watcher.id_field + body)
 
     # Where watchers are stored
@@ -444,8 +444,14 @@ class WatchHub:
                 self._closing.popleft()
         self._unblock_watchers()
         self._sync_unsynced()
+        if not self._unsynced.size:
+            self._lost_records.clear()  # a later watcher may find them repaired
         self._sync_scheduled = bool(self._unsynced.size or self._ready or self._closing)
         return self._sync_scheduled
+
+    def give_up_on(self, revisions: Sequence[bytes]) -> None:
+        """Have `sync_step` end the watches that need these records, which cannot be repaired."""
+        self._lost_records.update(revisions)
 
     def _sync_unsynced(self) -> None:
         """Read about twice as much history as was added since the last step, and at least one
@@ -510,7 +516,15 @@ class WatchHub:
         """
         unsynced, limits = self._unsynced, self.limits
         first = Revision(unsynced.choose_start_revision(self.rev, limits.slice_changes))
-        changes, last = read_history_slice(self._store.history(first, self.rev), self.rev, limits)
+        try:
+            history = self._store.history(first, self.rev)
+            changes, last = read_history_slice(history, self.rev, limits)
+        except CorruptRecordError as error:
+            # The record's key is unknown, so any watcher may need it.
+            lost = min(max(first, int.from_bytes(error.revisions[0][:8], "big")), self.rev)
+            affected = unsynced.find_in_range(first, lost, limit=limits.slice_watchers)
+            self._cancel_if_lost(error, affected, lost)
+            return 1.0
         watchers = unsynced.find_in_range(first, last, limit=limits.slice_watchers)
         # As in etcd, old events have the current revision in their header. It shows how far the
         # client is behind, not which revision it has reached. Only progress notifications show the
@@ -527,13 +541,23 @@ class WatchHub:
                     break
                 # A send to another watcher may have closed this watcher's stream.
                 if watcher.state is WatcherSyncState.UNSYNCED:
-                    self._catch_up_watcher(watcher, batch)
+                    try:
+                        self._catch_up_watcher(watcher, batch)
+                    except CorruptRecordError as error:  # a previous value
+                        self._cancel_if_lost(error, [watcher], last)
             # Encoding takes time even if the sinks were full and nothing was sent.
             self._step_bytes_left -= batch.encoded_bytes
         finally:
             for watched in matched:
                 watched.pending = []
         return max(1.0, measure_in_slices(changes, limits), matches / limits.slice_matches)
+
+    def _cancel_if_lost(self, error: CorruptRecordError, watchers: list[Watcher], rev: int) -> None:
+        """End these watches if the record that they need is lost. Otherwise, raise ``error``."""
+        if self._lost_records.isdisjoint(error.revisions):
+            raise error
+        for watcher in watchers:
+            self._cancel_at(watcher, rev, CorruptRecord.message)
 
     def _get_prev_kv_from_history(self, change: KeyChange) -> bytes | None:
         """Like `_get_prev_kv`, for a change from history, which does not contain the previous

@@ -57,7 +57,6 @@ def apply_conf_change(
         return ConfChangeResult(change.id, state, NO_CHANGE, error)
     state = apply_to_raft(change)
     plan.execute()
-    cluster.set_pending_replacement(conf_change_codec.parse_replacement_member(change))
     if plan.change.kind in ("add", "promote"):
         assert plan.change.member in (*state.voters, *state.learners), (plan.change, state)
     is_listed = plan.change.member in cluster.members

@@ -123,8 +123,8 @@ class AutopilotExecutor:
             {id: raft.transport.active_since(id) for id in state.cluster.members},
             {(alarm.memberID, alarm.alarm) for alarm in state.alarms.get()},
             state.store.compact_rev,
-            repair.get_diverged_members(),
-            repair.rejection_error,
+            repair.divergence.get_outliers(),
+            repair.health.rejection_error,
             self._agent.is_paused,
         )
 

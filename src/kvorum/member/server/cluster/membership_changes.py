@@ -108,7 +108,7 @@ class MembershipManager:
             if self.strict:
                 self._check_add(member)
             try:
-                return member, await self.propose_conf_change(
+                return member, await self._propose_conf_change(
                     conf_change_codec.make_add_change(member)
                 )
             except errors.MemberNotFound:
@@ -121,7 +121,7 @@ class MembershipManager:
         # A learner does not vote, so it does not increase the quorum.
         if not member.is_learner and not reconfig_checks.has_started_quorum_after_add(members):
             raise self._log_rejection("add", member.id, errors.MemberNotEnoughStarted())
-        if not reconfig_checks.has_connected_quorum_after_add(members, self.has_stable_connection):
+        if not reconfig_checks.has_connected_quorum_after_add(members, self._has_stable_connection):
             raise self._log_rejection("add", member.id, errors.Unhealthy())
 
     async def update(self, member: MemberID, peer_urls: Sequence[str]) -> list[ClusterMember]:
@@ -135,7 +135,7 @@ class MembershipManager:
         normalize_peer_urls(peer_urls)
         # The URLs are logged exactly as they were given. etcd normalizes them only when it adds a
         # member.
-        return await self.propose_conf_change(
+        return await self._propose_conf_change(
             conf_change_codec.make_update_change(ClusterMember(member, tuple(peer_urls)))
         )
 
@@ -148,7 +148,7 @@ class MembershipManager:
         """
         if self.strict:
             self._check_remove(member)
-        return await self.propose_conf_change(conf_change_codec.make_remove_change(member))
+        return await self._propose_conf_change(conf_change_codec.make_remove_change(member))
 
     def _check_remove(self, target: MemberID) -> None:
         member = self.cluster.members.get(target)
@@ -161,7 +161,7 @@ class MembershipManager:
         if target != self.cluster.local and self.raft.transport.active_since(target) is None:
             return  # the member is down, so removing it does not reduce the number of running ones
         if not reconfig_checks.has_connected_quorum_after_remove(
-            members, self.has_stable_connection
+            members, self._has_stable_connection
         ):
             raise self._log_rejection("remove", target, errors.Unhealthy())
 
@@ -175,7 +175,7 @@ class MembershipManager:
         )
         return error
 
-    def has_stable_connection(self, member: MemberID) -> bool:
+    def _has_stable_connection(self, member: MemberID) -> bool:
         """Whether a member has been connected for at least
         `reconfig_checks.HEALTH_INTERVAL_SECONDS` seconds."""
         if member == self.cluster.local:
@@ -185,7 +185,7 @@ class MembershipManager:
             since is not None and since < self.loop.time() - reconfig_checks.HEALTH_INTERVAL_SECONDS
         )
 
-    async def propose_conf_change(self, change: ConfChange) -> list[ClusterMember]:
+    async def _propose_conf_change(self, change: ConfChange) -> list[ClusterMember]:
         """Propose a change without checking the quorum. Return the members once it has been applied
         here."""
         caller = AwaitableCaller()
@@ -221,7 +221,7 @@ class MembershipManager:
     async def _promote_as_leader(self, member: MemberID) -> list[ClusterMember]:
         try:
             await self._check_promote(member)
-            members = await self.propose_conf_change(conf_change_codec.make_promote_change(member))
+            members = await self._propose_conf_change(conf_change_codec.make_promote_change(member))
         except errors.NotLeader:
             # This is not counted as a failure. The request is sent to the leader next, which does
             # its own counting.

@@ -36,10 +36,10 @@ class ServerTransportCallbacks:
     source: OutgoingSnapshotSource
     on_removed: Callable[[], None]
     on_peer_down: Callable[[MemberID], None]
-    get_history_id: Callable[[], ClusterLineageID] = lambda: ClusterLineageID()
-    is_data_suspect: Callable[[], bool] = lambda: False
-    on_snapshot_failed: Callable[[], None] = lambda: None
-    on_sender: Callable[[MemberID, Sequence[str]], None] = lambda member, urls: None
+    on_snapshot_failed: Callable[[], None]
+    on_sender: Callable[[MemberID, Sequence[str]], None]
+    get_history_id: Callable[[], ClusterLineageID]
+    may_send_data: Callable[[], bool]
 
     def receive(self, message: Message) -> None:
         """Accept a Raft message. It is handled in this event loop iteration or the next one.
@@ -87,6 +87,10 @@ class ServerTransportCallbacks:
                 mismatch_member_id=f"{message.to:x}",
             )
             raise WrongRecipientError(f"{message.to:x}")
+        # A member that is alone commits the addition of any other itself. So the sender is from
+        # another history with the same IDs, and its entries would be applied to the wrong data.
+        if len(self.cluster.members) == 1 and message.to in self.cluster.members:
+            raise WrongRecipientError(f"{message.to:x} knows no other members")
 
     def snapshot_directory(self) -> Path:
         return self.installer.files.directory
@@ -115,7 +119,7 @@ class ServerTransportCallbacks:
     def _check_database_sendable(self) -> None:
         if self.installer.is_installing:
             raise BackendError("the database is being replaced")
-        if self.is_data_suspect():
+        if not self.may_send_data():
             raise BackendError("this member's own data is in doubt")
 
     def history_id(self) -> ClusterLineageID:

@@ -56,16 +56,17 @@ class RaftMessageInbox:
         proposer: Proposer,
         *,
         wake: Callable[[], None],
+        on_message: Callable[[Message], None],
         is_connected: Callable[[MemberID], bool],
         validate_entry: EntryValidator,
     ) -> None:
         self.dropped = 0
         self.last_transfer_term = Term(0)
-        self.on_message: Callable[[Message], None] = lambda message: None
         self.filter = RaftMessageValidator(node.raft, validate_entry)
         self._node = node
         self._proposer = proposer
         self._wake = wake
+        self._on_message = on_message
         self._is_connected = is_connected
         self._messages: list[Message] = []
         self._forwarded: list[Entry] = []
@@ -95,7 +96,7 @@ class RaftMessageInbox:
             return
         raft = self._node.raft
         messages, self._messages = self._messages, []
-        accept, on_message = self.filter.accept, self.on_message
+        accept, on_message = self.filter.accept, self._on_message
         for message in messages:
             if not accept(message):
                 continue

@@ -132,6 +132,7 @@ class RaftNode:
         proposer: Proposer,
         reads: LinearizableReadQueue,
         observer: RaftObserver,
+        on_message: Callable[[Message], None],
         transport: Transport,
         loop: asyncio.AbstractEventLoop,
         apply_seconds: float = APPLY_TIME_SLICE_SECONDS,
@@ -153,7 +154,6 @@ class RaftNode:
         self.is_apply_stalled = (
             False  # set while that takes so long that another member should lead
         )
-        self.batch_end = Index(0)  # one more index at which a batch must end
         self.apply_paused = False
         """Set while the backend holds too much data in memory that is not on disk. No entries are
         applied until a commit has freed memory, so clients have to wait."""
@@ -192,6 +192,7 @@ class RaftNode:
             node,
             proposer,
             wake=self.wake,
+            on_message=on_message,
             is_connected=self._is_connected,
             validate_entry=applier.validate_entry,
         )
@@ -611,8 +612,6 @@ class RaftNode:
         for entry in batch[:skip_count]:
             applier.skip_applied_entry(entry, node.apply_conf_change)
         end = (applier.index // BATCH_ALIGNMENT + 1) * BATCH_ALIGNMENT
-        if applier.index < self.batch_end < end:
-            end = self.batch_end
         entries = batch[skip_count : skip_count + end - applier.index]
         effects = applier.apply(entries, node.apply_conf_change, self._apply_deadline)
         applied = batch[: applier.index - batch[0].index + 1]

@@ -164,12 +164,16 @@ class ChunkedReadScheduler:
     robin, no matter how many responses each of them is waiting for."""
 
     def __init__(
-        self, store: Store, header: ResponseHeaderEncoder, loop: asyncio.AbstractEventLoop
+        self,
+        store: Store,
+        header: ResponseHeaderEncoder,
+        loop: asyncio.AbstractEventLoop,
+        call_when_repaired: RepairRequester,
     ) -> None:
         self._store = store
         self._header = header
         self._loop = loop
-        self.call_when_repaired: RepairRequester = lambda error, on_done: on_done(False)
+        self.call_when_repaired = call_when_repaired
         """See `kvorum.member.server.repair.record_repair.RecordRepairer.call_when_repaired`."""
         self._repairing: set[_PendingChunkedRead] = set()
         self._waiting: dict[object, deque[_PendingChunkedRead]] = {}

@@ -68,8 +68,6 @@ class ChecksumCheckpointTracker:
         new_epoch: Callable[[], int],
     ) -> None:
         self.epoch = self.base = 0
-        self.on_checkpoint: Callable[[ChecksumCheckpoint], None] | None = None
-        """Called after each batch, if it is set."""
         self._digest = digest
         self._applier = applier
         self._backend = backend
@@ -119,8 +117,6 @@ class ChecksumCheckpointTracker:
         self._recent.append(row)
         if not index % BATCH_ALIGNMENT:
             self._aligned.append(row)
-        if self.on_checkpoint is not None:
-            self.on_checkpoint(ChecksumCheckpoint._make(row))
 
     @property
     def latest(self) -> ChecksumCheckpoint:

@@ -131,7 +131,7 @@ class ClusterLineageTracker:
             else _read_history_row(self._backend)
         )
         self._origin, self._first_revision = row.origin, row.first_revision
-        # A database that is being rebuilt needs its origin before the member takes part.
+        # A database that is behind its log needs its origin before the member takes part.
         self._find_origin(self._log.committed)
 
     def on_applied(self, batch: AppliedBatch) -> None:

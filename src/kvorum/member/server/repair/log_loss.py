@@ -17,14 +17,15 @@ See "Protocol-Aware Recovery for Consensus-Based Storage" (Alagappan et al., FAS
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterable
-from dataclasses import dataclass, field
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass
+from itertools import chain
 from typing import Any, Final, NamedTuple
 
 from kvorum.common.log import get_logger
 from kvorum.common.types import Index, MemberID, Term
 from kvorum.http2.server.http_messages import HttpRequest, HttpResponse, text_response
-from kvorum.member.membership import RaftCluster
+from kvorum.member.membership import ClusterMember, RaftCluster
 from kvorum.member.peer.handshake import ClusterLineageID
 from kvorum.member.peer.http_client import HttpClientResponse
 from kvorum.member.raft.core import Raft
@@ -38,8 +39,15 @@ from kvorum.member.server.repair.peer_client import (
     parse_json_response,
 )
 
+POLL_SECONDS: Final = 0.25
+"""How often a starting member queries the others while there is no leader."""
+ABSTAIN_SECONDS: Final = 1.5
+"""How long a starting member stays out of elections while another one has not responded. A
+running member tries to connect at least once a second, and then announces its peer URLs."""
+WARNING_INTERVAL_SECONDS: Final = 10.0
 ACKNOWLEDGEMENTS_PATH: Final = "/kvorum/acknowledgements/"
 """Followed by the ID of the requesting member, in hex."""
+_EMPTY_HISTORY: Final = ClusterLineageID(UNKNOWN, 1)
 
 lg = get_logger(__name__)
 
@@ -73,6 +81,10 @@ class PeerAckReport(NamedTuple):
     origin: int
     first_revision: int
 
+    @property
+    def history(self) -> ClusterLineageID:
+        return ClusterLineageID(self.origin, self.first_revision)
+
 
 def parse_ack_report(response: HttpClientResponse | None) -> PeerAckReport | None:
     """Return the content of a response to `ACKNOWLEDGEMENTS_PATH`, or None if there is no valid
@@ -84,20 +96,15 @@ def parse_ack_report(response: HttpClientResponse | None) -> PeerAckReport | Non
         return None
 
 
-@dataclass(eq=False, repr=False)
-class LogLossDetector:
-    """Checks this member's log against its peers, and responds to their checks. `record_message`
-    must be called with each message from another member. The members in ``ignored`` have been
-    removed, and may have continued as another cluster."""
+class AckTracker:
+    """Remembers the votes and acknowledgements that this member has received since it started."""
 
-    raft: Raft
-    cluster: RaftCluster
-    peers: PeerClient
-    ignored: frozenset[MemberID] = frozenset()
-    get_history_id: Callable[[], ClusterLineageID] = lambda: ClusterLineageID()
-    _received: dict[MemberID, _PeerAckState] = field(default_factory=dict)
-    _pending_peers: set[MemberID] = field(default_factory=set)
-    has_caught_up: bool = False
+    def __init__(self, cluster: RaftCluster) -> None:
+        self._cluster = cluster
+        self._received: dict[MemberID, _PeerAckState] = {}
+
+    def get(self, member: MemberID) -> _PeerAckState:
+        return self._received.get(member, _PeerAckState())
 
     def record_message(self, message: Message) -> None:
         """Remember what another member had on its disk when it sent a message."""
@@ -109,7 +116,7 @@ class LogLossDetector:
             return  # the member may not have written anything yet
         received = self._received.get(message.from_)
         if received is None:
-            if message.from_ not in self.cluster.members:
+            if message.from_ not in self._cluster.members:
                 return
             received = self._received[message.from_] = _PeerAckState()
         if is_vote:
@@ -119,13 +126,37 @@ class LogLossDetector:
         elif message.term == received.ack_term and message.index > received.ack_index:
             received.ack_index = message.index
 
+
+@dataclass(eq=False, repr=False, kw_only=True)
+class LogLossDetector:
+    """Checks this member's log against its peers, and responds to their checks.
+
+    The members in ``ignored`` have been removed, and may have continued as another cluster.
+    ``known_urls`` are queried until there is a member list. The checks raise LogLossError, or
+    BadDataDirectoryError if the files are intact, but may belong elsewhere.
+    """
+
+    raft: Raft
+    cluster: RaftCluster
+    peers: PeerClient
+    acks: AckTracker
+    get_history_id: Callable[[], ClusterLineageID]
+    ignored: frozenset[MemberID]
+    known_urls: Sequence[str]
+
+    def __post_init__(self) -> None:
+        self._has_caught_up = False
+        self._pending_peers: set[MemberID] = set()
+        self._announced_urls: dict[MemberID, Sequence[str]] = {}
+        """The URLs that each member gave when it connected. The member list may be older."""
+
     def handle_request(self, request: HttpRequest) -> HttpResponse:
         """Send a starting member a `PeerAckReport` about itself."""
         try:
             member = MemberID(int(request.path.removeprefix(ACKNOWLEDGEMENTS_PATH), 16))
         except ValueError:
             return text_response(400, "not a member ID")
-        raft, received = self.raft, self._received.get(member, _PeerAckState())
+        raft, received = self.raft, self.acks.get(member)
         log, last_index = raft.log, raft.log.storage.last_index()
         # A later leader may have replaced the entry.
         ack_entry_term = (
@@ -149,37 +180,76 @@ class LogLossDetector:
         )
         return make_json_response(report._asdict())
 
-    async def check_with_peers(self, urls: Iterable[str]) -> None:
-        """Query the members at these URLs, and ignore those that do not respond. Raises
-        LogLossError, BadDataDirectoryError."""
-        for report in await asyncio.gather(*[self._fetch_report(url) for url in urls]):
-            if report is None or report.member == self.raft.id or report.member in self.ignored:
-                continue
-            if not self._has_same_history(report):
-                continue
-            self._check_acks_against_log(report)
-            if not self.has_caught_up:
-                self._restrict_votes(report)
-            self._stop_waiting_for([MemberID(report.member)])
+    async def check_before_start(self) -> None:
+        """Ask the other members whether this one has forgotten anything, or is already running.
+        Call this before listening for them."""
+        others = self._get_other_members()
+        local_member = self.cluster.members.get(self.cluster.local)
+        # Unrelated single members with the default settings have the same ID and peer URL.
+        if local_member is not None and others:
+            await self._check_not_already_running(local_member.peer_urls)
+        # A learner may have been promoted, but a sole voter's start is not delayed for that.
+        if any(not member.is_learner for member in others):
+            self._pending_peers = {member.id for member in others}
+            self.raft.is_abstaining = True
+        await self._check_with_all_peers()
 
-    def abstain_until_peers_respond(self) -> None:
-        """Abstain from elections until all other members have responded to `check_with_peers`. A
-        learner may have been promoted, but a sole voter's start is not delayed for that."""
-        if set(self.cluster.voters()) - self.ignored - {self.raft.id}:
-            self._pending_peers = set(self.cluster.members) - self.ignored - {self.raft.id}
-        self.raft.is_abstaining = bool(self._pending_peers)
+    async def poll_until_caught_up(self) -> None:
+        """Keep querying the others while there is no leader, because one that knows of lost entries
+        may start late."""
+        loop = asyncio.get_running_loop()
+        loop.call_later(ABSTAIN_SECONDS, self._stop_abstaining)
+        warn_at = loop.time() + WARNING_INTERVAL_SECONDS
+        while not self._has_caught_up:
+            await asyncio.sleep(POLL_SECONDS)
+            if not self.raft.lead:
+                await self._check_with_all_peers()
+                if loop.time() >= warn_at:
+                    warn_at = loop.time() + WARNING_INTERVAL_SECONDS
+                    self._log_vote_restriction()
+
+    def record_peer_urls(self, member: MemberID, urls: Sequence[str]) -> bool:
+        """Remember the URLs that a member has announced, because this one may have forgotten them.
+        Return whether `check_with_peers` should query them now."""
+        is_first = member not in self._announced_urls
+        self._announced_urls[member] = urls
+        return is_first and not self._has_caught_up
+
+    def _get_other_members(self) -> list[ClusterMember]:
+        return [other for other in self.cluster.remote_members() if other.id not in self.ignored]
+
+    async def _check_with_all_peers(self) -> None:
+        listed = [url for other in self._get_other_members() for url in other.peer_urls]
+        urls = chain(listed, *self._announced_urls.values())
+        reports = await self.check_with_peers(
+            set(urls) if self.cluster.members else self.known_urls
+        )
+        self._check_history(reports)
+
+    async def check_with_peers(self, urls: Iterable[str]) -> list[PeerAckReport]:
+        """Check the log against the members at these URLs. Return the reports of those that have
+        responded."""
+        responses = await asyncio.gather(*[self._fetch_report(url) for url in sorted(urls)])
+        if self._has_caught_up:
+            return []  # one member's word does not stop a member that a quorum has accepted
+        ignored = self.ignored | {self.raft.id}
+        reports = [report for report in responses if report and report.member not in ignored]
+        for report in reports:
+            if not self.get_history_id().conflicts_with(report.history):
+                self._check_acks_against_log(report)
+                self._restrict_votes(report)
+                self._stop_waiting_for([MemberID(report.member)])
+        return reports
 
     def _stop_waiting_for(self, members: Iterable[MemberID]) -> None:
         self._pending_peers.difference_update(members)
         self.raft.is_abstaining = bool(self._pending_peers)
 
-    def stop_abstaining(self) -> None:
+    def _stop_abstaining(self) -> None:
         """Take part in elections, although some members have not responded."""
         self._stop_waiting_for(list(self._pending_peers))
 
-    async def check_not_already_running(self, urls: Iterable[str]) -> None:
-        """Raise BadDataDirectoryError if this member is already running at one of its own URLs.
-        Call this before listening for other members."""
+    async def _check_not_already_running(self, urls: Iterable[str]) -> None:
         for url in urls:
             report = await self._fetch_report(url)
             if report is not None and report.member == self.raft.id:
@@ -197,21 +267,24 @@ class LogLossDetector:
             )
         return parse_ack_report(response)
 
-    def _has_same_history(self, report: PeerAckReport) -> bool:
-        """Return false if the other member has a wrong history. Raises BadDataDirectoryError if it
-        may be this one, because only an operator knows which history is the current one."""
-        peer_history = ClusterLineageID(report.origin, report.first_revision)
-        if not self.get_history_id().conflicts_with(peer_history):
-            return True
-        is_empty = peer_history == ClusterLineageID(UNKNOWN, 1)
-        if is_empty or self.has_caught_up:
-            return False
-        raise BadDataDirectoryError(
-            f"the cluster was restored or created again, and either this member or member"
-            f" {report.member:x} has files from before that. If it is this one, move its data"
-            " directory away, and start it with --initial-cluster-state=existing. Otherwise,"
-            " stop all former members first"
-        )
+    def _check_history(self, reports: list[PeerAckReport]) -> None:
+        """Refuse to start next to a member with another history, unless a majority shares this
+        one. Otherwise, only an operator knows which of the two is current."""
+        history, voters = self.get_history_id(), self.cluster.voters()
+        conflicting = [report for report in reports if history.conflicts_with(report.history)]
+        agreeing = {self.raft.id, *(r.member for r in reports if r not in conflicting)}
+        # Members that have lost their directories agree with each other, too.
+        if history != _EMPTY_HISTORY and len(agreeing.intersection(voters)) > len(voters) // 2:
+            return
+        for report in conflicting:
+            if report.history != _EMPTY_HISTORY:
+                raise BadDataDirectoryError(
+                    f"the cluster was restored or created again, and either this member or member"
+                    f" {report.member:x} has files from before that. If it is the other member,"
+                    " stop all former members first. If it is this one, and the others are serving,"
+                    " move its data directory away, and start it with"
+                    " --initial-cluster-state=existing"
+                )
 
     def _check_acks_against_log(self, report: PeerAckReport) -> None:
         term, last_index = self.raft.term, self.raft.log.last_index()
@@ -273,7 +346,7 @@ class LogLossDetector:
                 known_by=f"{report.member:x}",
             )
 
-    def log_vote_restriction(self) -> None:
+    def _log_vote_restriction(self) -> None:
         """Log why there is no leader, if the vote restriction may be the cause."""
         required = self.raft.min_last_entry
         if required > self.raft.log.last_entry_id():
@@ -285,9 +358,8 @@ class LogLossDetector:
                 index=required.index,
             )
 
-    def lift_vote_restriction(self) -> None:
-        """Vote by Raft's usual rules again. Call this once the member has caught up with a
-        leader."""
-        self.has_caught_up = True
-        self.stop_abstaining()
+    def on_caught_up(self) -> None:
+        """End the checks, and vote by Raft's usual rules again."""
+        self._has_caught_up = True
+        self._stop_abstaining()
         self.raft.min_last_entry = EntryID(Term(0), Index(0))

@@ -1,4 +1,4 @@
-"""Requests to other members on Kvorum's own paths. etcd members respond to them with 404."""
+"""Requests to other members. On Kvorum's own paths, etcd members respond with 404."""
 
 from __future__ import annotations
 
@@ -9,12 +9,35 @@ from typing import Any, Final, NamedTuple
 
 from kvorum.common.gocompat.json import parse_json
 from kvorum.http2.server.http_messages import HttpResponse
+from kvorum.member.membership import ClusterMember
 from kvorum.member.peer.handshake import CLUSTER_ID_HEADER
 from kvorum.member.peer.http_client import HttpClient, HttpClientResponse
+from kvorum.member.server.cluster.leader_forward import RetryableForwardError
+from kvorum.member.server.cluster.membership_changes import members_from_json
 
 TIMEOUT_SECONDS: Final = 1.0
 """The default timeout. A member that is down refuses the connection at once."""
 STATUS_NOT_KVORUM: Final = 404
+_READ_BARRIER_PATH: Final = "/downgrade/enabled"
+"""The only path on etcd's peer port that makes a linearizable read."""
+
+
+class ClusterView(NamedTuple):
+    """The cluster according to the running member at ``url``."""
+
+    url: str
+    cluster_id: int
+    members: list[ClusterMember]
+
+
+async def fetch_cluster_view(http: HttpClient, url: str) -> ClusterView | None:
+    """Return the member list at ``url``, or None if there is no response."""
+    try:
+        response = await http.request("GET", url, "/members", timeout=TIMEOUT_SECONDS)
+        cluster_id = int(response.headers[CLUSTER_ID_HEADER.lower()], 16)
+        return ClusterView(url, cluster_id, members_from_json(response.body))
+    except (OSError, ValueError, KeyError, RetryableForwardError):
+        return None
 
 
 class PeerClient(NamedTuple):
@@ -48,6 +71,11 @@ class PeerClient(NamedTuple):
                     max_body=max_body,
                 )
         return None
+
+    async def is_up_to_date(self, urls: Iterable[str], timeout: float = TIMEOUT_SECONDS) -> bool:  # noqa: ASYNC109
+        """Whether a member has a quorum, and has applied everything that was committed before."""
+        response = await self.request(urls, _READ_BARRIER_PATH, timeout=timeout)
+        return response is not None and response.status == 200
 
 
 def parse_json_response(response: HttpClientResponse | None) -> Any:

@@ -8,12 +8,14 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from dataclasses import dataclass
 from itertools import combinations
 from typing import Final, NamedTuple
 
 from kvorum.common.types import Index, MemberID
 from kvorum.http2.server.http_messages import HttpRequest, HttpResponse, text_response
 from kvorum.member.membership import ClusterMember, RaftCluster, Version, parse_version
+from kvorum.member.peer.handshake import ClusterLineageID
 from kvorum.member.raft.core import Raft
 from kvorum.member.raft.types import NO_LIMIT
 from kvorum.member.server.repair.checksum_checkpoints import (
@@ -21,7 +23,11 @@ from kvorum.member.server.repair.checksum_checkpoints import (
     ChecksumCheckpoint,
     ChecksumCheckpointTracker,
 )
-from kvorum.member.server.repair.cluster_lineage import compute_entries_checksum
+from kvorum.member.server.repair.cluster_lineage import (
+    ClusterLineageTracker,
+    compute_entries_checksum,
+)
+from kvorum.member.server.repair.datadir_manifest import DataDirManifest
 from kvorum.member.server.repair.divergence_majority_vote import (
     DivergenceCheckOutcome,
     DivergenceCheckResult,
@@ -43,13 +49,11 @@ GRACE_SECONDS: Final = 0.05
 
 
 class _ChecksumCheckpointReport(NamedTuple):
-    """The checkpoints of one member, by index. ``is_forked`` is whether it has committed other
-    entries than this member."""
+    """The checkpoints of one member, by index."""
 
     epoch: int
     base: int
     checkpoints: dict[int, ChecksumCheckpoint]
-    is_forked: bool = False
 
 
 class _MemberPairChecksumComparison(NamedTuple):
@@ -63,60 +67,62 @@ class _MemberPairChecksumComparison(NamedTuple):
     same_details: bool
 
 
+@dataclass(eq=False, repr=False, kw_only=True)
 class PeerStateComparator:
     """Compares checkpoints with peers, and serves this member's checkpoints to them.
-    ``cloned_members`` are the members that have reported `ManifestData.is_copy`. ``forked`` are the
-    voters that have committed different entries. They stay in that set until they are removed from
-    the cluster, because the evidence disappears as the logs grow.
 
-    The owner sets these hooks: ``is_copy`` returns that flag for this member, ``get_outliers``
-    returns the members that are known to differ from the majority, and ``on_reported_as_outlier``
-    is called if another member lists this one among them.
+    ``get_outliers`` returns the members that are known to differ from the majority.
+    ``request_scrub`` is called if another member lists this one among them, and
+    ``on_former_member`` with the URL of a member that has another history.
+
+    ``cloned_members`` are the members that have reported `ManifestData.is_copy`. ``forked`` are the
+    voters that have committed different entries, according to two comparisons in a row. They stay
+    in that set until they are removed from the cluster, because the evidence disappears as the logs
+    grow.
     """
 
-    def __init__(
-        self,
-        checkpoints: ChecksumCheckpointTracker,
-        raft: Raft,
-        cluster: RaftCluster,
-        peers: PeerClient,
-    ) -> None:
+    checkpoints: ChecksumCheckpointTracker
+    raft: Raft
+    cluster: RaftCluster
+    peers: PeerClient
+    manifest: DataDirManifest
+    lineage: ClusterLineageTracker
+    get_outliers: Callable[[], frozenset[MemberID]]
+    request_scrub: Callable[[], None]
+    on_former_member: Callable[[str], None]
+
+    def __post_init__(self) -> None:
         self.cloned_members: set[MemberID] = set()
-        self.forked: set[MemberID] = set()
-        self.is_copy: Callable[[], bool] = lambda: False
-        self.get_outliers: Callable[[], frozenset[MemberID]] = frozenset
-        self.on_reported_as_outlier: Callable[[], None] = lambda: None
-        self._checkpoints = checkpoints
-        self._raft = raft
-        self._cluster = cluster
-        self._peers = peers
+        self.forked = set(map(MemberID, self.manifest.data.forked_from or ()))
+        self._maybe_forked: set[MemberID] = set()
         self._pairs: dict[tuple[MemberID, MemberID], _MemberPairChecksumComparison] = {}
         self._outvoted: set[MemberID] = set()
 
     def handle_request(self, request: HttpRequest) -> HttpResponse:
         """Send the checkpoints that another member requests."""
-        applied = self._checkpoints.latest.applied_index
+        applied = self.checkpoints.latest.applied_index
         try:
             index_text, _, first_text = request.path.removeprefix(CHECKPOINTS_PATH).partition("/")
             index = int(index_text)
             last = min(index, applied)
             first = max(
                 int(first_text or last),
-                self._raft.log.first_index(),
+                self.raft.log.first_index(),
                 last - MAX_COMPARED_ENTRIES + 1,
             )
         except ValueError:
             return text_response(400, "not an index")
         return make_json_response(
             {
-                "member": self._cluster.local,
-                "members": sorted(self._cluster.members),
-                "epoch": self._checkpoints.epoch,
-                "base": self._checkpoints.base,
-                "checkpoints": self._checkpoints.get_newest_up_to(index),
+                "member": self.cluster.local,
+                "members": sorted(self.cluster.members),
+                "epoch": self.checkpoints.epoch,
+                "base": self.checkpoints.base,
+                "checkpoints": self.checkpoints.get_newest_up_to(index),
                 "outliers": sorted(self.get_outliers()),
                 "forked": sorted(self.forked),
-                "is_copy": self.is_copy(),
+                "is_copy": self.manifest.data.is_copy,
+                "history": self.lineage.get_history_id(),
                 "applied": [applied, self._get_applied_term(applied)],
                 "term_at_index": self._get_applied_term(index),
                 "entries": [first, last, self._compute_log_checksum(first, last)],
@@ -125,8 +131,8 @@ class PeerStateComparator:
 
     def _compute_log_checksum(self, first: int, last: int) -> int | None:
         """Return a checksum of these entries, or None unless all are applied and in memory."""
-        log = self._raft.log
-        is_available = log.first_index() <= first <= last <= self._checkpoints.latest.applied_index
+        log = self.raft.log
+        is_available = log.first_index() <= first <= last <= self.checkpoints.latest.applied_index
         if not is_available or last > log.last_index() or last - first >= MAX_COMPARED_ENTRIES:
             return None
         return compute_entries_checksum(log.slice(Index(first), Index(last + 1), NO_LIMIT))
@@ -140,16 +146,16 @@ class PeerStateComparator:
 
     def _get_applied_term(self, index: int) -> int:
         """Return the term of an entry that this member has applied, or 0 if it is unknown."""
-        is_applied = 0 < index <= self._checkpoints.latest.applied_index
-        return self._raft.log.term(Index(index)) or 0 if is_applied else 0
+        is_applied = 0 < index <= self.checkpoints.latest.applied_index
+        return self.raft.log.term(Index(index)) or 0 if is_applied else 0
 
     async def compare(self) -> DivergenceCheckResult:
         """Compare all members that respond, and return the result for this one."""
-        applied = self._checkpoints.latest.applied_index
+        applied = self.checkpoints.latest.applied_index
         last_applied = applied, self._get_applied_term(applied)
         requests = {
             member.id: asyncio.ensure_future(self._fetch_report(member, last_applied))
-            for member in self._cluster.remote_members()
+            for member in self.cluster.remote_members()
         }
         try:
             while True:
@@ -177,12 +183,12 @@ class PeerStateComparator:
     ) -> _ChecksumCheckpointReport | None:
         """Return a member's report. ``last_applied`` is the index and term of the last applied
         entry."""
-        path, local = f"{CHECKPOINTS_PATH}{last_applied[0]}", self._cluster.local
+        path, local = f"{CHECKPOINTS_PATH}{last_applied[0]}", self.cluster.local
         pair = self._pairs.get((min(local, member.id), max(local, member.id)))
-        if pair is not None and not pair.same_state:
-            path += f"/{self._raft.log.first_index()}"  # rule out a fork before outvoting
+        if member.id in self._maybe_forked or (pair is not None and not pair.same_state):
+            path += f"/{self.raft.log.first_index()}"  # rule out a fork before outvoting
         try:
-            fields = parse_json_response(await self._peers.request(member.peer_urls, path))
+            fields = parse_json_response(await self.peers.request(member.peer_urls, path))
             # Another member may have taken over the URL, and must not be counted twice.
             if fields["member"] != member.id:
                 return None
@@ -190,43 +196,52 @@ class PeerStateComparator:
             # directory.
             if local not in fields["members"]:
                 return None
+            # The two exchange no Raft messages, so neither says anything about the other's data.
+            history = ClusterLineageID(*map(int, fields.get("history", ())))
+            if self.lineage.get_history_id().conflicts_with(history):
+                self.on_former_member(member.peer_urls[0])
+                return None
             rows = [
                 ChecksumCheckpoint(*map(int, row))
                 for row in fields["checkpoints"][: 2 * MAX_SENT_CHECKPOINTS]
             ]
             if local in fields["outliers"]:
-                self.on_reported_as_outlier()
+                self.request_scrub()
             if fields["is_copy"]:
                 self.cloned_members.add(member.id)
             else:
                 self.cloned_members.discard(member.id)
             index, term = map(int, fields["applied"])
             peer_entries = (index, term), (last_applied[0], int(fields["term_at_index"]))
-            is_forked = local in fields["forked"] or any(
-                _are_entries_conflicting(last_applied, entry) for entry in peer_entries
-            )
             first, last, checksum = fields["entries"]
-            is_forked = is_forked or self._has_conflicting_entries(int(first), int(last), checksum)
-            epoch, base = int(fields["epoch"]), int(fields["base"])
-            return _ChecksumCheckpointReport(
-                epoch, base, {row.applied_index: row for row in rows}, is_forked
+            is_forked = (
+                local in fields["forked"]
+                or any(_are_entries_conflicting(last_applied, entry) for entry in peer_entries)
+                or self._has_conflicting_entries(int(first), int(last), checksum)
             )
+            if is_forked and member.id in self._maybe_forked:
+                self.forked.add(member.id)
+            if is_forked:
+                self._maybe_forked.add(member.id)
+            else:
+                self._maybe_forked.discard(member.id)
+            epoch, base = int(fields["epoch"]), int(fields["base"])
+            return _ChecksumCheckpointReport(epoch, base, {row.applied_index: row for row in rows})
         except (ValueError, TypeError, KeyError, OverflowError):
             return None
 
     def _evaluate_reports(
         self, reports: dict[MemberID, _ChecksumCheckpointReport]
     ) -> DivergenceCheckResult:
-        local, members, voters = self._cluster.local, self._cluster.members, self._cluster.voters()
+        local, members, voters = self.cluster.local, self.cluster.members, self.cluster.voters()
         # One side has lost committed entries, and it may be the majority.
-        self.forked.update(id for id, report in reports.items() if report.is_forked)
         self.forked.intersection_update(voters)
-        if self.forked:
-            return DivergenceCheckResult(DivergenceCheckOutcome.DISPUTED, frozenset(self.forked))
-        local_checkpoints = self._checkpoints.find_by_indexes(
+        if forked := self.forked | self._maybe_forked.intersection(reports, voters):
+            return DivergenceCheckResult(DivergenceCheckOutcome.DISPUTED, frozenset(forked))
+        local_checkpoints = self.checkpoints.find_by_indexes(
             {i for report in reports.values() for i in report.checkpoints}
         )
-        epoch, base = self._checkpoints.epoch, self._checkpoints.base
+        epoch, base = self.checkpoints.epoch, self.checkpoints.base
         reports[local] = _ChecksumCheckpointReport(
             epoch, base, {row.applied_index: row for row in local_checkpoints}
         )
@@ -250,7 +265,7 @@ class PeerStateComparator:
             )
 
         # While etcd 3.5 is in the cluster, members may have inherited different details from it.
-        version = parse_version(self._cluster.version)
+        version = parse_version(self.cluster.version)
         ignores_details = version is not None and version < Version(3, 6)
         result = evaluate_by(
             lambda pair: pair.same_state and (pair.same_details or ignores_details)
@@ -266,10 +281,10 @@ class PeerStateComparator:
     ) -> None:
         """Continue with the sum of another member. Between members with different bases, the first
         comparison after a start has to accept any difference."""
-        local, base = self._cluster.local, reports[source].base
-        if base != self._checkpoints.base:
+        local, base = self.cluster.local, reports[source].base
+        if base != self.checkpoints.base:
             offset = self._pairs[min(local, source), max(local, source)].offset
-            self._checkpoints.rebase(base, offset if source < local else -offset)
+            self.checkpoints.rebase(base, offset if source < local else -offset)
 
     def _remember_outvoted(self, result: DivergenceCheckResult) -> DivergenceCheckResult:
         """A difference that a majority has decided does not become a dispute when a member of that
@@ -277,7 +292,7 @@ class PeerStateComparator:
         if result.outcome is DivergenceCheckOutcome.AGREED:
             self._outvoted = set(result.differing)
         self._outvoted &= result.differing
-        undecided = result.differing.intersection(self._cluster.voters()) - self._outvoted
+        undecided = result.differing.intersection(self.cluster.voters()) - self._outvoted
         if result.outcome is DivergenceCheckOutcome.DISPUTED and not undecided:
             return result._replace(outcome=DivergenceCheckOutcome.UNKNOWN)
         return result

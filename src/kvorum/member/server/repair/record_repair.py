@@ -39,8 +39,6 @@ MAX_CORRUPT_RECORDS: Final = 100_000
 RETRY_SECONDS: Final = 0.25
 READ_WAIT_SECONDS: Final = 5.0
 """How long a read waits for a repair while members that may have the record do not respond."""
-REBUILD_AFTER_SECONDS: Final = 10.0
-"""How long to wait for such members if the database can also be rebuilt from the log."""
 
 lg = get_logger()
 
@@ -60,6 +58,7 @@ class _RepairWaiter(NamedTuple):
     revisions: frozenset[bytes]
     deadline: float
     on_done: Callable[[bool], None]
+    blocks_apply: bool
 
 
 def _is_valid_revision_key(rev: bytes) -> bool:
@@ -92,17 +91,16 @@ async def fetch_peer_records(
 
 
 class RecordRepairer:
-    """Repairs the records of a store. The owner sets these hooks:
+    """Repairs the records of a store. ``on_repaired`` is called with a revision and the name of the
+    member that had a copy."""
 
-    ``on_repaired`` is called with a revision and the name of the member that had a copy.
-    ``is_apply_blocked`` returns whether a committed entry is waiting for a repair, and
-    ``can_rebuild`` whether the log has the whole history.
-    """
-
-    def __init__(self, store: Store, cluster: RaftCluster, peers: PeerClient) -> None:
-        self.on_repaired: Callable[[int, str], None] = lambda revision, member: None
-        self.is_apply_blocked: Callable[[], bool] = lambda: False
-        self.can_rebuild: Callable[[], bool] = lambda: False
+    def __init__(
+        self,
+        store: Store,
+        cluster: RaftCluster,
+        peers: PeerClient,
+        on_repaired: Callable[[int, str], None],
+    ) -> None:
         self.repaired_count = 0
         self.corrupt_revisions: dict[bytes, None] = {}
         """The revisions that wait for a repair, in the order in which they are requested."""
@@ -110,11 +108,11 @@ class RecordRepairer:
         self._backend = store.backend
         self._cluster = cluster
         self._peers = peers
+        self._on_repaired = on_repaired
         self._loop = asyncio.get_running_loop()
         self._waiters: list[_RepairWaiter] = []
         self._wakeup = asyncio.Event()
-        self._failing_since: float | None = None
-        store.backend.wait_for_repair = self.wait_for_repair
+        self._is_failing = False
 
     def queue_repair(self, revisions: Iterable[bytes]) -> bool:
         """Queue those of these records that are corrupt for repair. Return whether any were not
@@ -131,13 +129,20 @@ class RecordRepairer:
         return bool(new)
 
     def call_when_repaired(
-        self, error: CorruptRecordError, on_done: Callable[[bool], None]
+        self,
+        error: CorruptRecordError,
+        on_done: Callable[[bool], None],
+        *,
+        blocks_apply: bool = False,
     ) -> None:
         """Call ``on_done`` in a later iteration of the event loop: with true once the records can
-        be read, or with false if no member has sent them within `READ_WAIT_SECONDS`."""
+        be read, or with false if no member has sent them within `READ_WAIT_SECONDS`.
+        ``blocks_apply`` is whether a committed entry needs them."""
         self.queue_repair(error.revisions)
         deadline = self._loop.time() + READ_WAIT_SECONDS
-        self._waiters.append(_RepairWaiter(frozenset(error.revisions), deadline, on_done))
+        self._waiters.append(
+            _RepairWaiter(frozenset(error.revisions), deadline, on_done, blocks_apply)
+        )
         self._wakeup.set()
 
     async def wait_for_repair(self, error: CorruptRecordError) -> None:
@@ -155,12 +160,11 @@ class RecordRepairer:
             self._wakeup.clear()
             lost = await self._repair_batch()
             self._notify_waiters(lost)
-            if self.corrupt_revisions and self._failing_since is not None:
-                # Lost records are only retried when a reader requests them again.
-                if len(lost) == len(self.corrupt_revisions):
-                    continue
+            if self.corrupt_revisions and self._is_failing:
+                # Nobody will send lost records, but a compaction may delete them.
+                is_lost = len(lost) == len(self.corrupt_revisions)
                 with suppress(TimeoutError):
-                    async with asyncio.timeout(RETRY_SECONDS):
+                    async with asyncio.timeout(READ_WAIT_SECONDS if is_lost else RETRY_SECONDS):
                         await self._wakeup.wait()
             if self.corrupt_revisions:
                 self._wakeup.set()
@@ -181,11 +185,9 @@ class RecordRepairer:
         for rev in batch:
             del self.corrupt_revisions[rev]
         self.corrupt_revisions |= dict.fromkeys(missing)
-        if len(missing) < len(batch) or not batch:
-            self._failing_since = None
+        self._is_failing = bool(batch) and len(missing) == len(batch)
+        if not self._is_failing:
             return set()
-        if self._failing_since is None:
-            self._failing_since = self._loop.time()
         is_lost = all(response.is_final for response in responses)
         absent = {rev for response in responses for rev in response.absent}
         # An etcd member has the records, so clients should go there until this one is replaced.
@@ -203,15 +205,11 @@ class RecordRepairer:
     def _must_replace_database(self, absent: set[bytes], *, is_lost: bool) -> bool:
         """Whether to stop and replace the database, because single records cannot be repaired. A
         member that has no source for a database keeps serving its other keys if it can."""
+        if any(waiter.blocks_apply for waiter in self._waiters):
+            return bool(absent) or is_lost
         # The others have compacted the record, or its revision is corrupt. If this member is still
         # compacting, it may not need the record either.
-        if absent and (self.is_apply_blocked() or not self._store.compactions):
-            return True
-        assert self._failing_since is not None
-        waited = self._loop.time() - self._failing_since
-        if (is_lost or waited >= REBUILD_AFTER_SECONDS) and self.can_rebuild():
-            return True
-        return is_lost and self.is_apply_blocked()
+        return bool(absent) and not self._store.compactions
 
     def _make_corruption_error(self, reason: str) -> CorruptDatabaseError:
         return CorruptDatabaseError(f"the database {self._backend.path} is damaged: {reason}")
@@ -245,7 +243,7 @@ class RecordRepairer:
         repaired = [rev for rev in response.records if self._backend.is_record_corrupt(rev)]
         for rev in repaired:
             self._backend.put(Bucket.KEY, rev, response.records[rev])
-            self.on_repaired(main_revision(rev), response.member)
+            self._on_repaired(main_revision(rev), response.member)
         if repaired:
             self.repaired_count += len(repaired)
             lg.warn(

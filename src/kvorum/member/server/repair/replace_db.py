@@ -1,4 +1,4 @@
-"""Gives a member that is starting a new database, from another member or from its own log.
+"""Gives a member that is starting a new database, from another member.
 
 The log must be intact, because it has the votes and entries that this member has acknowledged. The
 other member's database is like a snapshot from the leader: it has only committed entries, and the
@@ -43,20 +43,21 @@ from kvorum.member.raft.codec import decode_snapshot
 from kvorum.member.raft.types import NONE, HardState, Snapshot, SnapshotMetadata
 from kvorum.member.server.apply.meta_bucket import CONSISTENT_INDEX_KEY
 from kvorum.member.server.errors import BadDataDirectoryError, LogLossError
-from kvorum.member.server.repair.applied_index_file import AppliedIndexFile, check_log_not_truncated
 from kvorum.member.server.repair.cluster_lineage import has_applied_different_entry
-from kvorum.member.server.repair.datadir_manifest import DataDirManifest, StorageFault
+from kvorum.member.server.repair.datadir_manifest import DataDirManifest
 from kvorum.member.server.repair.peer_client import STATUS_NOT_KVORUM, PeerClient
 from kvorum.member.server.repair.record_repair import MAX_BATCH_RECORDS, fetch_peer_records
 from kvorum.member.server.repair.serve_db import DATABASE_PATH, LENGTH_BYTES
-from kvorum.member.server.repair.startup_check import QUARANTINE_SUFFIX
-from kvorum.member.server.snapshots.bolt_import import convert_if_bolt
+from kvorum.member.server.repair.startup_check import QUARANTINE_SUFFIX, has_content
+from kvorum.member.server.snapshots.bolt_import import (
+    BOLT_FILE_NAME,
+    convert_if_bolt,
+    read_bolt_applied_index,
+)
 from kvorum.member.snap.bolt_convert import remove_partial_database
 from kvorum.member.snap.errors import SnapError
 from kvorum.member.snap.snapshotter import TEMPORARY_PREFIX, SnapshotFiles
 from kvorum.member.snap.wal_loader import open_wal_at_latest_snapshot
-from kvorum.member.wal.errors import WALError
-from kvorum.member.wal.reader import verify_complete_history
 from kvorum.member.wal.snapshot_record import SnapshotRecord
 from kvorum.net.urls import parse_url
 from kvorum.pb import etcdserverpb as pb
@@ -83,10 +84,7 @@ class DatabaseReplacer:
 
     def __init__(self, config: ServerConfig, manifest: DataDirManifest) -> None:
         self._manifest = manifest
-        self._max_learners = config.max_learners
-        self._applied_file = AppliedIndexFile(config.member_dir)
         self._database = Path(config.snap_dir) / DB_FILE_NAME
-        self._quarantined = self._database.with_name(DB_FILE_NAME + QUARANTINE_SUFFIX)
         self._snapshots = SnapshotFiles(Path(config.snap_dir))
         self._wal, self._log, self._log_start = open_wal_at_latest_snapshot(
             Path(config.wal_path), self._snapshots, no_fsync=config.unsafe_no_fsync
@@ -105,7 +103,6 @@ class DatabaseReplacer:
         )
         if applied > last_index:
             raise LogLossError(f"it ends at entry {last_index}, but entry {applied} was applied")
-        check_log_not_truncated(last_index, self._manifest, self._applied_file)
 
     def get_removed_members(self) -> set[MemberID]:
         """Return the members that were removed according to the log and its snapshot."""
@@ -186,42 +183,23 @@ class DatabaseReplacer:
         database.replace(self._database)
         fsync_directory(self._database.parent)
 
-    def prepare_rebuild_from_log(self) -> bool:
-        """If the log has the whole history, replace the database with an empty one, which the start
-        then fills. Return whether it has.
-
-        A database that differs from the others is not rebuilt, because its log may be the cause.
-        """
-        manifest_data = self._manifest.data
-        if (
-            not manifest_data.can_replay_log(self._max_learners)
-            or manifest_data.fault == StorageFault.DIVERGED
-        ):
+    def switch_to_etcd_database(self) -> bool:
+        """If etcd has run here after Kvorum did, have the next start convert etcd's database.
+        Return whether it has. This blocks."""
+        etcd_index = read_bolt_applied_index(self._database.with_name(BOLT_FILE_NAME))
+        if etcd_index <= read_applied_index(self._database) or etcd_index < self._log_start.index:
             return False
-        try:
-            verify_complete_history(self._wal.directory)
-        except WALError as error:
-            lg.warn("cannot rebuild the database from the log", error=str(error))
-            return False
-        # An undo must not mistake the file from an earlier repair for this one's.
-        if has_database := self._has_database():
-            self._quarantined.unlink(missing_ok=True)
-            fsync_directory(self._database.parent)
-        can_undo = has_database or (manifest_data.is_rebuilding and manifest_data.can_undo_rebuild)
-        self._manifest.update(
-            is_rebuilding=True, can_undo_rebuild=can_undo, last_fault=manifest_data.fault
-        )
+        self._manifest.update(member_id=0)
         self._quarantine_database()
-        self._database.touch(mode=0o600)
         fsync_directory(self._database.parent)
-        lg.warn("rebuilding the damaged database from the log")
+        lg.warn("continuing with etcd's database, which is newer")
         return True
 
     async def repair_records_from_peers(self, http: HttpClient, urls: list[str]) -> bool:
         """If only single records are corrupt, replace them with copies from the members at these
         URLs. Return whether that has repaired the database. The others may have corrupt records of
         their own, and then cannot send a whole database before they get these from this member."""
-        if self._manifest.data.fault != StorageFault.CORRUPT or not urls:
+        if not urls:
             return False
         if self._corrupt_revisions is None:
             self._corrupt_revisions = await run_in_thread_to_completion(
@@ -245,16 +223,13 @@ class DatabaseReplacer:
                 lg.warn("replaced damaged records", count=len(response.records), copied_from=url)
         return initial_count > 0 and not self._corrupt_revisions
 
-    def _has_database(self) -> bool:
-        return self._database.exists() and self._database.stat().st_size > 0
-
     def _quarantine_database(self) -> None:
         """Quarantine the database, and delete the files that were built from it."""
         database = self._database
         for name in (INDEX_FILE_NAME, f"received-{INDEX_FILE_NAME}"):
             remove_partial_database(database.with_name(name))
-        if self._has_database():
-            database.replace(self._quarantined)
+        if has_content(database):
+            database.replace(database.with_name(DB_FILE_NAME + QUARANTINE_SUFFIX))
         database.with_name(DB_FILE_NAME + LOCK_SUFFIX).unlink(missing_ok=True)
 
 
@@ -279,9 +254,10 @@ def read_applied_index(database: Path) -> int:
 
 
 def read_peer_urls(database: Path, local: int) -> list[str]:
-    """Return the URLs of the other members in a database, or none if it is corrupt. This blocks."""
+    """Return the URLs of the other members in a database, or none if it is corrupt. Blocks."""
     with suppress(BackendError, OSError, ValueError, UnsupportedClusterVersionError):
-        check_file_integrity(database, check_records=True)
+        with suppress(RecordChecksumError):
+            check_file_integrity(database, check_records=True)
         with closing(Backend(database)) as backend:
             cluster = RaftCluster(0, MemberID(local), backend)
             cluster.restore()

@@ -1,6 +1,6 @@
 """Runs the local part of a scrub: ``python -m kvorum.member.server.repair.scrub_subprocess FILE
-PACE``. It prints the revisions of corrupt records, and exits with `EXIT_CORRUPT` for any other
-corruption.
+PACE``. It prints the revisions of corrupt records. For anything else that looks wrong, it exits
+with `EXIT_CORRUPT`, or with `EXIT_BAD_PAGES` if the member cannot check that while it runs.
 
 LMDB kills the process when it finds an invalid page, so this runs in a subprocess. The member keeps
 writing to both files.
@@ -8,7 +8,6 @@ writing to both files.
 
 from __future__ import annotations
 
-import os
 import sys
 import time
 from pathlib import Path
@@ -23,14 +22,19 @@ from kvorum.member.backend import (
     CorruptRecordError,
 )
 from kvorum.member.backend.cross_process_reader import ReadOnlyDatabase, ReadOnlyIndexFile
-from kvorum.member.backend.integrity_check import EXIT_CORRUPT, EXIT_WRONG_CHECKSUM, check_free_list
+from kvorum.member.backend.integrity_check import (
+    EXIT_BAD_PAGES,
+    EXIT_CORRUPT,
+    check_free_list,
+)
 from kvorum.member.mvcc.cross_process_store_reader import CrossProcessStoreReader
 from kvorum.member.mvcc.index.disk_index import INDEX_TABLES
 from kvorum.member.mvcc.index.layered_index import IndexMismatchError
 from kvorum.member.mvcc.integrity_checks import check_store_integrity, iter_corrupt_revisions
 
 DUTY_CYCLE: Final = 0.2
-"""The fraction of time that a routine scrub spends working rather than sleeping."""
+"""The share of a core that a routine scrub uses at most. Its priority is not lowered, because it
+would then hardly run on a busy machine."""
 URGENT_PACE: Final = "urgent"
 """The pace of a scrub without pauses, for a database that is known to be corrupt."""
 
@@ -46,32 +50,34 @@ def scrub_database(path: Path, *, is_urgent: bool) -> None:
         # LMDB cannot reuse pages while a transaction is open, so each step gets a new one.
         readonly.end_transactions()
         if not is_urgent:
-            time.sleep((time.perf_counter() - step_started_at) * (1 / DUTY_CYCLE - 1))
+            time.sleep((time.process_time() - step_started_at) * (1 / DUTY_CYCLE - 1))
 
     reader, is_intact = readonly.store.reader, True
-    started_at = time.perf_counter()
+    started_at = time.process_time()
     reader.begin_read(readonly.database)
     for revisions in iter_corrupt_revisions(reader):
         for rev in revisions:
             is_intact = False
             print(rev.hex())
         throttle(started_at)
-        started_at = time.perf_counter()
+        started_at = time.process_time()
         reader.begin_read(readonly.database)
     # Reading the index needs the newest records. The member scrubs again after the repair.
     if is_intact:
         readonly.refresh()
         for _ in check_store_integrity(readonly.store):
             throttle(started_at)
-            started_at = time.perf_counter()
+            started_at = time.process_time()
             readonly.refresh()
     readonly.end_transactions()
-    check_free_list(readonly.database.env)
+    try:
+        check_free_list(readonly.database.env)
+    except CorruptDatabaseError as error:
+        print(error, file=sys.stderr)
+        sys.exit(EXIT_BAD_PAGES)
 
 
 def main(path: str, pace: str) -> None:
-    if pace != URGENT_PACE:
-        os.nice(19)
     try:
         scrub_database(Path(path), is_urgent=pace == URGENT_PACE)
     except CorruptRecordError as error:
@@ -83,8 +89,7 @@ def main(path: str, pace: str) -> None:
         lmdb.CorruptedError,
     ) as error:
         print(error, file=sys.stderr)
-        is_harmless = isinstance(error, CorruptIndexFileError) and error.is_harmless
-        sys.exit(EXIT_WRONG_CHECKSUM if is_harmless else EXIT_CORRUPT)
+        sys.exit(EXIT_CORRUPT)
 
 
 if __name__ == "__main__":

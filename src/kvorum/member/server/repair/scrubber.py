@@ -3,12 +3,16 @@
 A scrub has two parts. First it checks this member's files against each other: the checksums of all
 rows, the totals of the tables, and the index against the records. Then it compares a hash of all
 records with the other members. That is etcd's HashKV, so etcd members take part, too.
+
+The first part runs in another process, while this one writes to the files. So what it finds is only
+a reason to look again. The member repeats the check with its own view of the files, or on the
+closed files if a page could crash it.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Collection, Hashable
+from collections.abc import Callable, Hashable
 from contextlib import suppress
 from dataclasses import dataclass
 from datetime import timedelta
@@ -20,13 +24,13 @@ from kvorum.common.current_process import can_spawn_python
 from kvorum.common.log import get_logger
 from kvorum.common.thread_pool import run_in_thread_to_completion
 from kvorum.common.types import MemberID
-from kvorum.common.worker_processes import run_worker_process
+from kvorum.common.worker_processes import WorkerProcessResult, run_worker_process
 from kvorum.member.backend import CorruptDatabaseError, CorruptRecordError, ViewClosedError
-from kvorum.member.backend.errors import WRONG_CHECKSUM_REASON
+from kvorum.member.backend.database import Database
 from kvorum.member.backend.integrity_check import (
     CRASH_EXIT_CODES,
+    EXIT_BAD_PAGES,
     EXIT_CORRUPT,
-    EXIT_WRONG_CHECKSUM,
 )
 from kvorum.member.membership import RaftCluster
 from kvorum.member.mvcc.hash import KeyValueHash
@@ -39,7 +43,9 @@ from kvorum.member.server.consensus.awaitable_requests import (
     wait_for_read_index,
 )
 from kvorum.member.server.consensus.linearizable_reads import LinearizableReadQueue
+from kvorum.member.server.errors import UnverifiedDatabaseError
 from kvorum.member.server.repair.datadir_manifest import DataDirManifest
+from kvorum.member.server.repair.divergence import DivergenceMonitor
 from kvorum.member.server.repair.divergence_majority_vote import (
     DivergenceCheckOutcome,
     DivergenceCheckResult,
@@ -64,18 +70,16 @@ HASH_BYTES_PER_SECOND: Final = 2 << 20
 HASH_ATTEMPTS: Final = 3
 """Hashes may differ if a compaction comes between them, so they are computed again."""
 CONFIRM_DELAY_SECONDS: Final = 1.0
+_BAD_PAGE_CODES: Final = (EXIT_BAD_PAGES, *CRASH_EXIT_CODES)
 _SUBPROCESS_MODULE: Final = "kvorum.member.server.repair.scrub_subprocess"
-_READ_BARRIER_PATH: Final = "/downgrade/enabled"
-"""The only path on etcd's peer port that waits until the member is up to date."""
 
 lg = get_logger()
 
 
 @dataclass(eq=False, repr=False, kw_only=True)
 class DatabaseScrubber:
-    """Scrubs every ``interval`` seconds, also across restarts. ``on_result`` receives the result
-    of each comparison. ``cloned_members`` is `PeerStateComparator.cloned_members`, and
-    ``is_undisputed`` returns whether the `PeerStateComparator` knows of no difference."""
+    """Scrubs every ``interval`` seconds, also across restarts, and soon after ``requested`` is set.
+    ``divergence`` receives the result of each comparison."""
 
     store: Store
     cluster: RaftCluster
@@ -83,19 +87,13 @@ class DatabaseScrubber:
     manifest: DataDirManifest
     peers: PeerClient
     reads: LinearizableReadQueue
-    cloned_members: Collection[MemberID]
-    is_undisputed: Callable[[], bool]
+    divergence: DivergenceMonitor
+    requested: asyncio.Event
     interval: float
     unix_time: Callable[[], float]
-    on_result: Callable[[DivergenceCheckResult], None]
 
     def __post_init__(self) -> None:
-        self._requested = asyncio.Event()
         self._retry_seconds = RETRY_SECONDS
-
-    def request_scrub(self) -> None:
-        """Scrub soon, because there is a sign of corruption."""
-        self._requested.set()
 
     async def run(self) -> None:
         """Scrub until canceled. Raises CorruptDatabaseError if the database or the index is
@@ -105,9 +103,9 @@ class DatabaseScrubber:
         while True:
             with suppress(TimeoutError):
                 async with asyncio.timeout(delay):
-                    await self._requested.wait()
-            is_urgent = self._requested.is_set()
-            self._requested.clear()
+                    await self.requested.wait()
+            is_urgent = self.requested.is_set()
+            self.requested.clear()
             started_at = loop.time()
             try:
                 is_done = await self.scrub(is_urgent=is_urgent)
@@ -136,20 +134,13 @@ class DatabaseScrubber:
             await self.record_repairer.wait_for_repair(CorruptRecordError(corrupt_revisions))
             await self.store.backend.commit()
         result = await self._compare_and_confirm()
-        self.on_result(result)
+        await self.divergence.on_scrub_result(result)
         is_unknown = result.outcome is DivergenceCheckOutcome.UNKNOWN
-        if not is_unknown:
-            ids = (
-                sorted(result.differing)
-                if result.outcome is DivergenceCheckOutcome.DISPUTED
-                else None
-            )
-            await run_in_thread_to_completion(self.manifest.update, disputed_with=ids)
         self._retry_seconds = 2 * self._retry_seconds if is_unknown else RETRY_SECONDS
         if result.outcome is not DivergenceCheckOutcome.AGREED or result.differing:
             return False
         now = self.unix_time()
-        is_confirmed = result.is_unanimous and self.is_undisputed()
+        is_confirmed = result.is_unanimous and self.divergence.is_undisputed
         is_copy = self.manifest.data.is_copy and not is_confirmed
         await run_in_thread_to_completion(self.manifest.update, last_scrub=now, is_copy=is_copy)
         return True
@@ -158,29 +149,39 @@ class DatabaseScrubber:
 
     async def _check_files(self, is_urgent: bool) -> list[bytes]:
         """Return the revisions of corrupt records. Raises `CorruptDatabaseError` for any other
-        corruption."""
-        backend = self.store.backend
-        database = backend.database
-        if can_spawn_python():
-            corrupt_revisions, problem = await self._check_in_subprocess(is_urgent)
+        corruption that a second look confirms."""
+        if not can_spawn_python():
+            with suppress(IndexMismatchError):
+                return await self._check_in_this_process()
         else:
-            corrupt_revisions, problem = await self._check_in_this_process()
-        if backend.database is not database:
-            raise ViewClosedError("the database was replaced during the scrub")
-        if problem:
-            raise CorruptDatabaseError(
-                f"the database {backend.path} or its index is damaged: {problem}"
-            )
-        return corrupt_revisions
+            result = await self._check_in_subprocess(is_urgent)
+            if result.code in _BAD_PAGE_CODES:
+                result = await self._check_in_subprocess(is_urgent=True)
+            if result.code in _BAD_PAGE_CODES:
+                reason = result.reason or "it has a page that cannot be read"
+                raise UnverifiedDatabaseError(self._describe_damage(reason))
+            if not result.code:
+                return [bytes.fromhex(rev.decode()) for rev in result.output.split()]
+            if result.code != EXIT_CORRUPT:
+                raise OSError(result.reason or f"the process ended with exit code {result.code}")
+            lg.warn("checking what the scrub has found", finding=result.reason)
+        try:
+            return await self._check_in_this_process()
+        except IndexMismatchError as error:
+            raise CorruptDatabaseError(self._describe_damage(error)) from error
 
-    async def _check_in_subprocess(self, is_urgent: bool) -> tuple[list[bytes], str]:
+    def _describe_damage(self, reason: object) -> str:
+        return f"the database {self.store.backend.path} or its index is damaged: {reason}"
+
+    async def _check_in_subprocess(self, is_urgent: bool) -> WorkerProcessResult:
         backend, canceled = self.store.backend, Event()
-        arguments = (str(backend.path), "urgent" if is_urgent else "routine")
+        database = backend.database
         try:
             result = await asyncio.to_thread(
                 run_worker_process,
                 _SUBPROCESS_MODULE,
-                *arguments,
+                str(backend.path),
+                "urgent" if is_urgent else "routine",
                 should_stop=canceled.is_set,
                 stall_timeout=STALL_TIMEOUT_SECONDS,
             )
@@ -188,27 +189,23 @@ class DatabaseScrubber:
             canceled.set()
             backend.clear_stale_readers()
             backend.index_file.clear_stale_readers()
-        if result.code in CRASH_EXIT_CODES:
-            return [], "it has a page that cannot be read"
-        if result.code == EXIT_CORRUPT:
-            return [], result.reason
-        if result.code == EXIT_WRONG_CHECKSUM:
-            raise backend.index_file.report_corruption(WRONG_CHECKSUM_REASON)
-        if result.code:
-            raise OSError(result.reason or f"the process ended with exit code {result.code}")
-        return [bytes.fromhex(rev.decode()) for rev in result.output.split()], ""
+        self._check_not_replaced(database)
+        return result
 
-    async def _check_in_this_process(self) -> tuple[list[bytes], str]:
-        corrupt_revisions: list[bytes] = []
-        try:
-            for revisions in iter_corrupt_revisions(self.store.backend):
-                corrupt_revisions += revisions
-                await asyncio.sleep(0)
-            for _ in check_store_integrity(self.store):
-                await asyncio.sleep(0)
-        except IndexMismatchError as error:
-            return [], str(error)
-        return corrupt_revisions, ""
+    async def _check_in_this_process(self) -> list[bytes]:
+        database, corrupt_revisions = self.store.backend.database, []
+        for revisions in iter_corrupt_revisions(self.store.backend):
+            corrupt_revisions += revisions
+            await asyncio.sleep(0)
+            self._check_not_replaced(database)
+        for _ in check_store_integrity(self.store):
+            await asyncio.sleep(0)
+            self._check_not_replaced(database)
+        return corrupt_revisions
+
+    def _check_not_replaced(self, database: Database) -> None:
+        if self.store.backend.database is not database:
+            raise ViewClosedError("the database was replaced during the scrub")
 
     # The other members
 
@@ -263,7 +260,7 @@ class DatabaseScrubber:
             self.cluster.members,
             self.cluster.voters(),
             are_equal,
-            cloned_members=self.cloned_members,
+            cloned_members=self.divergence.comparator.cloned_members,
         )
 
     async def _fetch_peer_hash(
@@ -274,10 +271,7 @@ class DatabaseScrubber:
         member = self.cluster.members.get(id)
         if member is None:
             return None
-        barrier = await self.peers.request(
-            member.peer_urls, _READ_BARRIER_PATH, timeout=HASH_TIMEOUT_SECONDS
-        )
-        if barrier is None or barrier.status != 200:
+        if not await self.peers.is_up_to_date(member.peer_urls, HASH_TIMEOUT_SECONDS):
             return None
         return await hashes.fetch_from_member(member, revision)
 

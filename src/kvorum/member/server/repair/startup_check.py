@@ -16,13 +16,12 @@ import fcntl
 import os
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
-from fnmatch import fnmatch
 from pathlib import Path
 from typing import Final
 
 from kvorum.common.close_on_fork import FORK_LOCK
-from kvorum.common.fsync import fsync_directory
 from kvorum.common.log import get_logger
+from kvorum.common.member_env_file import CLIENT_ENV_FILE
 from kvorum.config import ServerConfig
 from kvorum.member.backend import (
     DB_FILE_NAME,
@@ -50,98 +49,56 @@ from kvorum.member.mvcc.store import Store
 from kvorum.member.server.errors import (
     BadDataDirectoryError,
     KeyIndexMismatchError,
-    LogLossError,
     StartError,
     UnusableDatabaseError,
 )
-from kvorum.member.server.repair.datadir_manifest import DataDirManifest, StorageFault
 from kvorum.member.server.repair.force_new_cluster_guard import should_force_new_cluster
-from kvorum.member.wal.segment_names import has_first_segment, wal_exists
+from kvorum.member.server.repair.health import DataHealth, HealthEvent, HealthState
+from kvorum.member.wal.segment_names import wal_exists
 
 QUARANTINE_SUFFIX: Final = ".damaged"
 """The suffix of files and directories that were replaced."""
-ABORTED_REBUILD_SUFFIX: Final = ".undone"
-"""The suffix of a database whose rebuild was undone."""
 UNFINISHED_RESTORE_DIR: Final = "restoring"
 """The directory that ``snapshot restore`` writes, and renames to ``member`` when it is complete."""
-REJOIN_REQUEST_FILE: Final = "joining-again"
-"""A file in the data directory with the peer URLs of other members. While it exists, the member
-does not start on its old files, but joins its cluster again. An operator can create it, too."""
 
 lg = get_logger()
 
 
-def check_database_files(database: Path, manifest: DataDirManifest) -> None:
+def check_database_files(database: Path, health: DataHealth) -> None:
     """Check the database and its index before they are opened, and delete a corrupt index. Raises
     UnusableDatabaseError, DatabaseLockedError."""
-    if manifest.data.fault == StorageFault.DIVERGED:
+    if health.state is HealthState.DIVERGED:
         raise UnusableDatabaseError(
             f"the database {database} differs from those of the other members"
         )
-    if not database.exists() or not database.stat().st_size:
+    if not has_content(database):
         _get_marker_path(database).touch()
         return
-    fault = manifest.data.fault
     try:
         # A file that another process is writing to would look corrupt.
-        with _lock_database(database):
-            _check_database(
-                database, is_suspect=fault in (StorageFault.CORRUPT, StorageFault.SUSPECT)
-            )
+        with lock_database(database):
+            is_suspect = health.state in (HealthState.UNVERIFIED, HealthState.SUSPECT)
+            _check_database(database, is_suspect=is_suspect)
     except CorruptDatabaseError as error:
         raise UnusableDatabaseError(f"the database {database} is damaged: {error}") from error
-    if fault == StorageFault.SUSPECT:
+    if health.state is HealthState.SUSPECT:
         raise _make_suspect_error(database, "the member has found damage in it, or in its index")
-    if fault == StorageFault.CORRUPT:
-        manifest.update(fault=StorageFault.NONE)
+    health.handle(HealthEvent.CHECK_PASSED)
     _get_marker_path(database).touch()
     _get_crash_report_path(database).unlink(missing_ok=True)
+
+
+def has_content(path: Path) -> bool:
+    return path.exists() and path.stat().st_size > 0
 
 
 def _make_suspect_error(database: Path, reason: object) -> KeyIndexMismatchError:
     return KeyIndexMismatchError(f"the database {database} may have wrong records: {reason}")
 
 
-def undo_unfinished_rebuild(database: Path, wal: Path, manifest: DataDirManifest) -> None:
-    """If a rebuild has failed or was interrupted, put the corrupt database back, which has more
-    data. This can be repeated after an interruption. Raises DatabaseLockedError, OSError."""
-    manifest_data = manifest.data
-    has_failed = manifest_data.fault == StorageFault.REBUILD_FAILED
-    # An empty file means that this start is about to run the rebuild.
-    if not (
-        has_failed
-        or (manifest_data.is_rebuilding and database.exists() and database.stat().st_size)
-    ):
-        return
-    # The rebuild could not be repeated. It may have finished long ago, if the manifest is outdated.
-    if not has_failed and wal_exists(wal) and not has_first_segment(wal):
-        return
-    aborted = database.with_name(database.name + ABORTED_REBUILD_SUFFIX)
-    quarantined = database.with_name(database.name + QUARANTINE_SUFFIX)
-    fault = (
-        manifest_data.last_fault if has_failed else manifest_data.fault or manifest_data.last_fault
-    )
-    with _lock_database(database):
-        database.with_name(INDEX_FILE_NAME).unlink(missing_ok=True)
-        if not manifest_data.can_undo_rebuild:
-            database.replace(aborted)
-        elif quarantined.exists():
-            database.replace(aborted)
-            quarantined.replace(database)
-        elif has_failed:
-            fault = (
-                StorageFault.SUSPECT
-            )  # either it has been put back, or this is the incomplete one
-        fsync_directory(database.parent)
-    # Startup will find the original corruption again. After a failed rebuild, the log must not be
-    # used for another one.
-    changes = {"log_is_complete": False, "baseline": None} if has_failed else {}
-    manifest.update(fault=fault, is_rebuilding=False, last_repair=0.0, **changes)
-    lg.warn("undid a rebuild from the log that has not finished", path=str(database))
-
-
 @contextmanager
-def _lock_database(database: Path) -> Iterator[None]:
+def lock_database(database: Path) -> Iterator[None]:
+    """Keep members from opening the database. Raises DatabaseLockedError."""
     lock = lock_file(database)
     try:
         yield
@@ -152,7 +109,7 @@ def _lock_database(database: Path) -> Iterator[None]:
 
 def _check_database(database: Path, *, is_suspect: bool) -> None:
     index, report = database.with_name(INDEX_FILE_NAME), _get_crash_report_path(database)
-    has_crashed = report.exists() and report.stat().st_size > 0
+    has_crashed = has_content(report)
     if has_crashed:
         lg.warn("the previous run crashed", report=report.read_text("utf8", "replace"))
     # A marker proves nothing, because the last run may have been killed, but is worth a check.
@@ -209,64 +166,31 @@ def check_index_if_store_is_small(store: Store) -> None:
         store.restore()
 
 
-def check_restore_is_finished(config: ServerConfig) -> None:
-    """Raise BadDataDirectoryError if the member's files were moved away for a restore that has
-    failed, or is still running. A new, empty member would make the data look lost."""
+def check_no_files_were_moved(config: ServerConfig) -> None:
+    """Raise BadDataDirectoryError if the member is about to create a cluster, although its files
+    were only moved away. A new, empty member would make the data look lost."""
     data_dir = Path(config.data_dir)
     try:
         with FORK_LOCK:  # a forked child only closes files inside the member's directory
             names = os.listdir(data_dir)
+            if not config.is_new_cluster or wal_exists(Path(config.wal_path)):
+                return
     except OSError:
         return  # the start creates the directory, or reports why it cannot
-    if "member" in names or REJOIN_REQUEST_FILE in names:
-        return
     for name in names:
-        if name == UNFINISHED_RESTORE_DIR or fnmatch(name, f"member{QUARANTINE_SUFFIX}-[0-9]*"):
+        if name == UNFINISHED_RESTORE_DIR or name.startswith(f"member{QUARANTINE_SUFFIX}"):
             raise BadDataDirectoryError(
-                f"{data_dir} has {name}, but no member directory, so a restore has not finished."
-                " Repeat `kvorumutl snapshot restore`. If you have deleted the member directory on"
-                f" purpose, move {name} elsewhere"
+                f"{data_dir} has {name}, but the member has no log. If a restore has not finished,"
+                " repeat `kvorumutl snapshot restore`. To join a running cluster, pass"
+                f" --initial-cluster-state=existing. To create an empty one, move {name} elsewhere"
             )
 
 
-def check_log_is_usable(config: ServerConfig, manifest: DataDirManifest) -> None:
-    """Raise LogLossError if the member must not take part under its old ID: because another member
-    knew of entries that its log had lost, or because of a `REJOIN_REQUEST_FILE`."""
-    request_file = Path(config.data_dir) / REJOIN_REQUEST_FILE
-    peer_urls = request_file.read_text().split() if request_file.exists() else []
-    if any(str(url) in peer_urls for url in config.initial_advertise_peer_urls):
-        # The command was pasted on the wrong machine, whose data the cluster may depend on.
-        lg.warn(
-            "ignored a request to join again that is for another member", path=str(request_file)
-        )
-        request_file.unlink()
-    elif peer_urls and not _is_joining(config, peer_urls):
-        raise LogLossError(
-            f"{request_file} requests that the member join its cluster again; to keep its data"
-            " instead, delete that file"
-        )
-    if not should_force_new_cluster(config):
-        check_log_is_not_lost(manifest)
-
-
-def check_log_is_not_lost(manifest: DataDirManifest) -> None:
-    """Raise LogLossError if another member has ever known of entries that the log had lost. That
-    member may have restarted and forgotten them, but they are still lost."""
-    if manifest.data.fault == StorageFault.LOG_LOST:
-        raise LogLossError("the log has lost votes or entries that other members had received")
-
-
-def is_rejoining(config: ServerConfig) -> bool:
-    """Whether there is a `REJOIN_REQUEST_FILE`."""
-    return Path(config.data_dir, REJOIN_REQUEST_FILE).exists()
-
-
-def _is_joining(config: ServerConfig, peer_urls: list[str]) -> bool:
-    """Whether the old log was quarantined, and the settings are those for joining ``peer_urls``."""
-    has_log = wal_exists(Path(config.wal_path))
-    return (
-        not has_log and not config.is_new_cluster and set(peer_urls) == set(config.other_peer_urls)
-    )
+def find_directory_manager(directory: Path) -> str:
+    """Return the program that keeps a member's data and settings in this directory, if any."""
+    if not os.path.exists(directory / CLIENT_ENV_FILE):
+        return ""
+    return "embed.join" if os.path.exists(directory / "copy.json") else "`kvorum up`"
 
 
 def check_member_identity(config: ServerConfig, cluster: RaftCluster) -> None:

@@ -13,7 +13,7 @@ from itertools import islice
 from math import isfinite
 from typing import Any, Final
 
-from kvorum.common import errors, log
+from kvorum.common import log
 from kvorum.common.current_process import read_resident_bytes
 from kvorum.common.metrics.definitions import BackupMetrics, MemberMetricGroups
 from kvorum.common.types import LeaseID, MemberID
@@ -29,7 +29,7 @@ from kvorum.member.server.consensus.awaitable_requests import (
     RequestFailedError,
     wait_for_read_index,
 )
-from kvorum.member.server.repair.datadir_manifest import StorageFault
+from kvorum.member.server.repair.health import HealthState
 
 WATCHES_PER_STEP: Final = 1000
 """Number of watches to count before yielding to the event loop."""
@@ -117,22 +117,22 @@ class SidecarIpcHandlers:
         from kvorum.pb import insightpb  # not needed at startup
 
         repair = self.components.repair
-        manifest_data = repair.manifest.data
+        manifest_data = repair.health.manifest.data
         faults: dict[str, insightpb.Integrity.Fault.ValueType] = {
-            StorageFault.CORRUPT: insightpb.Integrity.DAMAGED_DATABASE,
-            StorageFault.SUSPECT: insightpb.Integrity.DAMAGED_DATABASE,
-            StorageFault.DIVERGED: insightpb.Integrity.DIVERGED,
-            StorageFault.LOG_LOST: insightpb.Integrity.LOST_LOG,
+            HealthState.UNVERIFIED: insightpb.Integrity.DAMAGED_DATABASE,
+            HealthState.SUSPECT: insightpb.Integrity.DAMAGED_DATABASE,
+            HealthState.DIVERGED: insightpb.Integrity.DIVERGED,
         }
         return insightpb.Integrity(
-            agreed=round(repair.last_agreed_at * 1000) or None,
+            agreed=round(repair.divergence.last_agreed_at * 1000) or None,
             scrubbed=round(manifest_data.last_scrub * 1000) or None,
-            outliers=sorted(repair.get_diverged_members()),
-            disputed=repair.rejection_error is errors.Corrupt,
+            outliers=sorted(repair.divergence.get_outliers()),
+            disputed=repair.health.state is HealthState.DISPUTED,
             damaged=len(repair.record_repairer.corrupt_revisions),
-            blocked=repair.rejection_error is errors.RepairInProgress,
+            blocked=repair.health.state is HealthState.BLOCKED,
             last_fault=faults.get(manifest_data.last_fault, insightpb.Integrity.NONE),
             last_repair=round(manifest_data.last_repair * 1000) or None,
+            former_members=repair.former_members.get_urls(),
         ).SerializeToString()
 
     def _get_peer_connectivity(self, member: MemberID) -> tuple[bool, float]:

@@ -1,8 +1,8 @@
 """Converts etcd databases (bbolt files) to Kvorum databases (LMDB files). They come from a data
 directory written by etcd, or from a leader that runs etcd.
 
-The original remains unchanged. The log and the ``.snap`` files need no conversion, because Kvorum
-uses etcd's formats for them.
+The original is kept. The log and the ``.snap`` files need no conversion, because Kvorum uses etcd's
+formats for them.
 """
 
 from __future__ import annotations
@@ -13,11 +13,15 @@ from typing import Final
 
 from kvorum.common.fsync import durable_rename
 from kvorum.common.log import get_logger
+from kvorum.member.backend import Bucket
 from kvorum.member.backend.raw_file_copy import is_lmdb_file
+from kvorum.member.server.apply.meta_bucket import CONSISTENT_INDEX_KEY
 from kvorum.member.server.errors import BadDataDirectoryError
 
 BOLT_FILE_NAME: Final = "db"
 """The name of etcd's database in the directory ``member/snap``."""
+RETIRED_BOLT_FILE_NAME: Final = "db.old"
+"""Its name once Kvorum has taken over."""
 
 _PROGRESS_STEPS: Final = 10
 """Number of log lines that show the progress of one conversion."""
@@ -61,6 +65,33 @@ def import_bolt_database(
         raise BadDataDirectoryError(f"cannot convert etcd's database: {error}") from error
     durable_rename(temp_path, target)
     lg.info("converted etcd's database; the original was kept", entries=entries)
+
+
+def retire_bolt_database(snap_dir: Path) -> None:
+    """Rename etcd's database, which is out of date from now on. Backup jobs that copy it must fail,
+    instead of saving the same old data every day. Raises OSError."""
+    database = snap_dir / BOLT_FILE_NAME
+    retired = snap_dir / RETIRED_BOLT_FILE_NAME
+    if not database.exists():
+        return
+    if retired.exists() and not read_bolt_applied_index(database):
+        database.unlink()  # etcdutl creates an empty file if it finds none
+    else:
+        durable_rename(database, retired)
+
+
+def read_bolt_applied_index(path: Path) -> int:
+    """Return the consistent index of etcd's database, or 0 if it cannot be read."""
+    from kvorum.bolt.errors import BoltError
+    from kvorum.bolt.reader import BoltFile
+    from kvorum.member.snap.bolt_backend_reader import BoltView
+
+    try:
+        with BoltFile(path) as file:
+            stored = BoltView(file).get(Bucket.META, CONSISTENT_INDEX_KEY)
+    except (BoltError, OSError):
+        return 0
+    return int.from_bytes(stored or b"", "big")
 
 
 def convert_if_bolt(

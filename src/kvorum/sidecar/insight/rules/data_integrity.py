@@ -27,10 +27,6 @@ _REPAIR_TEXTS: Final = {
         "It now has a copy of the majority's database, but may have given wrong responses before."
         " Its former database is kept as `member/snap/kvorum.mdb.damaged`.",
     ),
-    pb.Integrity.LOST_LOG: (
-        "{name} had to join the cluster again.",
-        "It has a new ID, and no data was lost. Its former files are kept in `member.damaged`.",
-    ),
 }
 
 
@@ -111,8 +107,23 @@ def check_corrupt_records(cluster: ClusterState) -> Iterator[pb.Finding]:
         )
 
 
+def check_former_members(cluster: ClusterState) -> Iterator[pb.Finding]:
+    """Report members that have this cluster's ID, but do not belong to it."""
+    for member in cluster.responsive_members:
+        if urls := list(member.integrity.former_members):
+            yield pb.Finding(
+                severity=pb.WARNING,
+                fault=f"{member.name} is in contact with a member that has this cluster's ID, but"
+                " other data.",
+                figures=f"Check what runs at {join_names(urls)}. If it is left over from before a"
+                f" restore, stop it. If it has the current data, stop {member.name}, which may have"
+                " started without its own.",
+                member=member.name,
+            )
+
+
 def check_recent_repairs(cluster: ClusterState) -> Iterator[pb.Finding]:
-    """Report members that have replaced their database or their log within the last day."""
+    """Report members that have replaced their database within the last day."""
     for member in cluster.responsive_members:
         integrity = member.integrity
         if (

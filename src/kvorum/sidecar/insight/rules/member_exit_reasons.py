@@ -9,9 +9,10 @@ from typing import Final
 from kvorum.pb import insightpb as pb
 from kvorum.sidecar.insight.rules.remediation import (
     build_disk_usage_command,
-    build_remove_and_add_command,
+    build_replace_command,
     build_start_command,
     explain_resume_command,
+    find_join_token_issuer,
     get_command_host,
 )
 
@@ -60,7 +61,8 @@ def add_exit_reasons_to_findings(
         _suggest_start_command(finding, member)
         if exit_report.cause == pb.LastWords.DAMAGED:
             if has_majority:
-                finding.command = build_remove_and_add_command(member, members)
+                finding.command = build_replace_command(member)
+                finding.on = find_join_token_issuer(members)
             else:
                 finding.command = (
                     f"kvorumutl verify {quote(exit_report.place)}" if exit_report.place else ""
@@ -112,9 +114,8 @@ def suggest_fix_for_exit(exit_report: pb.LastWords) -> str:
             )
         case pb.LastWords.DAMAGED:
             return (
-                "It could not repair the file with help from other members. If a majority of them"
-                " is running, remove this member and add it again, which loses no data. Otherwise,"
-                " the last line of its log says what is lost, and how to continue."
+                "If a majority of the members is running, replace this one, which loses no data."
+                " Otherwise, the last line of its log says what is lost, and how to continue."
             )
         case pb.LastWords.PORT_IN_USE:
             port = location.rpartition(":")[2]

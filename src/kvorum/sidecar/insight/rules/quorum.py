@@ -55,7 +55,7 @@ def check_quorum_lost(cluster: ClusterState) -> Iterator[pb.Finding]:
     elif not is_confirmed:
         fault = "No member can be reached from this machine."
         details = "Either the members are down, or this machine is cut off from them."
-    command = build_recovery_command(last, cluster.members)
+    command = build_recovery_command(last)
     if not is_confirmed:  # otherwise, `check_unresponsive_members` explains the command
         details += explain_resume_command(command)
     yield pb.Finding(
@@ -159,7 +159,7 @@ def check_unresponsive_members(cluster: ClusterState) -> Iterator[pb.Finding]:
             fault=fault,
             figures=f"{reason}{caveat}{warning}{advice}",
             since=member.last_heard or None,
-            command=build_recovery_command(member, cluster.members),
+            command=build_recovery_command(member),
             on=get_command_host(member),
             member=member.name,
             column="state",

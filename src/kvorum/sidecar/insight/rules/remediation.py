@@ -27,11 +27,10 @@ NEVER_STARTED: Final = "it was never started"
 """The ``silence`` of a member that was added to the cluster, but has not joined it yet."""
 
 
-def build_recovery_command(member: pb.MemberReport, members: Iterable[pb.MemberReport] = ()) -> str:
-    """Return the command that brings back a member that is not responding. ``members`` are all
-    members of its cluster."""
+def build_recovery_command(member: pb.MemberReport) -> str:
+    """Return the command that brings back a member that is not responding."""
     if member.silence == NEVER_STARTED:
-        return build_rejoin_command(member, members)
+        return ""
     if "refused" in member.silence:
         return build_start_command(member.launch)
     # A restart corrects neither a certificate nor a clock.
@@ -81,52 +80,14 @@ def explain_resume_command(command: str) -> str:
     return f" `kill -CONT` resumes its process in case it was suspended{otherwise}."
 
 
-def explain_rejoin_command(launch: pb.Launch) -> str:
-    """Return a sentence that says what the command from `build_rejoin_command` does."""
-    action = (
-        "deletes its old data" if launch.by == pb.Launch.KUBERNETES else "quarantines its old data"
-    )
-    return f"This command {action} and starts it, so that it copies the data from the others."
-
-
-def build_rejoin_command(replacement: pb.MemberReport, members: Iterable[pb.MemberReport]) -> str:
-    """Return the command that starts a removed member as its own ``replacement``. It keeps its
-    settings, and its old data is quarantined (`member.server.repair.rejoin`)."""
-    launch = replacement.launch
-    if not launch.data_dir or not build_start_command(launch):
-        return ""
-    if launch.by == pb.Launch.KUBERNETES:
-        # With an empty volume, the pods of deploy/ join by themselves.
-        delete_claim = _build_kubectl_command(
-            launch, "delete", "--wait=false", "pvc", f"data-{launch.name}"
-        )
-        return f"{delete_claim} && {build_restart_or_resume_command(launch)}"
-    urls = [url for peer in members if peer.id != replacement.id for url in peer.peer_urls]
-    write_marker = f"echo {join(urls)} > {quote(f'{launch.data_dir}/joining-again')}"
-    if launch.by in _CONTAINER_RUNTIMES:
-        tool, name = _SUPERVISOR_COMMANDS[launch.by], quote(launch.name)
-        image = f"$({tool} inspect -f '{{{{.Image}}}}' {name})"
-        write_marker = (
-            f"{tool} run --rm --volumes-from {name} --entrypoint sh {image} -c"
-            f" {quote(write_marker)}"
-        )
-    # A supervisor may keep restarting the removed member, so `build_start_command` might do
-    # nothing.
-    if launch.by in _SUPERVISOR_COMMANDS:
-        return f"{write_marker} && {build_restart_or_resume_command(launch)}"
-    return f"{write_marker} && {build_start_command(launch)}"
-
-
 def explain_recovery_command(member: pb.MemberReport, members: Sequence[pb.MemberReport]) -> str:
     """Return what `build_recovery_command` does if that is not obvious, or what to do if there is
     no command. The text is empty or starts with a space."""
-    command = build_recovery_command(member, members)
+    command = build_recovery_command(member)
     if member.silence == NEVER_STARTED:
-        if command:
-            return f" {explain_rejoin_command(member.launch)}"
         return (
-            " Start it with the settings that `kvorumctl member add` printed. If it was added by"
-            f" mistake, run `kvorumctl member remove {member.id:x}`."
+            " Start it with an empty data directory, and the settings that `kvorumctl member add`"
+            f" printed. If it was added by mistake, run `kvorumctl member remove {member.id:x}`."
         )
     if _has_tls_error(member):
         return " Check its certificate, and the clocks of the machines."
@@ -155,24 +116,6 @@ def _build_kubectl_command(launch: pb.Launch, *arguments: str) -> str:
 def build_replace_command(member: pb.MemberReport) -> str:
     """Return the command that replaces a member, or prints the steps to do so."""
     return f"kvorumctl member replace {quote(member.name)}"
-
-
-def build_remove_and_add_command(
-    member: pb.MemberReport, members: Iterable[pb.MemberReport]
-) -> str:
-    """Return the command that replaces a member that stopped because of corruption with a new one
-    in the same role. On its next start, it finds the new member and quarantines its old files."""
-    voters = [peer for peer in members if not (peer.silence or peer.learner)]
-    urls = [url for peer in voters for url in peer.client_urls]
-    if not (member.peer_urls and urls):
-        return build_replace_command(member)
-    base_command = ["kvorumctl", f"--endpoints={','.join(urls)}", "member"]
-    add = [*base_command, "add", member.name, f"--peer-urls={','.join(member.peer_urls)}"]
-    steps = [
-        join([*base_command, "remove", f"{member.id:x}"]),
-        join(add + ["--learner"] * member.learner),
-    ]
-    return " && ".join(filter(None, [*steps, build_start_command(member.launch)]))
 
 
 def suggest_add_voter_step(members: Sequence[pb.MemberReport]) -> tuple[str, str]:

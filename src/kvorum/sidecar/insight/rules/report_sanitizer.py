@@ -64,6 +64,9 @@ def sanitize_member_report(report: pb.MemberReport) -> pb.MemberReport:
         is_named = report.name not in ("", f"{report.id:x}")
         name = report.name if is_named else report.launch.member
         report.launch.CopyFrom(sanitize_launch_info(report.launch, name))
+    former_members = report.integrity.former_members
+    if former_members:
+        former_members[:] = filter(_LOCATION_PATTERN.fullmatch, list(former_members))
     own_exit_reports = [report.last_words] if report.HasField("last_words") else []
     for exit_report in (*own_exit_reports, *report.heard_words):
         exit_report.error = _COMMAND_PATTERN.sub("the command in its log", exit_report.error)

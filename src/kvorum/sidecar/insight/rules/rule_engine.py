@@ -64,6 +64,11 @@ RULES: Final = (
         "replaced", data_integrity.check_recent_repairs, "{member} has needed no repair for a day."
     ),
     DiagnosticRule(
+        "former-member",
+        data_integrity.check_former_members,
+        "No former member contacts {member} any more.",
+    ),
+    DiagnosticRule(
         "not-yet-valid",
         connectivity.check_certificates_not_yet_valid,
         "{member} is no longer affected by a wrong clock.",

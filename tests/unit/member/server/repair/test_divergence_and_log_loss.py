@@ -15,6 +15,7 @@ from kvorum.common.types import Index, MemberID, Revision, Term
 from kvorum.http2.server.http_messages import HttpRequest
 from kvorum.member.backend import Backend
 from kvorum.member.membership import ClusterMember, RaftCluster
+from kvorum.member.peer.handshake import ClusterLineageID
 from kvorum.member.peer.http_client import HttpClientResponse
 from kvorum.member.raft.config import Config
 from kvorum.member.raft.core import Raft
@@ -22,11 +23,12 @@ from kvorum.member.raft.rawnode import RawNode
 from kvorum.member.raft.step import step
 from kvorum.member.raft.storage import MemoryStorage
 from kvorum.member.raft.types import Entry, HardState, Message, MsgType
-from kvorum.member.server.errors import LogLossError
+from kvorum.member.server.errors import BadDataDirectoryError, LogLossError
 from kvorum.member.server.repair import peer_comparison
 from kvorum.member.server.repair.checksum_checkpoints import ChecksumCheckpointTracker
+from kvorum.member.server.repair.datadir_manifest import ManifestData
 from kvorum.member.server.repair.divergence_majority_vote import DivergenceCheckOutcome
-from kvorum.member.server.repair.log_loss import LogLossDetector
+from kvorum.member.server.repair.log_loss import AckTracker, LogLossDetector
 from kvorum.member.server.repair.metadata_bucket_digest import BackendTableDigestTracker
 from tests.harness.fake_backend import InMemoryBackend
 
@@ -78,10 +80,30 @@ class FakeMember:
         self.checkpoints = ChecksumCheckpointTracker(
             state, state, self.backend, get_revision=lambda: Revision(9), new_epoch=count().__next__
         )
+        self.history = ClusterLineageID()
+        self.former_members: list[str] = []
+        lineage: Any = SimpleNamespace(get_history_id=lambda: self.history)
+        manifest: Any = SimpleNamespace(data=ManifestData())
         self.comparison = peer_comparison.PeerStateComparator(
-            self.checkpoints, raft, cluster, network
+            checkpoints=self.checkpoints,
+            raft=raft,
+            cluster=cluster,
+            peers=network,
+            manifest=manifest,
+            lineage=lineage,
+            get_outliers=frozenset,
+            request_scrub=lambda: None,
+            on_former_member=self.former_members.append,
         )
-        self.log_loss = LogLossDetector(raft, cluster, network)
+        self.log_loss = LogLossDetector(
+            raft=raft,
+            cluster=cluster,
+            peers=network,
+            acks=AckTracker(cluster),
+            get_history_id=lineage.get_history_id,
+            ignored=frozenset(),
+            known_urls=(),
+        )
         network.running[str(id)] = self
 
 
@@ -152,7 +174,7 @@ async def test_missing_acknowledged_entry_is_log_loss(
 ) -> None:
     network = FakePeerClient()
     leader = FakeMember(network, 1, [1, 3, 3], term=3)
-    leader.log_loss.record_message(
+    leader.log_loss.acks.record_message(
         Message(MsgType.APP_RESP, MEMBER_IDS[0], MEMBER_IDS[1], Term(3), index=Index(3))
     )
     starting = FakeMember(network, 2, terms, term=term)
@@ -164,7 +186,7 @@ async def test_missing_acknowledged_entry_is_log_loss(
 async def test_conflicting_committed_entry_is_fork_not_log_loss() -> None:
     network = FakePeerClient()
     leader = FakeMember(network, 1, [1, 3, 3], term=3)
-    leader.log_loss.record_message(
+    leader.log_loss.acks.record_message(
         Message(MsgType.APP_RESP, MEMBER_IDS[0], MEMBER_IDS[1], Term(3), index=Index(3))
     )
     starting = FakeMember(network, 2, [1, 2, 2], term=3)
@@ -195,9 +217,9 @@ def grants_pre_vote(raft: Raft) -> bool:
 async def test_starting_member_abstains_until_peers_respond(third: str) -> None:
     network = FakePeerClient()
     detector, *_ = [FakeMember(network, id, [1], term=1).log_loss for id in MEMBER_IDS]
+    del network.running["1"]  # it does not listen yet
     network.running["new"] = network.running.pop("3")
-    detector.abstain_until_peers_respond()
-    await detector.check_with_peers(["2", "3"])
+    await detector.check_before_start()
     assert not grants_pre_vote(detector.raft)
     if third == "has moved":
         await detector.check_with_peers(["new"])
@@ -205,15 +227,18 @@ async def test_starting_member_abstains_until_peers_respond(third: str) -> None:
         network.etcd_urls.add("3")
         await detector.check_with_peers(["3"])
     else:
-        detector.stop_abstaining()
+        detector._stop_abstaining()
     assert grants_pre_vote(detector.raft)
 
 
-def test_abstaining_member_keeps_its_term() -> None:
+@pytest.mark.asyncio
+async def test_abstaining_member_keeps_its_term() -> None:
     """If the member adopted the newer term, it could no longer tell from its peers' responses that
     its own state had been rolled back."""
-    detector = FakeMember(FakePeerClient(), 1, [1], term=1).log_loss
-    detector.abstain_until_peers_respond()
+    network = FakePeerClient()
+    detector = FakeMember(network, 1, [1], term=1).log_loss
+    network.running.clear()
+    await detector.check_before_start()
     request = Message(
         MsgType.VOTE, MEMBER_IDS[0], MEMBER_IDS[1], Term(2), log_term=Term(1), index=Index(1)
     )
@@ -252,11 +277,54 @@ async def test_member_is_not_outvoted_by_members_with_different_log(
 async def test_fork_is_reported_until_member_is_removed() -> None:
     network = FakePeerClient()
     nodes = [FakeMember(network, id, [1, 2, 3 if id == 1 else 2], term=3) for id in MEMBER_IDS]
-    assert (await nodes[0].comparison.compare()).outcome is DivergenceCheckOutcome.DISPUTED
+    for is_confirmed in (False, True):
+        assert (await nodes[0].comparison.compare()).outcome is DivergenceCheckOutcome.DISPUTED
+        assert bool(nodes[0].comparison.forked) is is_confirmed
     # Make the logs end with the same entry. The other members, which have not run a comparison yet,
     # must still report that the logs have diverged.
     nodes[0].log_loss.raft.log.slice(Index(3), Index(4), 0)[0].term = Term(2)
-    for node in nodes:
+    for node in nodes * 2:
         assert (await node.comparison.compare()).outcome is DivergenceCheckOutcome.DISPUTED
     nodes[1].log_loss.cluster.remove(MEMBER_IDS[0])
     assert (await nodes[1].comparison.compare()).outcome is DivergenceCheckOutcome.AGREED
+
+
+@pytest.mark.asyncio
+async def test_member_with_another_history_is_not_a_fork() -> None:
+    network = FakePeerClient()
+    nodes = [FakeMember(network, id, [1, 3 if id == 3 else 2], term=3) for id in MEMBER_IDS]
+    for node, origin in zip(nodes, (7, 7, 8), strict=True):
+        node.history = ClusterLineageID(origin, 1)
+    assert (await nodes[0].comparison.compare())[:2] == (DivergenceCheckOutcome.AGREED, set())
+    assert nodes[0].former_members == ["3"]
+
+
+@pytest.mark.asyncio
+@pytest.mark.parametrize(
+    ("histories", "starts"),
+    [
+        ([(7, 9), (7, 9), (8, 1)], True),
+        ([(7, 9), (8, 1), (8, 1)], False),
+        ([(7, 9), None, (8, 1)], False),
+        ([(7, 9), None, (0, 1)], True),  # the third has no data at all
+        ([(0, 1), (0, 1), (7, 9)], False),
+    ],
+)
+async def test_start_next_to_another_history_needs_a_majority(
+    histories: list[tuple[int, int] | None], starts: bool
+) -> None:
+    network = FakePeerClient()
+    for id, history in zip(MEMBER_IDS, histories, strict=True):
+        if history is not None:
+            FakeMember(network, id, [1], term=1).history = ClusterLineageID(*history)
+    with nullcontext() if starts else pytest.raises(BadDataDirectoryError):
+        await network.running.pop("1").log_loss.check_before_start()
+
+
+@pytest.mark.asyncio
+async def test_one_member_cannot_stop_another_that_has_caught_up() -> None:
+    network = FakePeerClient()
+    FakeMember(network, 1, [1], term=5).log_loss.raft.vote = MEMBER_IDS[1]
+    detector = FakeMember(network, 2, [1], term=2).log_loss
+    detector.on_caught_up()
+    await detector.check_with_peers(["1"])
