@@ -28,6 +28,10 @@ jobs:
             command: make kubernetes ARGS=--etcd
           - name: etcd-releases
             command: make test ARGS="--long tests/interop/test_etcd_releases.py"
+          - name: procedures
+            command: make test ARGS="--long --dist load tests/interop/procedures"
+          - name: scrubs
+            command: make test ARGS="--long --chaos-seconds 3600 tests/e2e/corruption/test_scrub.py"
           - name: autopilot
             needs-root: true
             command: sudo -E env "PATH=$PATH" make test ARGS="--long tests/e2e/autopilot"
