@@ -198,7 +198,7 @@ async def test_kvorum_starts_on_unmodified_etcd_data_dir(
         assert (await client.call(STATUS)).raftTerm == 3
         assert await client.put(b"new", lease=LEASE_ID) == etcd_state.revision + 1
         await client.call(LEASE_REVOKE, ID=5)
-    assert read_file(database) == before  # etcd's database is never modified
+    assert read_file(database.with_name("db.old")) == before
     async with run_member_with_config(takeover_config) as (_, client):
         response = await client.call(RANGE, **ALL_KEYS)
         assert response.header.revision == etcd_state.revision + 2
@@ -208,6 +208,10 @@ async def test_kvorum_starts_on_unmodified_etcd_data_dir(
 
 def get_snap_dir(config: ServerConfig) -> Path:
     return Path(config.snap_dir)
+
+
+def restore_etcd_database_name(config: ServerConfig) -> None:
+    (get_snap_dir(config) / "db.old").rename(get_snap_dir(config) / "db")
 
 
 def read_file(path: Path) -> bytes:
@@ -238,7 +242,7 @@ async def test_etcd_database_is_not_needed_after_conversion(
 ) -> None:
     async with run_member_with_config(takeover_config) as (_, client):
         await client.put(b"ours")
-    assert remove_files(get_snap_dir(takeover_config), "db") == 1
+    assert remove_files(get_snap_dir(takeover_config), "db.old") == 1
     async with run_member_with_config(takeover_config) as (_, client):
         assert (await client.call(RANGE, key=b"ours")).count == 1
         assert (await client.call(RANGE, **ALL_KEYS)).header.revision == etcd_state.revision + 1
@@ -335,6 +339,7 @@ async def test_etcd_replays_entries_appended_by_kvorum(
         await client.call(COMPACT, revision=etcd_state.revision + 10, physical=True)
         hash_kv = await client.call(HASH_KV)
         expected = list((await client.call(RANGE, **ALL_KEYS)).kvs)
+    restore_etcd_database_name(takeover_config)
     etcd = make_etcd_member(etcd35, members, tmp_path).start()
     with EtcdClient(etcd.endpoint).wait_connected() as etcd_client:
         assert list(etcd_client.call(RANGE, **ALL_KEYS).kvs) == expected

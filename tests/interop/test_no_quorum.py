@@ -148,10 +148,14 @@ def test_statuses_without_quorum_match_etcd(
         kvorum_future = pool.submit(collect_statuses_without_quorum, members, kvorum, scenario)
     expected, actual = etcd_future.result(), kvorum_future.result()
     if scenario == "a leader steps down meanwhile":
-        # Either response is valid. In both etcd and Kvorum, the leader checks for a quorum before
+        # Each response is valid. In both etcd and Kvorum, the leader checks for a quorum before
         # renewing a lease only if it has reason to doubt its leadership, and that depends on how
-        # busy the machine is.
-        allowed = {("OK", ""), ("UNKNOWN", "not a primary lessor")}
+        # busy the machine is. If it steps down during that check, it waits for another leader.
+        allowed = {
+            ("OK", ""),
+            ("UNKNOWN", "not a primary lessor"),
+            ("UNAVAILABLE", "etcdserver: no leader"),
+        }
         assert {statuses.pop(KEEPALIVE_LABEL) for statuses in (expected, actual)} <= allowed
     differences = {
         name: (status, expected[name])

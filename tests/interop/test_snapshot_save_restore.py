@@ -181,7 +181,7 @@ def test_kvorum_starts_from_etcd_snapshot(
     members: MemberFactory,
     kvorum: Path,
 ) -> None:
-    """The member logs the conversion and leaves etcdutl's database file unchanged."""
+    """The member logs the conversion and keeps etcdutl's database under another name."""
     member = members(kvorum, flags=FLAGS)
     restore_snapshot(tool_runner, snapshot_pair[0], member)
     database = member.snap_dir() / "db"
@@ -190,7 +190,8 @@ def test_kvorum_starts_from_etcd_snapshot(
     with GrpcClient(member.endpoint).wait_connected() as client:
         assert_restored(client, snapshot_pair[0])
     member.stop()
-    assert database.read_bytes() == before
+    assert database.with_name("db.old").read_bytes() == before
+    assert not database.exists()
     messages = [entry["msg"] for entry in member.log_entries()]
     assert "converted etcd's database; the original was kept" in messages
     member.start()

@@ -86,7 +86,9 @@ def _run_member(node: LocalNode) -> int:
 
     code = start_from_args(["--config-file", node.member_dir.config_file], on_member_exit)
     if code == EXIT_LOG_LOST and not node.is_only_node():
-        wait_for_majority(node, f"This instance's log is lost or damaged (see {log_file})")
+        problem = f"This instance's log is lost or damaged (see {log_file})"
+        node.apps.report("warning", f"{problem}. It joins again once a majority is running")
+        wait_for_majority(node, problem)
     elif code:
         # A new member fails to start if the member list has just changed. The node then retries.
         if reasons and node.has_wal():

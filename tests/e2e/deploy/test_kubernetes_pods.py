@@ -169,7 +169,8 @@ def test_pod_with_damaged_log_is_replaced_once_a_majority_serves(pods: list[Pod]
     for pod in pods[:3]:
         pod.wait_ready()
     with Client(f"http://{first.host.client_ip}:2379", timeout=20) as db:
-        db.put("greeting", "hello")
+        for number in range(50):
+            db.put("greeting", f"hello {number}")
         before = get_voter_ids(db)
         assert second.process is not None
         second.process.terminate()  # the script must pass this on

@@ -322,7 +322,7 @@ def test_startup_failure_prints_reason(machines: SimulatedHostFactory) -> None:
     first.stop()
     (wal_path,) = Path(first.member_dir.data_dir, "member", "wal").glob("*.wal")
     wal_path.write_bytes(b"\xff" * 4096)
-    output = first.expect_up_failure()
+    output = first.expect_up_failure(code=EXIT_LOG_LOST)
     assert "The member stopped because one of its files is damaged: " in output
     assert f"Its log is {first.member_dir.log_file}" in output
     assert f"do: kvorumutl verify {first.member_dir.data_dir}" in first.run_doctor()

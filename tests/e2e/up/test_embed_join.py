@@ -165,8 +165,11 @@ def test_instance_with_damaged_log_is_replaced_once_a_majority_serves(
     assert segment.exists()
     assert not Path(f"{victim.member_dir.data_dir}.removed").exists()
     third.start()
-    wait_for(lambda: "promote" in second.log + third.log, "the promotion", timeout=TIMEOUT_SECONDS)
-    assert get_voter_addresses(second) == set(addresses)
+    wait_for(
+        lambda: "removed member" in second.log and get_voter_addresses(second) == set(addresses),
+        "the promotion",
+        timeout=TIMEOUT_SECONDS,
+    )
     assert Path(f"{victim.member_dir.data_dir}.removed/member/wal", segment.name).exists()
     assert set(read_ack_times(writers)) <= second.fetch_keys()
 

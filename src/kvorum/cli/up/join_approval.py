@@ -47,6 +47,7 @@ from kvorum.client.errors import AccessDenied, Error
 from kvorum.client.results import Entry
 from kvorum.common import errors, reserved_names
 from kvorum.common.log import get_logger
+from kvorum.net.urls import parse_url
 
 if TYPE_CHECKING:
     from kvorum.client import Client
@@ -98,7 +99,8 @@ def _load_cluster_secrets(member_dir: MemberDir) -> ClusterSecrets | None:
 
 
 def issue_join_token(member_dir: MemberDir, client: Client) -> JoinToken:
-    """Create a join token that points to the local member. Raises SetupError and client errors."""
+    """Create a join token that points to the local member, or to another one if it was removed.
+    Raises SetupError and client errors."""
     secrets = _load_cluster_secrets(member_dir)
     if secrets is None or not member_dir.has_member:
         raise SetupError(
@@ -108,6 +110,10 @@ def issue_join_token(member_dir: MemberDir, client: Client) -> JoinToken:
     certificate = secrets.ca.certificate
     ca_hash = compute_ca_hash(certificate) if certificate else NO_CA_HASH
     address = load_member_config(member_dir.config_file).advertise_client_urls[0].netloc
+    members = sorted(client.cluster.members(), key=lambda member: member.learner)
+    addresses = [parse_url(url).netloc for member in members for url in member.client_urls]
+    if addresses and address not in addresses:
+        address = addresses[0]
     token = generate_join_token(address, ca_hash, secrets.shared_secret)
     remove_expired_tokens(client)
     key = JOIN_KEY_PREFIX + token.user

@@ -276,11 +276,12 @@ class _CaseRunner:
         voter, old = cluster.get_running_voter(), cluster.get_member_list_entry(node)
         if old.ID:
             voter.call_with_retry(MEMBER_REMOVE, "not found", ID=old.ID)
+        # Listed first, because a second voter leaves the cluster without a quorum until it starts.
+        listed = format_initial_cluster(
+            n for n in self.nodes if n is node or cluster.get_member_list_entry(n).ID
+        )
         fields = {"peerURLs": [node.peer_url], "isLearner": old.isLearner}
         voter.call_with_retry(MEMBER_ADD, "already exists", **fields)
-        listed = format_initial_cluster(
-            n for n in self.nodes if cluster.get_member_list_entry(n).ID
-        )
         node.add_flags([f"--initial-cluster={listed}", "--initial-cluster-state=existing"])
         node.data_dir.mkdir()
 

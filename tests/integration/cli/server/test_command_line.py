@@ -183,7 +183,8 @@ def test_exit_code_matches_etcd(
     args: str,
     code: int,
 ) -> None:
-    assert run_program(etcd35.etcd, *args.split(), cwd=tmp_path).returncode == code
+    (tmp_path / "etcd").mkdir()  # a failed start may leave a data directory behind
+    assert run_program(etcd35.etcd, *args.split(), cwd=tmp_path / "etcd").returncode == code
     monkeypatch.chdir(tmp_path)
     if args == "--initial-cluster=a=http://127.0.0.1:2380":
         assert run_server_subprocess(args.split()) == code

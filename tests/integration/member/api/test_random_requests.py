@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import random
+import shutil
 from pathlib import Path
 from typing import Any
 
@@ -185,6 +186,10 @@ async def test_random_requests_do_not_crash_member_or_break_restart(
     generator = RandomProtobufGenerator(seed)
     config = make_member_config(tmp_path, bcrypt_cost=4)
     successes = 0
+    async with run_member_with_config(config):
+        pass
+    # With this copy, the last start has to apply the entire log again.
+    shutil.copytree(config.snap_dir, tmp_path / "initial")
     async with run_member_with_config(config) as (member, client):
         for number in range(REQUEST_COUNT):
             path = generator.rng.choice(WEIGHTED_UNARY_PATHS)
@@ -201,15 +206,9 @@ async def test_random_requests_do_not_crash_member_or_break_restart(
         await client.put(b"last")
         before = await fetch_store_fingerprint(client)
     assert successes > REQUEST_COUNT / 4
-    delete_database(config.snap_dir)
+    shutil.copytree(tmp_path / "initial", config.snap_dir, dirs_exist_ok=True)
     async with run_member_with_config(config) as (_, client):
         assert await fetch_store_fingerprint(client) == before
-
-
-def delete_database(directory: str) -> None:
-    """Delete the database so that the next start replays the entire log."""
-    for path in Path(directory).glob("kvorum.mdb*"):
-        path.unlink()
 
 
 @pytest.mark.interpreted_only

@@ -1,5 +1,5 @@
-"""A member rebuilds a corrupt database. If it cannot, it fails with an error that names the file
-and explains how to recover."""
+"""A single member with a corrupt database fails with an error that names the file and explains
+how to recover."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from kvorum.member.mvcc.revision import encode_rev_key
 from kvorum.member.server.errors import UnusableDatabaseError
 from tests.harness.embedded_member import async_test, make_member_config, run_member_with_config
 from tests.harness.grpc_client import COMPACT, PUT, RANGE, GrpcClient
-from tests.harness.member_process import MemberFactory, MemberProcess
+from tests.harness.member_process import MemberExitedError, MemberFactory, MemberProcess
 from tests.harness.polling import wait_for
 
 pytestmark = pytest.mark.slow  # the database checks run in subprocesses
@@ -41,56 +41,53 @@ def member(members: MemberFactory, populated_member: MemberProcess) -> MemberPro
     return member
 
 
-def assert_rebuilds_from_log(member: MemberProcess) -> None:
-    """Start the member and assert that it rebuilds its database from the complete WAL."""
-    member.start()
-    with GrpcClient(member.endpoint).wait_connected() as client:
-        assert client.call(RANGE, key=b"secret", range_end=b"secreu").count == 500
+def assert_start_is_refused(member: MemberProcess) -> None:
+    with pytest.raises(MemberExitedError):
+        member.start()
     text = member.log_text()
-    assert "rebuilding the damaged database from the log" in text
+    assert f"{member.database_path()} is damaged" in text
+    assert "restore a backup" in text
     assert "secret" not in text
     assert "hidden" not in text
 
 
-def test_malformed_record_triggers_rebuild(member: MemberProcess) -> None:
+def test_malformed_record_prevents_start(member: MemberProcess) -> None:
     """The record's contents must not appear in the log output."""
     backend = Backend(member.database_path())
     # Overwrite an existing record with a malformed one.
     backend.put("key", encode_rev_key(400), b"\x0a\x07secret1 hidden")
     backend.close()
-    assert_rebuilds_from_log(member)
+    assert_start_is_refused(member)
 
 
-def test_zeroed_pages_trigger_rebuild(member: MemberProcess) -> None:
+def test_zeroed_pages_prevent_start(member: MemberProcess) -> None:
     """LMDB would crash the process if it read these pages."""
     content = bytearray(member.database_path().read_bytes())
     middle = len(content) // PAGE_BYTES // 3 * PAGE_BYTES
     content[middle : middle + 10 * PAGE_BYTES] = bytes(10 * PAGE_BYTES)
     member.database_path().write_bytes(content)
-    assert_rebuilds_from_log(member)
+    assert_start_is_refused(member)
 
 
-def test_zeroed_consistent_index_page_triggers_rebuild(member: MemberProcess) -> None:
+def test_zeroed_consistent_index_page_prevents_start(member: MemberProcess) -> None:
     """The page that holds the consistent index is the first to be read at startup."""
     content = member.database_path().read_bytes()
     pages = [content[offset : offset + PAGE_BYTES] for offset in range(0, len(content), PAGE_BYTES)]
     corrupted_pages = [bytes(PAGE_BYTES) if b"consistent_index" in page else page for page in pages]
     assert corrupted_pages != pages
     member.database_path().write_bytes(b"".join(corrupted_pages))
-    assert_rebuilds_from_log(member)
+    assert_start_is_refused(member)
     assert "stacktrace" not in member.log_text()
 
 
 @async_test
-async def test_start_fails_if_database_cannot_be_rebuilt(tmp_path: Path) -> None:
+async def test_embedded_member_reports_unusable_database(tmp_path: Path) -> None:
     """The error message names the file and the recovery options."""
     config = make_member_config(tmp_path)
     async with run_member_with_config(config) as (_, client):
         await client.put(b"k")
     path = Path(config.snap_dir) / DB_FILE_NAME
     path.write_bytes(bytes(path.stat().st_size))
-    # Without the manifest, the member cannot verify that its log is complete.
-    (path.parent.parent / "manifest").unlink()
     with pytest.raises(UnusableDatabaseError) as exc_info:
         await EmbeddedMember(config).start()
     for part in (str(path), "restore a backup", "kvorumutl snapshot restore BACKUP"):
