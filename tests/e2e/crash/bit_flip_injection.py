@@ -1,5 +1,5 @@
 """Flips bits in a member's files while the cluster is under load. Whenever the member exits, it is
-restarted, as it would be by a process supervisor."""
+restarted, as it would be by a process supervisor, or replaced if its log is damaged."""
 
 from __future__ import annotations
 
@@ -14,6 +14,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+from kvorum.common.exit_codes import EXIT_LOG_LOST
 from tests.harness.grpc_client import (
     HASH_KV,
     MOVE_LEADER,
@@ -24,6 +25,7 @@ from tests.harness.grpc_client import (
     RpcFailedError,
 )
 from tests.harness.member_process import MemberExitedError, MemberProcess
+from tests.harness.operator_advice import replace_as_advised, wait_for_lost_log
 from tests.harness.polling import wait_for
 
 KEY_COUNT = 200
@@ -129,6 +131,8 @@ def restart_until_running(member: MemberProcess) -> None:
         except MemberExitedError:
             if attempt == MAX_START_ATTEMPTS - 1:
                 raise
+            if member.wait_exit() == EXIT_LOG_LOST:
+                replace_as_advised(member, wait_for_lost_log(member))
 
 
 def wait_for_equal_hashes(members: Sequence[MemberProcess], timeout: float = 60.0) -> None:
