@@ -55,7 +55,8 @@ class CheckpointResetRequiredError(Exception):
 
     For example, suppose that a lease of 1000 s had 400 s left at its last checkpoint, and is
     renewed. If a new leader were elected now, it would give the lease only 400 s, although the
-    client was told 1000.
+    client was told 1000. This does not depend on the feature gate, because another leader may have
+    written the checkpoint.
     """
 
 
@@ -112,6 +113,7 @@ class Lease:
         self.expiry = math.inf
         self.queued_expiry = math.inf
         self.renewed = False  # since this member became the primary
+        self.has_pending_checkpoint = False  # proposed by this primary, but not applied yet
         self.keys: set[bytes] | None = None  # created with the first key; many leases have none
         self.key_bytes = 0
         self.needs_key_load = False
@@ -119,7 +121,7 @@ class Lease:
         since."""
 
     def effective_ttl(self) -> int:
-        """Return how many seconds the lease gets from a new primary or by a renewal."""
+        """Return how many seconds the lease gets from a new primary."""
         return self.remaining if self.remaining > 0 else self.ttl
 
 
@@ -269,7 +271,7 @@ class Lessor:
         # renewal, the client would lose the lease anyway.
         if lease.expiry <= now:
             raise LeaseExpiredError
-        if lease.remaining > 0 and self._checkpoints_enabled:
+        if lease.remaining > 0 or lease.has_pending_checkpoint:
             raise CheckpointResetRequiredError
         self._refresh_expiry(lease, now)
         assert lease.expiry > now, (lease.expiry, now)
@@ -284,7 +286,7 @@ class Lessor:
 
     def _refresh_expiry(self, lease: Lease, now: float) -> None:
         """Set the new expiry time of a renewed lease."""
-        ttl = lease.effective_ttl()
+        ttl = lease.ttl
         expiry = now + ttl
         if now < self._extended_until:
             # Keep the extension, because the previous leader may still renew this lease.
@@ -438,7 +440,7 @@ class Lessor:
         self._checkpointed.clear()
         for lease in self._leases.values():
             lease.expiry = now + extend + lease.effective_ttl()
-            lease.renewed = False
+            lease.renewed = lease.has_pending_checkpoint = False
         if len(self._leases) >= self.limits.revoke_rate:
             self._spread_expiries(now, extend)
         deadlines = {}
@@ -540,6 +542,7 @@ class Lessor:
             ):  # just renewed, so no checkpoint is needed for another interval
                 self._schedule_checkpoint(lease, now)
             elif remaining > 0:
+                lease.has_pending_checkpoint = True
                 due.append((id, remaining))
         return due
 
@@ -554,6 +557,7 @@ class Lessor:
         if lease is None:
             return
         lease.remaining = remaining
+        lease.has_pending_checkpoint = False
         if self._should_persist():
             self._put(encode_record_key(id), encode_record(id, lease.ttl, remaining))
         if self.primary:

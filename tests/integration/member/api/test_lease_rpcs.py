@@ -14,6 +14,7 @@ from kvorum.common.types import LeaseID
 from kvorum.config import parse_feature_gates
 from kvorum.http2.client.calls import StreamCall
 from kvorum.member.lease.lessor import Lessor, LessorLimits
+from kvorum.member.server.consensus.awaitable_requests import propose_and_wait
 from kvorum.pb import etcdserverpb as pb
 from tests.harness.embedded_member import (
     async_test,
@@ -250,6 +251,20 @@ async def test_checkpoints_preserve_remaining_ttl_across_restart(
         lease = member.server.state.lessor.get(LeaseID(7))
         assert lease is not None
         assert lease.remaining == 0
+
+
+@async_test
+async def test_renewal_outlasts_old_checkpoint_without_feature_gate(tmp_path: Path) -> None:
+    """The renewal must also last if the member restarts, or another one becomes the leader."""
+    config = make_member_config(tmp_path, **FAST_ELECTION_SETTINGS)
+    async with run_member_with_config(config) as (member, client):
+        await client.call(LEASE_GRANT, ID=7, TTL=600)
+        request = pb.LeaseCheckpointRequest(checkpoints=[{"ID": 7, "remaining_TTL": 30}])
+        await propose_and_wait(member.server.consensus.proposer, "lease_checkpoint", request)
+        assert (await send_keep_alive(await client.open_stream(KEEP_ALIVE_PATH), 7)).TTL == 600
+        assert (await client.call(LEASE_TTL, ID=7)).TTL > 500
+    async with run_member_with_config(config) as (_, client):
+        assert (await client.call(LEASE_TTL, ID=7)).TTL > 500
 
 
 @async_test

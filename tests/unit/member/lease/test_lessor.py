@@ -273,6 +273,27 @@ def test_renewal_requires_checkpoint_reset(checkpoint_lessor: Lessor) -> None:
     assert checkpoint_lessor.time_to_live(A, 702.0) == (1000, 1000)
 
 
+def test_renewal_requires_checkpoint_reset_without_feature_gate(lessor: Lessor) -> None:
+    """The checkpoint is from before the gate was turned off, or from another leader."""
+    apply_lease_grant(lessor, A, 600, 0.0)
+    apply_lease_checkpoint(lessor, A, 3, 0.0)
+    lessor.promote(0.0, 0.0)
+    with pytest.raises(CheckpointResetRequiredError):
+        lessor.renew(A, 1.0)
+    lessor.postpone_expiry(A, 1.0)
+    assert lessor.take_expired(600.0) == [], "the reset may take longer than the time that was left"
+
+
+def test_renewal_requires_reset_of_checkpoint_in_flight(checkpoint_lessor: Lessor) -> None:
+    """Otherwise, the checkpoint would be applied after the renewal, and shorten it."""
+    apply_lease_grant(checkpoint_lessor, A, 1000, 0.0)
+    assert checkpoint_lessor.take_due_checkpoints(600.0) == [(A, 400)]
+    with pytest.raises(CheckpointResetRequiredError):
+        checkpoint_lessor.renew(A, 600.0)
+    apply_lease_checkpoint(checkpoint_lessor, A, 0, 601.0)  # the first one was lost
+    assert checkpoint_lessor.renew(A, 601.0) == 1000
+
+
 def test_lease_is_checkpointed_at_most_once_per_interval(checkpoint_lessor: Lessor) -> None:
     apply_lease_grant(checkpoint_lessor, A, 10_000, 0.0)
     for now in (10.0, 20.0, 30.0):

@@ -34,6 +34,7 @@ class ModelLease:
     ttl: int
     expiry: float = math.inf
     remaining: int = 0
+    has_pending_checkpoint: bool = False
     reported_at: float = -math.inf
     keys: set[bytes] = field(default_factory=set)
 
@@ -94,7 +95,7 @@ class LessorModelChecker:
         elif lease.expiry <= self.now:
             with pytest.raises(LeaseExpiredError):
                 self.lessor.renew(id, self.now)
-        elif lease.remaining:
+        elif lease.remaining or lease.has_pending_checkpoint:
             with pytest.raises(CheckpointResetRequiredError):
                 self.lessor.renew(id, self.now)
         else:
@@ -122,6 +123,7 @@ class LessorModelChecker:
         id, remaining = self.pick_lease_id(), self.rng.choice([0, 4])
         if id in self.model:
             self.model[id].remaining = remaining
+            self.model[id].has_pending_checkpoint = False
         apply_lease_checkpoint(self.lessor, id, remaining, self.now)
 
     def advance_time(self) -> None:
@@ -149,6 +151,7 @@ class LessorModelChecker:
             expiry = self.now + 1.0 + (lease.remaining or lease.ttl)
             lease.expiry = expiry if self.lessor.primary else math.inf
             lease.reported_at = -math.inf
+            lease.has_pending_checkpoint = False
 
     def restart(self) -> None:
         self.lessor = self._make_lessor()
@@ -172,6 +175,7 @@ class LessorModelChecker:
                 assert actual_ttl == (int(lease.expiry - self.now), lease.ttl)
         for id, remaining_ttl in lessor.take_due_checkpoints(self.now):
             assert remaining_ttl == math.ceil(model[id].expiry - self.now) > 0
+            model[id].has_pending_checkpoint = True
 
 
 OPERATION_WEIGHTS = {
