@@ -40,6 +40,22 @@ async def test_leader_without_recent_confirmation_waits_for_quorum() -> None:
 
 
 @run_in_new_loop
+async def test_quorum_check_does_not_wait_for_entries_to_be_applied() -> None:
+    harness = MembershipHarness()
+    harness.raft.quorum_confirmed_at = harness.loop.time() - 0.6
+    harness.confirms_reads = False
+    task = asyncio.ensure_future(harness.leadership.ensure_leadership())
+    harness.raft.quorum_confirmed_at += 0.01  # a heartbeat from before the request proves nothing
+    for _ in range(2):
+        await asyncio.sleep(0.01)
+        harness.leadership.on_tick()
+    assert not task.done()
+    harness.raft.quorum_confirmed_at = harness.loop.time()
+    harness.leadership.on_tick()
+    assert await task
+
+
+@run_in_new_loop
 async def test_wait_for_leader_returns_once_leader_is_in_member_list() -> None:
     harness = MembershipHarness([make_member(LOCAL_ID), make_member(SECOND_ID)])
     harness.set_leader(MemberID(0))

@@ -19,10 +19,7 @@ from typing import Final
 from kvorum.common import errors
 from kvorum.common.log import get_logger
 from kvorum.member.membership import ClusterMember, RaftCluster
-from kvorum.member.server.consensus.awaitable_requests import (
-    RequestFailedError,
-    wait_for_read_index,
-)
+from kvorum.member.server.consensus.awaitable_requests import AwaitableCaller, RequestFailedError
 from kvorum.member.server.consensus.linearizable_reads import LinearizableReadQueue
 from kvorum.member.server.consensus.raftnode import RaftNode
 
@@ -54,6 +51,8 @@ class LeaderTracker:
         self._changed = asyncio.Event()  # for the current waiters; replaced after each change
         self._leader = self.raft.leader
         self._stable_at = self._last_tick
+        # The calls of `ensure_leadership` that are waiting, with the time when each one started.
+        self._quorum_waiters: dict[AwaitableCaller, float] = {}
 
     # Server events
 
@@ -72,6 +71,9 @@ class LeaderTracker:
         if now - self._last_tick > self._pause_threshold:
             self._stable_at = now + STABILIZATION_SECONDS
         self._last_tick = now
+        for caller, started_at in self._quorum_waiters.items():
+            if started_at < self.raft.quorum_confirmed_at:
+                caller.reply(b"")
 
     @property
     def is_stable(self) -> bool:
@@ -98,7 +100,7 @@ class LeaderTracker:
         if self.can_skip_quorum_check(self.loop.time()):
             return True
         try:
-            await wait_for_read_index(self.reads)
+            await self._wait_for_quorum()
         except (errors.EtcdError, RequestFailedError) as error:
             # Without a quorum, the leadership cannot be confirmed: this member may be cut off.
             lg.warn("failed to check current member's leadership", error=str(error))
@@ -107,6 +109,20 @@ class LeaderTracker:
             lg.warn("current member isn't a leader", new_lead=f"{self.raft.leader:x}")
             return False
         return True
+
+    async def _wait_for_quorum(self) -> None:
+        """Wait until a quorum has responded to a heartbeat that was sent after this call.
+
+        A linearizable read is usually the fastest way. But it also waits until all committed
+        entries are applied, which can take seconds, so `on_tick` may end the wait earlier.
+        """
+        caller = AwaitableCaller()
+        self._quorum_waiters[caller] = self.loop.time()
+        try:
+            self.reads.read(lambda *_: caller.reply(b""), None, caller)
+            await caller
+        finally:
+            del self._quorum_waiters[caller]
 
     # Waiting for changes
 
