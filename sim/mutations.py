@@ -763,14 +763,10 @@ def _inject_unhandled_range_entry(patcher: MonkeyPatcher) -> None:
 def _inject_lease_expiry_on_follower(patcher: MonkeyPatcher) -> None:
     """Keep expiring and revoking leases after losing leadership."""
 
-    def demote(self: Lessor) -> None:
-        for waiters in self._revoke_waiters.values():
-            waiters.clear()
-
     def expire_leases(self: ClusterComponentCoordinator) -> None:
         self.expiry.revoke_expired(self.clock())
 
-    patcher.set_attribute(Lessor, "demote", demote)
+    patcher.set_attribute(Lessor, "demote", lambda self: None)
     patcher.set_attribute(ClusterComponentCoordinator, "expire_leases", expire_leases)
 
 

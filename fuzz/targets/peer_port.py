@@ -23,6 +23,7 @@ PATHS: Final = (
         "/raft/stream/msgapp/1",
     ),
     *("/raft/stream/x/1", "/members", "/members/promote/1", "/leases", "/leases/internal"),
+    *("/kvorum/leases/renew", "/kvorum/leases/pending"),
     *("/version", "/members/hashkv", "/downgrade/enabled", "/raft/stream/msgapp/zz", "/"),
 )
 MESSAGE_TYPES: Final[tuple[type[Message], ...]] = (

@@ -8,7 +8,7 @@ clock.
 
 Operations from the log (`Lessor.grant`, `revoke`, `checkpoint`) have the same effect on all
 members, so they do not use a clock. Their consequences on the primary follow in
-`Lessor.on_batch_applied`: new leases start to expire, and waiting callers are notified.
+`Lessor.on_batch_applied`: new leases start to expire, and checkpoints are scheduled.
 """
 
 from __future__ import annotations
@@ -34,8 +34,6 @@ NO_LEASE: Final = LeaseID(0)
 
 LeaseKeyLoader = Callable[[LeaseID], Iterable[bytes]]
 """Returns the keys that were attached to a lease before the last restart, and still are."""
-RevokeCallback = Callable[[Exception], None]
-"""Called when a lease has ended, with the error for a renewal that came too late."""
 
 
 class NotPrimaryError(Exception):
@@ -46,8 +44,7 @@ class NotPrimaryError(Exception):
 
 
 class LeaseExpiredError(Exception):
-    """Raised when a lease has expired but has not been revoked yet. See
-    `Lessor.call_when_revoked`."""
+    """Raised when a lease has expired or is being revoked, but still exists."""
 
 
 class CheckpointResetRequiredError(Exception):
@@ -93,8 +90,6 @@ class LessorLimits(NamedTuple):
     """
     checkpoint_batch: int = 1000
     """The maximum number of leases in one checkpoint."""
-    max_waiters: int = 1000
-    """The maximum number of renewals that can wait for the revocation of one lease."""
 
 
 class Lease:
@@ -113,6 +108,7 @@ class Lease:
         self.expiry = math.inf
         self.queued_expiry = math.inf
         self.renewed = False  # since this member became the primary
+        self.is_ending = False  # its revocation has begun, so it cannot be renewed
         self.has_pending_checkpoint = False  # proposed by this primary, but not applied yet
         self.keys: set[bytes] | None = None  # created with the first key; many leases have none
         self.key_bytes = 0
@@ -123,6 +119,12 @@ class Lease:
     def effective_ttl(self) -> int:
         """Return how many seconds the lease gets from a new primary."""
         return self.remaining if self.remaining > 0 else self.ttl
+
+    def has_checkpoint(self) -> bool:
+        return self.remaining > 0 or self.has_pending_checkpoint
+
+    def is_renewable(self, now: float) -> bool:
+        return self.expiry > now and not self.is_ending
 
 
 class Lessor:
@@ -163,15 +165,12 @@ class Lessor:
 
         Like `_expiries`, this is empty unless this member is the primary.
         """
-        self._revoke_waiters: dict[LeaseID, list[RevokeCallback]] = {}
         self._granted: list[Lease] = []
         """Leases that were granted since the last `on_batch_applied`, and have no expiry time
         yet."""
         self._checkpointed: list[Lease] = []
         """Leases with a checkpoint since the last `on_batch_applied`, whose next one must be
         scheduled."""
-        self._ready_callbacks: list[RevokeCallback] = []
-        """Callbacks for leases that were revoked since the last `on_batch_applied`."""
         self._metrics = metrics or LeaseMetrics(MetricRegistry())
 
     # Granting, revoking and renewing
@@ -213,6 +212,7 @@ class Lessor:
         lease = self._leases.pop(id, None)
         if lease is None:
             raise errors.LeaseNotFound
+        lease.is_ending = True
         keys = sorted(self._load_keys(lease).keys or ())
         for key in keys:
             attached = self._lease_by_key.pop(key)
@@ -221,21 +221,13 @@ class Lessor:
         self._checkpoint_times.discard(id)
         self._delete(encode_record_key(id))
         self._metrics.revoked.value += 1
-        # Waiting callers are notified in `on_batch_applied`, once the whole batch is applied.
-        self._ready_callbacks += self._revoke_waiters.pop(id, ())
         return keys
 
     def on_batch_applied(self, now: float) -> None:
-        """Handle the consequences of the entries applied since the last call, on the primary.
-
-        New leases start to expire. Callers that wait for the revocation of a lease are notified.
-        """
+        """On the primary, start the clock for the leases that were granted or checkpointed since
+        the last call."""
         if self._granted or self._checkpointed:
             self._schedule_deadlines(now)
-        if self._ready_callbacks:
-            callbacks, self._ready_callbacks = self._ready_callbacks, []
-            for callback in callbacks:
-                callback(errors.LeaseNotFound())
 
     def _schedule_deadlines(self, now: float) -> None:
         """Set the expiry times of new leases, and schedule the next checkpoints."""
@@ -257,8 +249,7 @@ class Lessor:
         Raises:
             NotPrimaryError: only the primary can renew leases.
             errors.LeaseNotFound: the lease does not exist.
-            LeaseExpiredError: it is too late. Use `call_when_revoked` to respond when the lease is
-                revoked.
+            LeaseExpiredError: it is too late.
             CheckpointResetRequiredError: the lease has a checkpoint, which must be reset to 0
                 first.
         """
@@ -269,9 +260,9 @@ class Lessor:
             raise errors.LeaseNotFound
         # The revocation of the lease may already be in the log. If this reported a successful
         # renewal, the client would lose the lease anyway.
-        if lease.expiry <= now:
+        if not lease.is_renewable(now):
             raise LeaseExpiredError
-        if lease.remaining > 0 or lease.has_pending_checkpoint:
+        if lease.has_checkpoint():
             raise CheckpointResetRequiredError
         self._refresh_expiry(lease, now)
         assert lease.expiry > now, (lease.expiry, now)
@@ -281,7 +272,7 @@ class Lessor:
     def postpone_expiry(self, id: LeaseID, now: float) -> None:
         """Keep a lease alive while its renewal is pending. Ignores unknown and expired leases."""
         lease = self._leases.get(id)
-        if self.primary and lease is not None and lease.expiry > now:
+        if self.primary and lease is not None and lease.is_renewable(now):
             self._refresh_expiry(lease, now)
 
     def _refresh_expiry(self, lease: Lease, now: float) -> None:
@@ -298,21 +289,6 @@ class Lessor:
         if expiry < lease.queued_expiry:
             lease.queued_expiry = expiry
             self._expiries.set(lease.id, expiry)
-
-    def call_when_revoked(self, id: LeaseID, callback: RevokeCallback) -> None:
-        """Call ``callback`` with errors.LeaseNotFound once an expired lease has been revoked.
-
-        If this member stops being the primary first, the error is NotPrimaryError. If either has
-        already happened, ``callback`` is called immediately. Raises errors.RequestTooManyRequests
-        if too many renewals are waiting for this lease.
-        """
-        if not self.primary or id not in self._leases:
-            callback(errors.LeaseNotFound() if self.primary else NotPrimaryError())
-            return
-        waiters = self._revoke_waiters.setdefault(id, [])
-        if len(waiters) >= self.limits.max_waiters:
-            raise errors.RequestTooManyRequests
-        waiters.append(callback)
 
     # Reading
 
@@ -480,20 +456,12 @@ class Lessor:
                 lease.expiry = now + extend + delay + lease.effective_ttl()
 
     def demote(self) -> None:
-        """Stop being the primary.
-
-        Leases no longer expire here. Renewals that wait for a revocation fail with NotPrimaryError.
-        """
+        """Stop being the primary. Leases no longer expire here."""
         self.primary = False
         self._granted.clear()
         self._checkpointed.clear()
         self._expiries.reset()
         self._checkpoint_times.reset()
-        # Clients must send renewals to the new leader.
-        waiters, self._revoke_waiters = self._revoke_waiters, {}
-        for callbacks in waiters.values():
-            for callback in callbacks:
-                callback(NotPrimaryError())
 
     def take_expired(self, now: float, limit: int = 500) -> list[LeaseID]:
         """Return the IDs of expired leases, at most ``limit``. The caller must revoke them.

@@ -290,7 +290,7 @@ class Server:
     def get_peer_routes(self) -> dict[str, HttpHandler]:
         """Return the handlers for the non-Raft HTTP requests from other members, by path."""
         coordinator = self.coordinator
-        etcd_routes = PeerHttpHandlers(
+        handlers = PeerHttpHandlers(
             cluster=self.state.cluster,
             store=self.state.store,
             members=coordinator.members,
@@ -300,13 +300,14 @@ class Server:
             check_root=self.authn.authenticator.check_root,
         )
         kvorum_routes = {
+            **handlers.get_batch_handlers_by_path(),
             **self.repair.get_peer_routes(),
             **self.insight.get_peer_routes(),
             **(self.autopilot.get_peer_routes() if self.autopilot else {}),
             EXIT_REPORT_PATH: self.peers.exit_reports.handle_request,
         }
         restrict = partial(require_peer_host_and_cluster_id, self.config, self.state.cluster)
-        return etcd_routes.get_handlers_by_path() | {
+        return handlers.get_handlers_by_path() | {
             path: restrict(handler) for path, handler in kvorum_routes.items()
         }
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Coroutine
-from typing import Any
+from typing import Any, TypeVar
 
 from kvorum.common.errors import Code, EtcdError
 from kvorum.common.log import get_logger
@@ -12,6 +12,7 @@ from kvorum.common.request_error_log import format_truncated_error
 from kvorum.member.server.consensus.proposer import Caller, send_error
 
 TaskCoroutine = Coroutine[Any, Any, None]
+T = TypeVar("T")
 
 lg = get_logger()
 
@@ -24,7 +25,7 @@ class TaskManager:
         self._loop = loop
         self._timers: dict[Callable[[], None], asyncio.TimerHandle] = {}
         """The pending timers, by the function that each of them calls."""
-        self._running: set[asyncio.Task[None]] = set()
+        self._running: set[asyncio.Task[Any]] = set()
         self._timers_canceled = False
         self._stopped = False
 
@@ -56,7 +57,7 @@ class TaskManager:
 
         self._timers[on_timer] = self._loop.call_later(seconds, on_timer)
 
-    def spawn(self, coroutine: TaskCoroutine) -> asyncio.Task[None]:
+    def spawn(self, coroutine: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
         """Run a coroutine until it finishes or the server stops. On a stopped server, the coroutine
         never starts. This can happen because the last commit may still trigger work."""
         task = self._loop.create_task(coroutine)

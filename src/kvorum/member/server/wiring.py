@@ -521,6 +521,7 @@ def make_cluster_coordinator(
             forwarder=forwarder,
             fast_keep_alive=config.feature_gates.is_enabled("FastLeaseKeepAlive"),
             clock=loop.time,
+            spawn=spawn,
         ),
         cluster_version=ClusterVersionMonitor(
             cluster=cluster, proposer=proposer, member_versions=versions, spawn=spawn

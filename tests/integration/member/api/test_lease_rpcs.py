@@ -108,31 +108,18 @@ async def test_stream_renews_many_leases_and_returns_zero_ttl_for_unknown_ids(
 
 
 @async_test
-@pytest.mark.interpreted_only
-async def test_pending_renewals_of_expired_lease_are_limited(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """If too many renewals are already waiting, the next one fails and its stream is closed. Other
-    streams are unaffected, and the member keeps running."""
+async def test_any_number_of_renewals_can_wait_for_a_revocation(tmp_path: Path) -> None:
     async with run_embedded_member(tmp_path) as (member, client):
-        lessor = member.server.state.lessor
-        monkeypatch.setattr(lessor, "limits", LessorLimits(max_waiters=3))
-        monkeypatch.setattr(lessor, "take_expired", lambda now, limit: [])  # delays revocation
         await client.call(LEASE_GRANT, ID=7, TTL=60)
-        lease = lessor.get(LeaseID(7))
+        lease = member.server.state.lessor.get(LeaseID(7))
         assert lease is not None
-        lease.expiry = 0.0
-        streams = [await client.open_stream(KEEP_ALIVE_PATH) for _ in range(4)]
-        request = pb.LeaseKeepAliveRequest(ID=7).SerializeToString()
+        lease.is_ending = True
+        streams = [await client.open_stream(KEEP_ALIVE_PATH) for _ in range(1100)]
         for stream in streams:
-            await stream.send(request)
-        assert await wait_for_stream_end(streams[3]) == to_grpc_status(
-            errors.RequestTooManyRequests
-        )
+            await stream.send(pb.LeaseKeepAliveRequest(ID=7).SerializeToString())
         await client.call(LEASE_REVOKE, ID=7)
-        for stream in streams[:3]:
+        for stream in streams:
             assert (await read_stream_message(stream, pb.LeaseKeepAliveResponse)).TTL == 0
-        assert not member.server.failure.done()
 
 
 @async_test

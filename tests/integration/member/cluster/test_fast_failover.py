@@ -133,7 +133,7 @@ async def test_replaced_leader_does_not_deny_new_lease(tmp_path: Path) -> None:
         reject_connections(cluster, leader, *followers)
         await followers[0].propose("lease_grant", pb.LeaseGrantRequest(ID=LEASE, TTL=600))
         leases = leader.server.coordinator.leases
-        renewal = asyncio.create_task(leases.renew(LEASE))
+        renewal = leases.renew(LEASE)
         query = asyncio.create_task(leases.time_to_live(LEASE, keys=False))
         await asyncio.sleep(0.01)
         cluster.network.heal()

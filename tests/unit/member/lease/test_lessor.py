@@ -12,14 +12,12 @@ from kvorum.member.lease.lessor import (
     LeaseExpiredError,
     Lessor,
     LessorLimits,
-    NotPrimaryError,
 )
 from kvorum.member.lease.record_codec import decode_record, encode_record_key
 from tests.harness.flatten_chunks import flatten_chunks
 from tests.harness.lessor_helpers import (
     apply_lease_checkpoint,
     apply_lease_grant,
-    apply_lease_revoke,
 )
 
 A, B, C = LeaseID(10), LeaseID(20), LeaseID(30)
@@ -118,43 +116,22 @@ def test_leases_are_listed_by_remaining_ttl(primary: Lessor) -> None:
 # Renewals of expired leases
 
 
-def test_late_renewal_fails_when_lease_is_revoked(primary: Lessor) -> None:
+def test_expired_lease_is_not_renewed(primary: Lessor) -> None:
     apply_lease_grant(primary, A, 10, 0.0)
+    primary.postpone_expiry(A, 10.0)
     with pytest.raises(LeaseExpiredError):
         primary.renew(A, 10.0)
-    outcomes: list[Exception] = []
-    primary.call_when_revoked(A, outcomes.append)
-    primary.call_when_revoked(A, outcomes.append)
-    assert outcomes == []
-    apply_lease_revoke(primary, A)
-    assert [type(e) for e in outcomes] == [errors.LeaseNotFound] * 2
-    primary.call_when_revoked(A, outcomes.append)
-    assert type(outcomes[2]) is errors.LeaseNotFound, "the callback must run immediately"
 
 
-def test_late_renewal_fails_when_leader_changes(primary: Lessor) -> None:
+def test_lease_whose_end_has_begun_is_not_renewed(primary: Lessor) -> None:
     apply_lease_grant(primary, A, 10, 0.0)
-    outcomes: list[Exception] = []
-    primary.call_when_revoked(A, outcomes.append)
-    primary.demote()
-    primary.demote()
-    primary.call_when_revoked(A, outcomes.append)
-    assert [type(e) for e in outcomes] == [NotPrimaryError] * 2
-    primary.promote(20.0, 0.0)
-    primary.revoke(A)
-    assert len(outcomes) == 2, "each waiter must be notified only once"
-
-
-def test_waiters_per_lease_are_limited(bucket: FakeLeaseBucket) -> None:
-    lessor = bucket.make_lessor(promoted_at=0.0, limits=LessorLimits(max_waiters=2))
-    grant_leases(lessor, 5, 5)
-    outcomes: list[Exception] = []
-    for id in (1, 1, 2):
-        lessor.call_when_revoked(LeaseID(id), outcomes.append)
-    with pytest.raises(errors.RequestTooManyRequests):
-        lessor.call_when_revoked(LeaseID(1), outcomes.append)
-    apply_lease_revoke(lessor, LeaseID(1))
-    assert len(outcomes) == 2
+    lease = primary.get(A)
+    assert lease is not None
+    lease.is_ending = True
+    primary.postpone_expiry(A, 5.0)
+    with pytest.raises(LeaseExpiredError):
+        primary.renew(A, 5.0)
+    assert lease.expiry == 10.0
 
 
 # Leader changes
@@ -308,13 +285,10 @@ def test_lease_is_checkpointed_at_most_once_per_interval(checkpoint_lessor: Less
 def test_restore_replaces_all_state(bucket: FakeLeaseBucket, primary: Lessor) -> None:
     grant_leases(primary, 5, 5)
     primary.attach(LeaseID(1), b"k")
-    outcomes: list[Exception] = []
-    primary.call_when_revoked(LeaseID(1), outcomes.append)
     other = FakeLeaseBucket()
     apply_lease_grant(other.make_lessor(), A, 1000, 0.0)
     primary.restore(other.values())
     assert not primary.primary
-    assert [type(e) for e in outcomes] == [NotPrimaryError]
     assert flatten_chunks(primary.iter_id_batches(2)) == [A]
     assert flatten_chunks(primary.iter_key_batches(LeaseID(1), 2)) == []
     primary.promote(0.0, 0.0)
@@ -374,4 +348,3 @@ def test_revoked_leases_do_not_leak_memory(checkpoint_lessor: Lessor) -> None:
     assert len(checkpoint_lessor._expiries._heap) < 100
     assert len(checkpoint_lessor._checkpoint_times._heap) < 100
     assert not checkpoint_lessor._lease_by_key
-    assert not checkpoint_lessor._revoke_waiters

@@ -104,6 +104,7 @@ class FakeRaft:
         self.is_transferring_leadership = self.is_apply_stalled = False
         self.quorum_confirmed_at = float("inf")
         self.committed = Index(0)
+        self.term = 1
         self.match: dict[MemberID, int] = {}
         self.silent: set[MemberID] = set()
         self.probed: set[MemberID] = set()
@@ -216,6 +217,7 @@ class MembershipHarness:
 
     def set_leader(self, leader: MemberID) -> None:
         self.raft.leader = leader
+        self.raft.term += 1
         self.leadership.on_leader_or_members_changed()
         self.leader_forwarder.on_leader_changed()
 

@@ -3,17 +3,27 @@
 from __future__ import annotations
 
 import asyncio
+from typing import Any
 
 import pytest
 
 from kvorum.common import errors
 from kvorum.common.types import Index, LeaseID, MemberID
 from kvorum.member.lease.lessor import Lessor
-from kvorum.member.server.cluster import leader_forward
-from kvorum.member.server.cluster.lease_forward import LeaseForwarder
+from kvorum.member.server.cluster import leader_forward, lease_forward
+from kvorum.member.server.cluster.lease_forward import (
+    BATCH_PATH,
+    BATCH_SIZE,
+    PENDING,
+    PENDING_BATCH_PATH,
+    LeaseForwarder,
+    decode_batch,
+    encode_batch,
+)
 from kvorum.member.server.consensus.awaitable_requests import RequestFailedError
 from kvorum.pb import etcdserverpb as pb
 from kvorum.pb import leasepb
+from tests.harness.async_runner import poll_until
 from tests.harness.lessor_helpers import (
     apply_lease_checkpoint,
     apply_lease_grant,
@@ -51,6 +61,7 @@ class LeaseForwardHarness(MembershipHarness):
             forwarder=self.leader_forwarder,
             fast_keep_alive=fast,
             clock=lambda: self.clock,
+            spawn=self.loop.create_task,
         )
 
     def become_leader(self) -> None:
@@ -68,16 +79,103 @@ def make_keepalive_response(ttl: int, lease: int = LEASE_ID) -> FakeHttpResponse
     return FakeHttpResponse(200, pb.LeaseKeepAliveResponse(ID=lease, TTL=ttl).SerializeToString())
 
 
+def make_batch_response(*ttls: int) -> FakeHttpResponse:
+    return FakeHttpResponse(200, encode_batch(ttls))
+
+
+def respond_like_etcd(request: RecordedRequest) -> FakeHttpResponse:
+    """Respond with the lease's ID as its TTL. The lease 0 does not exist."""
+    lease = request.path == "/leases" and pb.LeaseKeepAliveRequest.FromString(request.body).ID
+    return make_keepalive_response(lease, lease) if lease else FakeHttpResponse(404)
+
+
+def respond_like_kvorum(request: RecordedRequest) -> FakeHttpResponse:
+    """Respond with each lease's ID as its TTL."""
+    return FakeHttpResponse(200, request.body)
+
+
+def hold_responses(harness: LeaseForwardHarness) -> asyncio.Event:
+    """Record requests immediately, but delay their responses until the event is set."""
+    released, request = asyncio.Event(), harness.http.request
+
+    async def request_and_wait(*args: Any, **kwargs: Any) -> FakeHttpResponse:
+        response = await request(*args, **kwargs)
+        await released.wait()
+        return response
+
+    harness.http.request = request_and_wait  # type: ignore[method-assign]
+    return released
+
+
 @run_in_new_loop
-async def test_follower_forwards_renewal_to_leader() -> None:
+async def test_follower_forwards_renewals_in_batches() -> None:
     harness = make_follower()
-    harness.http.handler = lambda request: make_keepalive_response(30)
-    assert await harness.leases.renew(LEASE_ID) == 30
-    body = b"\x08\x07"
-    headers = {"Content-Type": "application/protobuf"}
-    assert harness.http.requests == [
-        RecordedRequest("POST", make_peer_url(SECOND_ID), "/leases", headers, body)
+    harness.http.handler = respond_like_kvorum
+    leases = [LeaseID(n) for n in range(1, 3 * BATCH_SIZE + 1)]
+    assert await asyncio.gather(*map(harness.leases.renew, leases)) == leases
+    assert [request.path for request in harness.http.requests] == [BATCH_PATH] * 3
+
+
+@run_in_new_loop
+async def test_renewals_do_not_wait_for_responses_of_distant_leader() -> None:
+    """However long the round trip is, every renewal is on its way before the first response."""
+    harness = make_follower()
+    harness.http.handler = respond_like_kvorum
+    released, renewals = hold_responses(harness), []
+    for count in range(1, 11):
+        renewals += [harness.leases.renew(LEASE_ID, client) for client in range(600)]
+        await poll_until(lambda count=count: len(harness.http.requests) == count)  # type: ignore[misc]
+    released.set()
+    assert await asyncio.gather(*renewals) == [LEASE_ID] * 6000
+    assert len(harness.http.requests) == 10
+
+
+@run_in_new_loop
+async def test_pending_renewal_is_repeated_alone_until_it_is_canceled(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(lease_forward, "PENDING_RETRY_SECONDS", 0.0)
+    harness = make_follower()
+    harness.http.handler = respond_like_kvorum
+    pending, other = map(harness.leases.renew, (LeaseID(PENDING), LEASE_ID))
+    assert await other == LEASE_ID
+    await poll_until(lambda: len(harness.http.requests) >= 4)
+    assert [(r.path, decode_batch(r.body)) for r in harness.http.requests[1:4]] == [
+        (path, (PENDING,)) for path in (PENDING_BATCH_PATH, BATCH_PATH, PENDING_BATCH_PATH)
     ]
+    pending.cancel()
+    await poll_until(lambda: len(asyncio.all_tasks()) <= 2)  # the test and its timeout
+
+
+@run_in_new_loop
+async def test_etcd_leader_gets_single_renewals_until_it_is_replaced() -> None:
+    harness = make_follower()
+    harness.http.handler = respond_like_etcd
+    assert await harness.leases.renew(LEASE_ID) == LEASE_ID
+    assert await harness.leases.renew(LeaseID(0)) == 0
+    assert [request.path for request in harness.http.requests] == [BATCH_PATH, *["/leases"] * 2]
+    headers = {"Content-Type": "application/protobuf"}
+    expected = RecordedRequest("POST", make_peer_url(SECOND_ID), "/leases", headers, b"\x08\x07")
+    assert harness.http.requests[1] == expected
+    harness.set_leader(SECOND_ID)
+    harness.http.handler = respond_like_kvorum
+    assert await harness.leases.renew(LEASE_ID) == LEASE_ID
+    assert harness.http.requests[-1].path == BATCH_PATH
+
+
+@run_in_new_loop
+async def test_connections_to_distant_etcd_leader_grow_gradually_as_needed() -> None:
+    harness = make_follower()
+    harness.http.handler = respond_like_etcd
+    await harness.leases.renew(LEASE_ID)
+    harness.http.requests.clear()
+    released, started_at = hold_responses(harness), harness.loop.time()
+    renewals = [harness.leases.renew(LEASE_ID, client) for client in range(200)]
+    await poll_until(lambda: len(harness.http.requests) == 200)
+    paced_count = (harness.loop.time() - started_at) / leader_forward.CONNECT_INTERVAL_SECONDS
+    assert paced_count + leader_forward.CONNECT_BURST >= 199
+    released.set()
+    assert await asyncio.gather(*renewals) == [LEASE_ID] * 200
 
 
 @pytest.mark.parametrize(
@@ -87,7 +185,7 @@ async def test_follower_forwards_renewal_to_leader() -> None:
         FakeHttpResponse(408, b"waiting"),
         FakeHttpResponse(500, b""),
         FakeHttpResponse(200, b"\xff"),
-        make_keepalive_response(30, lease=8),
+        make_batch_response(30, 30),
         ConnectionResetError(),
         TimeoutError(),
     ],
@@ -98,7 +196,7 @@ async def test_renewal_is_retried_after_inconclusive_response(
 ) -> None:
     monkeypatch.setattr(leader_forward, "RETRY_INTERVAL_SECONDS", 0.0)
     harness = make_follower()
-    responses = [response, response, make_keepalive_response(30)]
+    responses = [response, response, make_batch_response(30)]
     harness.http.handler = lambda request: responses.pop(0)
     assert await harness.leases.renew(LEASE_ID) == 30
 
@@ -128,10 +226,10 @@ async def test_leader_change_abandons_request_to_partitioned_leader() -> None:
     ) -> FakeHttpResponse:
         if url == make_peer_url(SECOND_ID):
             await never
-        return make_keepalive_response(30)
+        return make_batch_response(30)
 
     harness.http.request = hang_on_old_leader  # type: ignore[assignment,method-assign]
-    task = asyncio.ensure_future(harness.leases.renew(LEASE_ID))
+    task = harness.leases.renew(LEASE_ID)
     for leader in (SECOND_ID, MemberID(0), THIRD_ID):
         await asyncio.sleep(0.01)
         assert not task.done()
@@ -140,26 +238,18 @@ async def test_leader_change_abandons_request_to_partitioned_leader() -> None:
 
 
 @run_in_new_loop
-async def test_forwarded_renewals_are_limited_and_fair_per_client(
+async def test_clients_take_turns_if_all_connections_are_in_use(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(leader_forward, "MAX_CONCURRENT_REQUESTS", 1)
-    monkeypatch.setattr(leader_forward, "MAX_QUEUED_REQUESTS", 2)
+    monkeypatch.setattr(leader_forward, "MAX_CONNECTIONS", 1)
     harness = make_follower()
-    harness.set_leader(MemberID(0))
-    renewals = [asyncio.ensure_future(harness.leases.renew(LEASE_ID, "a")) for _ in range(3)]
-    await asyncio.sleep(0)
-    with pytest.raises(errors.RequestTooManyRequests):
-        await harness.leases.renew(LEASE_ID, "a")
-    renewals.append(asyncio.ensure_future(harness.leases.renew(LEASE_ID, "b")))
-    completion_order: list[int] = []
-    for index, renewal in enumerate(renewals):
-        renewal.add_done_callback(lambda _, index=index: completion_order.append(index))  # type: ignore[misc]
-    harness.http.handler = lambda request: make_keepalive_response(3)
-    harness.set_leader(SECOND_ID)
-    assert await asyncio.gather(*renewals) == [3] * 4
-    # The single request from client "b" overtakes the queued requests from client "a".
-    assert completion_order == [0, 3, 1, 2]
+    harness.http.handler = respond_like_etcd
+    await harness.leases.renew(LEASE_ID)
+    harness.http.requests.clear()
+    clients = {LeaseID(1): "a", LeaseID(2): "a", LeaseID(3): "a", LeaseID(4): "b"}
+    await asyncio.gather(*(harness.leases.renew(*item) for item in clients.items()))
+    # The single request from client "b" overtakes a queued request from client "a".
+    assert [request.body[-1] for request in harness.http.requests] == [1, 2, 4, 3]
 
 
 @run_in_new_loop
@@ -167,7 +257,7 @@ async def test_new_leader_renews_once_its_lessor_is_primary() -> None:
     harness = make_follower()
     apply_lease_grant(harness.lessor, LEASE_ID, 30, 0.0)
     harness.set_leader(LOCAL_ID)
-    task = asyncio.ensure_future(harness.leases.renew(LEASE_ID))
+    task = harness.leases.renew(LEASE_ID)
     await asyncio.sleep(0.01)
     assert not task.done()
     harness.lessor.promote(0.0, 1.0)
@@ -179,8 +269,8 @@ async def test_renewal_of_unknown_lease_waits_for_committed_entries() -> None:
     harness = LeaseForwardHarness()
     harness.become_leader()
     harness.raft.committed = Index(5)
-    task = asyncio.ensure_future(harness.leases.renew(LEASE_ID))
-    await asyncio.sleep(0)
+    task = harness.leases.renew(LEASE_ID)
+    await asyncio.sleep(0.01)
     assert not task.done()
     apply_lease_grant(harness.lessor, LEASE_ID, 30, 0.0)
     harness.set_applied_index(5)
@@ -207,10 +297,13 @@ async def test_renewal_at_replaced_leader_goes_to_next_leader() -> None:
     harness.become_leader()
     apply_lease_grant(harness.lessor, LEASE_ID, 30, 0.0)
     harness.raft.quorum_confirmed_at = harness.loop.time() - 1.0
-    harness.http.handler = lambda request: make_keepalive_response(29)
-    task = asyncio.ensure_future(harness.leases.renew(LEASE_ID))
-    await asyncio.sleep(0)
+    harness.http.handler = lambda request: make_batch_response(29)
+    harness.confirms_reads = False
+    task = harness.leases.renew(LEASE_ID)
+    await asyncio.sleep(0.01)
     assert not task.done()
+    harness.confirms_reads = True
+    harness.reads.retry_read_index()
     harness.set_leader(SECOND_ID)
     assert await task == 29
 
@@ -221,8 +314,8 @@ async def test_renewal_of_expired_lease_waits_for_revocation() -> None:
     harness.become_leader()
     apply_lease_grant(harness.lessor, LEASE_ID, 30, 0.0)
     harness.clock = 40.0
-    task = asyncio.ensure_future(harness.leases.renew(LEASE_ID))
-    await asyncio.sleep(0)
+    task = harness.leases.renew(LEASE_ID)
+    await asyncio.sleep(0.01)
     assert not task.done()
     apply_lease_revoke(harness.lessor, LEASE_ID)
     assert await task == 0
@@ -234,8 +327,8 @@ async def test_deposed_leader_forwards_pending_renewal() -> None:
     harness.become_leader()
     apply_lease_grant(harness.lessor, LEASE_ID, 30, 0.0)
     harness.clock = 40.0
-    harness.http.handler = lambda request: make_keepalive_response(29)
-    task = asyncio.ensure_future(harness.leases.renew(LEASE_ID))
+    harness.http.handler = lambda request: make_batch_response(29)
+    task = harness.leases.renew(LEASE_ID)
     await asyncio.sleep(0)
     harness.lessor.demote()
     harness.set_leader(SECOND_ID)
@@ -248,8 +341,9 @@ async def test_renewal_clears_checkpoint_first() -> None:
     harness.become_leader()
     apply_lease_grant(harness.lessor, LEASE_ID, 1000, 0.0)
     apply_lease_checkpoint(harness.lessor, LEASE_ID, 500, 0.0)
-    task = asyncio.ensure_future(harness.leases.renew(LEASE_ID))
+    task = harness.leases.renew(LEASE_ID)
     (proposal,) = await harness.wait_for_proposals()
+    assert harness.lessor.take_expired(999.0) == [], "the log may take a long time"
     assert proposal.kind == "lease_checkpoint"
     assert proposal.request.checkpoints[0].remaining_TTL == 0
     apply_lease_checkpoint(harness.lessor, LEASE_ID, 0, 0.0)
@@ -291,7 +385,7 @@ async def test_lease_does_not_expire_during_quorum_check() -> None:
     apply_lease_grant(harness.lessor, LEASE_ID, 30, 0.0)
     harness.raft.quorum_confirmed_at = harness.loop.time() - 1.0
     harness.clock = 29.9
-    task = asyncio.ensure_future(harness.leases.renew(LEASE_ID))
+    task = harness.leases.renew(LEASE_ID)
     await asyncio.sleep(0)
     harness.clock = 30.5
     assert harness.lessor.take_expired(harness.clock) == []

@@ -12,7 +12,14 @@ from kvorum.common.types import Index, LeaseID
 from kvorum.http2.server.http_messages import HttpRequest, HttpResponse
 from kvorum.member.lease.lessor import Lessor
 from kvorum.member.membership import conf_change_codec
-from kvorum.member.server.cluster.lease_forward import LeaseForwarder
+from kvorum.member.server.cluster.lease_forward import (
+    BATCH_PATH,
+    BATCH_SIZE,
+    PENDING,
+    PENDING_BATCH_PATH,
+    LeaseForwarder,
+    encode_batch,
+)
 from kvorum.member.server.cluster.peer_routes import MAX_LEASE_REQUEST_BYTES, PeerHttpHandlers
 from kvorum.member.server.consensus import apply_wait
 from kvorum.pb import etcdserverpb as pb
@@ -42,8 +49,9 @@ class PeerRoutesHarness(MembershipHarness):
             forwarder=self.leader_forwarder,
             fast_keep_alive=True,
             clock=lambda: 0.0,
+            spawn=self.loop.create_task,
         )
-        self.routes = PeerHttpHandlers(
+        handlers = PeerHttpHandlers(
             cluster=self.cluster,
             store=None,  # type: ignore[arg-type]
             members=self.members,
@@ -51,7 +59,8 @@ class PeerRoutesHarness(MembershipHarness):
             reads=self.reads,
             storage_version=lambda: "3.7.0",
             check_root=lambda token: None,
-        ).get_handlers_by_path()
+        )
+        self.routes = handlers.get_handlers_by_path() | handlers.get_batch_handlers_by_path()
 
     async def send_request(
         self, method: str, path: str, body: bytes = b"", **headers: str
@@ -241,10 +250,7 @@ async def test_non_primary_lessor_rejects_lease_requests() -> None:
 
 @pytest.mark.parametrize("path", ["/leases", "/leases/internal"])
 @run_in_new_loop
-async def test_lease_endpoints_report_invalid_requests_and_timeouts(
-    path: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(apply_wait, "APPLY_TIMEOUT_SECONDS", 0.01)
+async def test_lease_endpoints_reject_invalid_requests(path: str) -> None:
     harness = make_primary_with_lease()
     assert get_status_and_body(await harness.send_request("GET", path)) == (
         405,
@@ -258,9 +264,36 @@ async def test_lease_endpoints_report_invalid_requests_and_timeouts(
         413,
         b"request body too large\n",
     )
+
+
+@run_in_new_loop
+async def test_only_known_leases_are_renewed_while_entries_are_being_applied(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(apply_wait, "APPLY_TIMEOUT_SECONDS", 0.01)
+    harness = make_primary_with_lease()
     harness.raft.committed = Index(5)
+    response = await harness.send_request("POST", "/leases", encode_keepalive_request(LEASE_ID))
+    assert response.status == 200
+    for path in (BATCH_PATH, PENDING_BATCH_PATH):
+        response = await harness.send_request("POST", path, encode_batch([8, LEASE_ID]))
+        assert get_status_and_body(response) == (200, encode_batch([PENDING, 30]))
+    response = await harness.send_request("POST", "/leases/internal", encode_ttl_request(LEASE_ID))
     expected = (408, b"waiting for node to catch up its applied index has timed out\n")
-    assert get_status_and_body(await harness.send_request("POST", path, b"")) == expected
+    assert get_status_and_body(response) == expected
+
+
+@pytest.mark.parametrize("path", [BATCH_PATH, PENDING_BATCH_PATH])
+@run_in_new_loop
+async def test_batches_must_be_valid_and_reach_a_confirmed_leader(path: str) -> None:
+    harness = make_primary_with_lease()
+    assert (await harness.send_request("GET", path)).status == 405
+    for body in (b"\0" * 7, encode_batch([LEASE_ID] * (BATCH_SIZE + 1))):
+        assert (await harness.send_request("POST", path, body)).status == 400
+    harness.raft.quorum_confirmed_at = -1.0
+    harness.reads.close(errors.Stopped)
+    response = await harness.send_request("POST", path, encode_batch([LEASE_ID]))
+    assert get_status_and_body(response) == (400, b"not a primary lessor\n")
 
 
 @run_in_new_loop

@@ -2,19 +2,14 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Iterator
 
-from kvorum.common import errors, failpoint
+from kvorum.common import failpoint
 from kvorum.common.fair_queue import identify_client
 from kvorum.common.types import LeaseID
 from kvorum.http2.server import ServerCall
-from kvorum.member.api.rpc.unary import parse_stream_message
-from kvorum.member.auth import check_authenticated
-from kvorum.member.lease.lessor import (
-    CheckpointResetRequiredError,
-    LeaseExpiredError,
-    NotPrimaryError,
-)
+from kvorum.member.api.rpc.keep_alive import KeepAliveStream, LeaseRenewer
 from kvorum.member.server.kv.quota import LEASE_COST_BYTES
 from kvorum.member.server.kv.range_requests import KEYS_PER_STEP, ReadSteps, ResponseParts
 from kvorum.member.server.server import Server
@@ -42,12 +37,10 @@ class LeaseService:
         self._auth = server.state.auth
         self._permissions = server.state.permissions
         self._authenticator = server.authn.authenticator
-        self._stream_failures = server.telemetry.client.stream_failures
-        self._loop = server.loop
         self._leases = server.coordinator.leases
         self._leadership = server.coordinator.leadership
         self._apply_wait = server.coordinator.leases.apply_waiter
-        self._fast_keep_alive = server.config.feature_gates.is_enabled("FastLeaseKeepAlive")
+        self._renewer = LeaseRenewer(server)
 
     def lease_grant(self, call: ServerCall, request: pb.LeaseGrantRequest, message: bytes) -> None:
         if not self._no_space.admit_if_within_quota(call, LEASE_COST_BYTES):
@@ -62,64 +55,7 @@ class LeaseService:
         self._proposer.propose("lease_revoke", request, call)
 
     def lease_keep_alive(self, call: ServerCall) -> None:
-        def on_keep_alive(message: bytes) -> None:
-            request = parse_stream_message(call, pb.LeaseKeepAliveRequest, message)
-            if request is None:
-                self._stream_failures.with_labels("receive", "lease-keepalive").value += 1
-            else:
-                # The header is created before the renewal, so that it cannot have a revision at
-                # which the lease may already be deleted.
-                prefix = self._header.encode(self._store.rev) + encode_int64_field(2, request.ID)
-                self._renew(call, LeaseID(request.ID), prefix)
-
-        call.on_message = on_keep_alive
-        # As in etcd, the call ends when the client stops sending renewals. A watch would continue.
-        call.on_end = call.finish
-
-    def _renew(self, call: ServerCall, lease: LeaseID, prefix: bytes) -> None:
-        """Renew the lease immediately if possible. This requires that this member is certainly the
-        leader."""
-        now = self._loop.time()
-        if (
-            self._leadership.can_skip_quorum_check(now)
-            and (self._fast_keep_alive or self._apply_wait.is_caught_up())
-            # Only the slow path can wait at the failpoint.
-            and not (failpoint.active and failpoint.is_enabled("beforeCheckpointInLeaseRenew"))
-        ):
-            # As in etcd, with FastLeaseKeepAlive the permissions are checked only for keys that are
-            # already attached to the lease on this member.
-            if self._auth.enabled:
-                self._check_renew_permission(call, lease)
-            try:
-                call.send(prefix + encode_int64_field(3, self._lessor.renew(lease, now)))
-                return
-            except (
-                errors.LeaseNotFound,
-                LeaseExpiredError,
-                CheckpointResetRequiredError,
-                NotPrimaryError,
-            ):
-                pass
-        # Responses must be in the order of the renewals, so the next one has to wait.
-        call.pause_reading()
-        self._server.tasks.spawn_request_handler(call, self._renew_slow_path(call, lease, prefix))
-
-    def _check_renew_permission(self, call: ServerCall, lease: LeaseID) -> None:
-        """Raise an `EtcdError` unless the caller has write permission for all keys of the lease."""
-        principal = self._authenticator.identify_caller(call)
-        check_authenticated(principal)
-        self._permissions.check_lease(lease, principal)
-
-    async def _renew_slow_path(self, call: ServerCall, lease: LeaseID, prefix: bytes) -> None:
-        if self._auth.enabled:
-            # The caller needs permission for each key of the lease, and entries that are not
-            # applied here yet may attach more keys.
-            await self._apply_wait.wait_until_caught_up()
-            self._check_renew_permission(call, lease)
-        ttl = await self._leases.renew(lease, identify_client(call))
-        # As in etcd, an unknown lease is not an error. Its response has no TTL.
-        call.send(prefix + encode_int64_field(3, ttl))
-        call.resume_reading()
+        KeepAliveStream(self._renewer, call)
 
     def lease_time_to_live(
         self, call: ServerCall, request: pb.LeaseTimeToLiveRequest, message: bytes
@@ -141,15 +77,18 @@ class LeaseService:
     ) -> None:
         lease = LeaseID(request.ID)
         response = await self._leases.time_to_live(lease, identify_client(call), keys=request.keys)
-        self._send_ttl_response(call, response)
-
-    def _send_ttl_response(self, call: ServerCall, response: pb.LeaseTimeToLiveResponse) -> None:
         if self._auth.enabled:
             # etcd once showed the keys of a lease to users without read permission
             # (CVE-2023-32082).
-            self._permissions.check_keys_readable(
-                response.keys, self._authenticator.identify_caller(call)
-            )
+            for start in range(0, len(response.keys), KEYS_PER_STEP):
+                keys = response.keys[start : start + KEYS_PER_STEP]
+                self._permissions.check_keys_readable(
+                    keys, self._authenticator.identify_caller(call)
+                )
+                await asyncio.sleep(0)
+        self._send_ttl_response(call, response)
+
+    def _send_ttl_response(self, call: ServerCall, response: pb.LeaseTimeToLiveResponse) -> None:
         call.reply(self._header.encode(self._store.rev) + response.SerializeToString())
 
     def lease_leases(

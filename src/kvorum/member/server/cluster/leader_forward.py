@@ -7,27 +7,31 @@ is up.
 from __future__ import annotations
 
 import asyncio
+import resource
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import Any, Final, TypeVar
+from functools import partial
+from typing import Final, TypeVar
 
 from kvorum.common import errors
+from kvorum.common.fair_queue import FairQueue
 from kvorum.common.types import MemberID
 from kvorum.member.lease.lessor import NotPrimaryError
 from kvorum.member.peer.http_client import HttpClient
 from kvorum.member.server.cluster.leader_tracker import LeaderTracker
-from kvorum.member.server.job_limiter import FairConcurrencyLimiter
 
 RETRY_INTERVAL_SECONDS: Final = 0.05
 """Seconds to wait after all of the leader's URLs have failed, as in etcd."""
 
-MAX_CONCURRENT_REQUESTS: Final = 32
-"""Number of client requests that are sent to the leader at the same time. This member's own
-requests also need some of the connections."""
-MAX_QUEUED_REQUESTS: Final = 10_000
-"""Number of requests that may wait to be sent. `FairConcurrencyLimiter` explains how clients share
-them."""
+MAX_CONNECTIONS: Final = 4096
+"""Number of connections to the leader that clients' requests can use, if this is at most a quarter
+of the file descriptors. Further requests wait."""
+CONNECT_INTERVAL_SECONDS: Final = 0.002
+"""Seconds between two new connections, which is about the CPU time of a TLS handshake. Thousands at
+once would delay the heartbeats."""
+CONNECT_BURST: Final = 32
+"""Number of connections that can be opened without waiting for that interval."""
 
 T = TypeVar("T")
 
@@ -46,6 +50,58 @@ if it raises OSError or `RetryableForwardError`. Any other exception is the lead
 is passed to the caller."""
 
 
+class ConnectionPacer:
+    """Lets the number of requests in flight grow gradually, to what their rate and the round trip
+    require. Clients that have to wait take turns.
+
+    A request needs a token to start. A completed request returns its token, because the next one
+    can reuse its connection. Another token is added every `CONNECT_INTERVAL_SECONDS`.
+    """
+
+    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
+        fds = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
+        self._free_slots = min(fds // 4, MAX_CONNECTIONS) if fds > 0 else MAX_CONNECTIONS
+        self._loop = loop
+        self._tokens = float(CONNECT_BURST)
+        self._refilled_at = loop.time()
+        self._timer: asyncio.TimerHandle | None = None
+        self._waiting: FairQueue[asyncio.Future[None]] = FairQueue()
+
+    async def run(self, attempt: ForwardAttempt[T], url: str, client: object) -> T:
+        """Wait for the client's turn, and then make the attempt."""
+        turn = self._loop.create_future()
+        self._waiting.put(client, turn)
+        self._start_waiting_requests()
+        try:
+            await turn
+            result = await attempt(url)
+            self._tokens += 1
+            return result
+        finally:
+            if not turn.cancelled():
+                self._free_slots += 1
+                self._start_waiting_requests()
+
+    def _start_waiting_requests(self) -> None:
+        now = self._loop.time()
+        refill = (now - self._refilled_at) / CONNECT_INTERVAL_SECONDS
+        self._tokens, self._refilled_at = min(self._tokens + refill, CONNECT_BURST), now
+        while self._waiting and self._free_slots:
+            if self._tokens < 1:
+                if self._timer is None:
+                    self._timer = self._loop.call_later(CONNECT_INTERVAL_SECONDS, self._on_timer)
+                return
+            turn = self._waiting.pop()
+            if not turn.cancelled():
+                self._tokens -= 1
+                self._free_slots -= 1
+                turn.set_result(None)
+
+    def _on_timer(self) -> None:
+        self._timer = None
+        self._start_waiting_requests()
+
+
 @dataclass(eq=False, repr=False)
 class LeaderForwarder:
     """Finds the leader and sends it requests. ``timeout`` is in seconds, and covers all attempts of
@@ -57,40 +113,44 @@ class LeaderForwarder:
     loop: asyncio.AbstractEventLoop
 
     def __post_init__(self) -> None:
-        self._limiter = FairConcurrencyLimiter(MAX_CONCURRENT_REQUESTS, MAX_QUEUED_REQUESTS)
-        # Attempts that have no response yet, with the member to which they were sent.
-        self._in_flight: dict[asyncio.Future[Any], MemberID] = {}
+        self._pacer = ConnectionPacer(self.loop)
+        # The timeouts of the attempts that have no response yet, with the member that is asked.
+        self._in_flight: dict[asyncio.Timeout, MemberID] = {}
 
     def on_leader_changed(self) -> None:
         """Abandon the requests to the previous leader, and send them to the next one. The previous
         leader may be cut off and never respond."""
-        # A copy, because a canceled attempt removes itself.
-        for attempt, target in list(self._in_flight.items()):
-            if self.leadership.raft.leader != target:
-                attempt.cancel()
+        for timeout, target in self._in_flight.items():
+            if self.leadership.raft.leader != target and not timeout.expired():
+                timeout.reschedule(self.loop.time())
 
     def new_deadline(self) -> float:
         """Return the loop time at which a request that starts now times out."""
         return self.loop.time() + self.timeout
 
     async def serve_or_forward(
-        self, serve: Callable[[], Awaitable[T]], forward: ForwardAttempt[T], client: object = None
+        self,
+        serve: Callable[[], Awaitable[T]],
+        forward: ForwardAttempt[T],
+        client: object = None,
+        *,
+        paced: bool = True,
     ) -> T:
         """Serve a request as the leader, or forward it to the leader. ``serve`` is tried first, and
         raises `NotPrimaryError` or errors.NotLeader if this member is not the leader. The result or
         exception of either function is passed on. ``client`` identifies who made the request.
+        If ``paced`` is false, the request never waits for others, so the caller must limit them.
 
         Raises:
             errors.NoLeader, errors.Timeout: the leader could not be reached in time.
-            errors.RequestTooManyRequests: this client has too many queued requests.
         """
         deadline = self.new_deadline()
+        attempt = partial(self._pacer.run, forward, client=client) if paced else forward
         while True:
             with suppress(NotPrimaryError, errors.NotLeader):
                 return await serve()
             try:
-                async with self._limiter.acquire_slot(client, deadline):
-                    return await self._forward_with_retries(forward, deadline)
+                return await self._forward_with_retries(attempt, deadline)
             except LocalMemberIsLeaderError:
                 # This member has just been elected. It is ready once it has applied all entries of
                 # earlier terms.
@@ -98,41 +158,29 @@ class LeaderForwarder:
                     raise errors.Timeout from None
                 await asyncio.sleep(RETRY_INTERVAL_SECONDS)
             except errors.Timeout:
-                await self.leadership.wait_for_leader(
-                    deadline
-                )  # raises NoLeader if that is the cause
+                # This raises NoLeader if that is the cause.
+                await self.leadership.wait_for_leader(deadline)
                 raise
 
     async def _forward_with_retries(self, attempt: ForwardAttempt[T], deadline: float) -> T:
         while True:
             leader = await self.leadership.wait_for_leader(deadline)
-            # The leader may have changed while the request waited for a slot.
             if leader.id == self.leadership.cluster.local:
                 raise LocalMemberIsLeaderError
+            # Another URL may reach the same member through a network that works.
             for url in leader.peer_urls:
                 if self.loop.time() >= deadline:
                     raise errors.Timeout
-                # Each attempt may use all the remaining time, unless the leader changes.
-                try:
-                    async with asyncio.timeout_at(deadline):
-                        return await self._run_cancelable_attempt(attempt(url), leader.id)
-                except (OSError, RetryableForwardError):
-                    # Another URL may reach the same member through a network that works.
-                    continue
+                if leader.id == self.leadership.raft.leader:
+                    with suppress(OSError, RetryableForwardError):
+                        return await self._run_attempt(attempt(url), leader.id, deadline)
             await asyncio.sleep(RETRY_INTERVAL_SECONDS)
 
-    async def _run_cancelable_attempt(self, request: Awaitable[T], target: MemberID) -> T:
-        """Run one attempt in a separate task, so that `on_leader_changed` can cancel it without
-        canceling the caller."""
-        attempt = asyncio.ensure_future(request)
-        self._in_flight[attempt] = target
-        try:
-            # Unlike awaiting the task itself, this does not raise an exception if only the attempt
-            # was canceled.
-            await asyncio.wait((attempt,))
-        finally:
-            del self._in_flight[attempt]
-            attempt.cancel()
-        if attempt.cancelled():
-            raise RetryableForwardError("the leader has changed")
-        return attempt.result()
+    async def _run_attempt(self, request: Awaitable[T], target: MemberID, deadline: float) -> T:
+        """Raises TimeoutError at the deadline, or as soon as ``target`` stops being the leader."""
+        async with asyncio.timeout_at(deadline) as timeout:
+            self._in_flight[timeout] = target
+            try:
+                return await request
+            finally:
+                del self._in_flight[timeout]

@@ -1,5 +1,5 @@
 """Serves the non-gRPC HTTP requests of other members. Paths, responses and status codes are the
-same as in etcd."""
+same as in etcd, except for batches of lease renewals, which etcd does not have."""
 
 from __future__ import annotations
 
@@ -30,7 +30,16 @@ from kvorum.member.membership import ClusterMember, RaftCluster
 from kvorum.member.mvcc.store import Store
 from kvorum.member.peer.handshake import CLUSTER_ID_HEADER
 from kvorum.member.server.cluster.cluster_version import encode_version_response
-from kvorum.member.server.cluster.lease_forward import INTERNAL_PATH, RENEW_PATH, LeaseForwarder
+from kvorum.member.server.cluster.lease_forward import (
+    BATCH_PATH,
+    BATCH_SIZE,
+    INTERNAL_PATH,
+    PENDING_BATCH_PATH,
+    RENEW_PATH,
+    LeaseForwarder,
+    decode_batch,
+    encode_batch,
+)
 from kvorum.member.server.cluster.membership_changes import (
     PROMOTE_PATH,
     MembershipManager,
@@ -95,6 +104,11 @@ class PeerHttpHandlers:
             ),
         }
 
+    def get_batch_handlers_by_path(self) -> dict[str, HttpHandler]:
+        """Return the handlers for the paths that only Kvorum has."""
+        handle = partial(_require_http_method, "POST", self._handle_renewal_batch)
+        return {BATCH_PATH: handle, PENDING_BATCH_PATH: handle}
+
     def _make_error_response(self, status: int, text: str) -> HttpResponse:
         response = text_response(status, text)
         response.headers.extend(self._cluster_id_headers)
@@ -154,18 +168,12 @@ class PeerHttpHandlers:
             message = message_type.FromString(request.body)
         except DecodeError:
             return text_response(400, "error unmarshalling request")
-        try:
-            # The lease may be granted by a committed entry that has not been applied yet.
-            await self.leases.apply_waiter.wait_until_caught_up()
-        except errors.TimeoutWaitAppliedIndex:
-            # The requesting member retries, see `RetryableForwardError`.
-            return text_response(408, _APPLY_TIMEOUT_TEXT)
         return await handle(message)
 
     async def _handle_lease_renew(self, request: pb.LeaseKeepAliveRequest) -> HttpResponse:
         await failpoint.hit_async("beforeServeHTTPLeaseRenew")
         try:
-            ttl = await self.leases.renew_as_leader(LeaseID(request.ID))
+            ttl = await self.leases.renew_one_as_leader(LeaseID(request.ID))
         except (NotPrimaryError, RequestFailedError, EtcdError) as error:
             # For example, this member may no longer be the leader. The requesting member then looks
             # for the new leader.
@@ -174,7 +182,30 @@ class PeerHttpHandlers:
             return text_response(404, _LEASE_NOT_FOUND_TEXT)
         return _make_protobuf_response(pb.LeaseKeepAliveResponse(ID=request.ID, TTL=ttl))
 
+    def _handle_renewal_batch(self, request: HttpRequest) -> HttpResult:
+        if len(request.body) % 8 or len(request.body) > 8 * BATCH_SIZE:
+            return text_response(400, "invalid batch of lease IDs")
+        leases = decode_batch(request.body)
+        if request.path == BATCH_PATH and self.leases.can_renew_now(self.leases.clock()):
+            return _make_batch_response(self.leases.renew_now(leases))
+        return self._wait_and_renew_batch(request.path, leases)
+
+    async def _wait_and_renew_batch(self, path: str, leases: Sequence[LeaseID]) -> HttpResponse:
+        try:
+            if path == PENDING_BATCH_PATH:
+                return _make_batch_response(await self.leases.resolve_as_leader(leases))
+            await failpoint.hit_async("beforeServeHTTPLeaseRenew")
+            return _make_batch_response(await self.leases.renew_as_leader(leases))
+        except (NotPrimaryError, RequestFailedError, EtcdError) as error:
+            return text_response(400, str(error))
+
     async def _handle_lease_ttl(self, request: leasepb.LeaseInternalRequest) -> HttpResponse:
+        try:
+            # The lease may be granted by a committed entry that has not been applied yet.
+            await self.leases.apply_waiter.wait_until_caught_up()
+        except errors.TimeoutWaitAppliedIndex:
+            # The requesting member retries, see `RetryableForwardError`.
+            return text_response(408, _APPLY_TIMEOUT_TEXT)
         await failpoint.hit_async("beforeLookupWhenForwardLeaseTimeToLive")
         ttl_request = request.LeaseTimeToLiveRequest
         try:
@@ -216,6 +247,10 @@ class PeerHttpHandlers:
 def _require_http_method(method: str, handler: HttpHandler, request: HttpRequest) -> HttpResult:
     """Call ``handler`` if the request has the given HTTP method. Otherwise, return status 405."""
     return handler(request) if request.method == method else method_not_allowed_response(method)
+
+
+def _make_batch_response(ttls: Sequence[int]) -> HttpResponse:
+    return HttpResponse(200, encode_batch(ttls), [("Content-Type", "application/octet-stream")])
 
 
 def _make_protobuf_response(message: Any) -> HttpResponse:
