@@ -1,7 +1,8 @@
 """A small HTTP/1.1 client for requests between members.
 
-Connections are reused, and their number is limited for each server. The client does not follow
-redirects, decompress responses or store cookies. Every failure is an ``OSError``: a refused or lost
+Each request in flight has its own connection, which is reused afterwards. Callers that send
+requests for clients must limit how many are in flight. The client does not follow redirects,
+decompress responses or store cookies. Every failure is an ``OSError``: a refused or lost
 connection, a timeout (``TimeoutError``), or an invalid response (``HttpClientError``).
 """
 
@@ -19,13 +20,6 @@ from kvorum.member.peer.http_connection import HttpConnection, encode_request_he
 from kvorum.member.peer.http_errors import ResponseTooLargeError
 from kvorum.net.dialer import Dialer
 from kvorum.net.urls import URL, parse_url
-
-MAX_CONNECTIONS: Final = 64
-"""Maximum number of connections to one server. Further requests wait for a connection, which counts
-towards their timeout."""
-
-MAX_IDLE_CONNECTIONS: Final = 8
-"""Maximum number of idle connections to keep for each server."""
 
 IDLE_TIMEOUT_SECONDS: Final = 4.5
 """Seconds to keep an idle connection. etcd's peer port closes idle connections after 5 s. This
@@ -54,20 +48,15 @@ class HttpClientResponse(NamedTuple):
 class HttpClient:
     """Sends requests to any number of servers. A member shares one client.
 
-    ``max_connections`` applies to each server. ``idle_timeout`` is in seconds.
+    ``idle_timeout`` is in seconds.
     """
 
     def __init__(
-        self,
-        dialer: Dialer | None = None,
-        *,
-        max_connections: int = MAX_CONNECTIONS,
-        idle_timeout: float = IDLE_TIMEOUT_SECONDS,
+        self, dialer: Dialer | None = None, *, idle_timeout: float = IDLE_TIMEOUT_SECONDS
     ) -> None:
         self.dialer = dialer or Dialer()
         """Opens the client's connections. It can also be used directly to connect to members
         without this client's pools."""
-        self._max_connections = max_connections
         self._idle_timeout = idle_timeout
         self._pools: dict[URL, _ConnectionPool] = {}
         self._closed = False
@@ -117,9 +106,7 @@ class HttpClient:
         pool = self._pools.get(url)
         if pool is None:
             self._remove_unused_pools()
-            pool = self._pools[url] = _ConnectionPool(
-                url, self.dialer, self._max_connections, self._idle_timeout
-            )
+            pool = self._pools[url] = _ConnectionPool(url, self.dialer, self._idle_timeout)
         return pool
 
     def _remove_unused_pools(self) -> None:
@@ -138,19 +125,17 @@ def _parse_url_cached(url: str) -> URL:
 class _ConnectionPool:
     """The connections to one server."""
 
-    def __init__(self, url: URL, dialer: Dialer, limit: int, idle_timeout: float) -> None:
+    def __init__(self, url: URL, dialer: Dialer, idle_timeout: float) -> None:
         self._url = url
         self._dialer = dialer
-        self._limit = limit
-        self._slots = asyncio.Semaphore(limit)
         self._idle_timeout = idle_timeout
         self._active_requests = 0
-        """Number of requests that have a connection or wait for one."""
+        """Number of requests that have a connection or are opening one."""
         self._idle: dict[HttpConnection, asyncio.TimerHandle] = {}
         """Idle connections, each with the timer that closes it. The most recently used one is
         last."""
         self._busy: set[HttpConnection] = set()
-        """Connections with a request in progress, at most ``_limit``."""
+        """Connections with a request in progress."""
         self._loop = asyncio.get_running_loop()
         self._closed = False
 
@@ -161,22 +146,20 @@ class _ConnectionPool:
     async def send_request(
         self, raw_headers: bytes, body: RequestBody, max_body: int, *, retryable: bool
     ) -> HttpClientResponse:
-        """Send a request as soon as a connection is available."""
-        # Incremented before waiting for a connection, because `_remove_unused_pools` must not
-        # remove a pool with waiting requests.
+        """Send a request over an idle connection, or else over a new one."""
+        # Incremented before connecting, so that `_remove_unused_pools` does not remove this pool.
         self._active_requests += 1
         try:
-            async with self._slots:
-                conn = self._pop_idle_connection()
-                if conn is not None:
-                    try:
-                        return await self._round_trip(conn, raw_headers, body, max_body)
-                    # The server may have closed the connection at the same moment. Other idle
-                    # connections may be closed, too, so use a new one.
-                    except ConnectionError:
-                        if not retryable:
-                            raise
-                return await self._round_trip(await self._connect(), raw_headers, body, max_body)
+            conn = self._pop_idle_connection()
+            if conn is not None:
+                try:
+                    return await self._round_trip(conn, raw_headers, body, max_body)
+                # The server may have closed the connection at the same moment. Other idle
+                # connections may be closed, too, so use a new one.
+                except ConnectionError:
+                    if not retryable:
+                        raise
+            return await self._round_trip(await self._connect(), raw_headers, body, max_body)
         finally:
             self._active_requests -= 1
 
@@ -203,7 +186,6 @@ class _ConnectionPool:
         """Send a request over a connection, which is kept afterwards if it can be reused."""
         collector = _HttpResponseCollector(max_body)
         self._busy.add(conn)
-        assert len(self._busy) <= self._limit, (len(self._busy), self._limit)
         sender: asyncio.Task[None] | None = None
         try:
             if isinstance(body, bytes):
@@ -225,10 +207,9 @@ class _ConnectionPool:
             self._release_connection(conn)
 
     def _release_connection(self, conn: HttpConnection) -> None:
-        """Keep a connection for later requests. Close it instead if its response is incomplete, or
-        if there are enough idle ones."""
+        """Keep a connection for later requests, or close it if its response is incomplete."""
         self._busy.discard(conn)
-        if conn.closed or conn.is_busy or self._closed or len(self._idle) >= MAX_IDLE_CONNECTIONS:
+        if conn.closed or conn.is_busy or self._closed:
             conn.abort()
             return
         self._idle[conn] = self._loop.call_later(

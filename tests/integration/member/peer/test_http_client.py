@@ -225,14 +225,12 @@ async def test_slow_reader_applies_backpressure_to_upload() -> None:
 
 
 @async_test
-async def test_connections_per_server_are_limited() -> None:
-    async with (
-        run_scripted_server(*[OK_RESPONSE] * 20) as server,
-        open_client(max_connections=2) as http,
-    ):
-        responses = await asyncio.gather(*(send_get(server, http) for _ in range(20)))
-        assert all(response.body == b"ok" for response in responses)
-        assert server.connections <= 2
+async def test_concurrent_requests_keep_their_connections_for_reuse() -> None:
+    async with run_scripted_server(*[OK_RESPONSE] * 200) as server, open_client() as http:
+        for _ in range(2):
+            responses = await asyncio.gather(*(send_get(server, http) for _ in range(100)))
+            assert all(response.body == b"ok" for response in responses)
+            assert server.connections == 100
 
 
 @async_test
