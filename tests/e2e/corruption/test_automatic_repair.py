@@ -48,7 +48,7 @@ from tests.harness.operator_advice import (
     wait_for_lost_log,
 )
 from tests.harness.polling import wait_for
-from tests.harness.process_cluster import call_member, start_cluster
+from tests.harness.process_cluster import call_member, move_leader, sort_leader_first, start_cluster
 from tests.harness.random_seeds import make_rng
 from tests.harness.wal_corruption import WalSegmentEditor
 
@@ -218,7 +218,12 @@ def empty_wal_and_delete_database(member: MemberProcess) -> None:
 def test_fetched_database_covers_lost_wal_entries(
     three_members: list[MemberProcess], corrupt: Callable[[MemberProcess], None]
 ) -> None:
-    victim = three_members[2]
+    """A database cannot cover a lost vote, so the member misses the last election."""
+    *others, victim = three_members
+    victim.stop()
+    move_leader(others, sort_leader_first(others)[1])
+    victim.start()
+    assert_same_data(three_members)
     victim.stop()
     corrupt(victim)
     victim.start()
