@@ -418,6 +418,12 @@ class FakeTime:
         process = self._system.current_process
         return process.scheduler.now + process.disk.io_seconds
 
+    def perf_counter_after_step(self) -> float:
+        """Like `perf_counter`, for code that works in steps until a deadline. Each step takes a
+        millisecond, so that even small requests are interrupted."""
+        self._system.current_process.disk.io_seconds += 0.001
+        return self.perf_counter()
+
     process_time = thread_time = perf_counter
 
     def strftime(self, *arguments: Any) -> str:

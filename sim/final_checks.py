@@ -15,6 +15,7 @@ from kvorum.testing.watch_guarantees import (
     check_watches,
 )
 from sim import history_proto_conversion
+from sim.sidecar import read_all_records
 
 if TYPE_CHECKING:
     from kvorum.testing.history import Operation
@@ -57,7 +58,7 @@ def _get_in_memory_state(member: SimMember) -> dict[str, object]:
     """Return the in-memory state that must be identical on all members."""
     server = member.server
     assert server is not None
-    live = server.state.store.range_kvs(b"", b"\0").kvs
+    live = read_all_records(server.state.store)
     return {
         "revision": server.state.store.rev,
         "compacted": server.state.store.compact_rev,

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
+from operator import itemgetter
 from typing import TYPE_CHECKING, Any, Final
 from zlib import crc32
 
@@ -410,7 +411,10 @@ class InvariantChecker:
                 f" {server.state.store.rev}"
             )
         observed.revision = server.state.store.rev
-        for key, _, record, _ in batch.changes:
+        changes = list(batch.changes)
+        for bulk in batch.bulk_deletes:
+            changes += server.state.store.history(bulk.main, bulk.main)
+        for key, _, record, _ in sorted(changes, key=itemgetter(0)):
             if history.records.setdefault(key, record) != record:
                 self.report_violation(
                     f"{observed.member} has a different record at revision {key.hex()}"

@@ -23,7 +23,6 @@ from kvorum.member.lease.lessor import Lessor
 from kvorum.member.mvcc.index import file_manager
 from kvorum.member.mvcc.index.file_manager import IndexFileManager
 from kvorum.member.mvcc.index.layered_index import LayeredIndex
-from kvorum.member.mvcc.index.memtable import Memtable
 from kvorum.member.mvcc.store import WriteTxn
 from kvorum.member.mvcc.store_reader import StoreSnapshot
 from kvorum.member.mvcc.watch.hub import WatchHub
@@ -53,6 +52,7 @@ from kvorum.member.raft.types import (
     StateType,
 )
 from kvorum.member.server.apply import meta_bucket
+from kvorum.member.server.apply.applier import Applier
 from kvorum.member.server.apply.state_machine import StateMachine
 from kvorum.member.server.autopilot.agent import AutopilotAgent
 from kvorum.member.server.autopilot.measurements import RevisionAgeTracker
@@ -536,15 +536,27 @@ def _inject_key_index_overcompaction(patcher: MonkeyPatcher) -> None:
 def _inject_reads_skip_frozen_index(patcher: MonkeyPatcher) -> None:
     """Hide index changes from reads while those changes are being flushed."""
 
-    def make_wrapper(freeze: Any) -> Any:
-        def mutant(self: LayeredIndex) -> Memtable:
-            layer: Memtable = freeze(self)
-            self._frozen = Memtable()
-            return layer
+    def mutant(self: LayeredIndex, key: bytes) -> bytes | None:
+        return self.disk.find_entry(key) if self.disk is not None and key else None
+
+    patcher.set_attribute(LayeredIndex, "_find_in_lower_layers", mutant)
+
+
+@register_bug("commit-during-revision", max_seeds=200)
+def _inject_commit_during_revision(patcher: MonkeyPatcher) -> None:
+    """Commit the database whenever a transaction pauses in the middle."""
+
+    def make_wrapper(run_steps: Any) -> Any:
+        def mutant(self: Applier, steps: Any, deadline: float) -> Any:
+            result = run_steps(self, steps, deadline)
+            if self._store.in_write_txn:
+                self._store.backend.holds_commits = False
+                self._store.backend._committer._start_commit()
+            return result
 
         return mutant
 
-    patcher.wrap_attribute(LayeredIndex, "freeze_memtable", make_wrapper)
+    patcher.wrap_attribute(Applier, "_run_steps", make_wrapper)
 
 
 @register_bug("wrong-snapshot-index", max_seeds=50)
@@ -591,17 +603,17 @@ def _inject_nondeterministic_txn(patcher: MonkeyPatcher) -> None:
     """Make a transaction's outcome depend on member-local state."""
 
     def make_wrapper(choose: Any) -> Any:
-        def mutant(store: Any, request: Any) -> Any:
+        def mutant(snapshot: Any, request: Any, *rest: Any) -> Any:
             txn = pb.TxnRequest.FromString(request.encoded if len(request.steps) > 1 else b"")
-            if store.backend.commit_count % 40 == 39 and txn.failure:
+            if snapshot.store.backend.commit_count % 40 == 39 and txn.failure:
                 txn = pb.TxnRequest(failure=txn.failure, compare=txn.compare)
                 txn.success.extend(txn.failure)
                 request = from_message(txn)
-            return choose(store, request)
+            return choose(snapshot, request, *rest)
 
         return mutant
 
-    patcher.wrap_attribute(txns, "choose_txn_branches", make_wrapper)
+    patcher.wrap_attribute(txns, "_choose_branches", make_wrapper)
 
 
 # The sidecar
@@ -704,7 +716,7 @@ def _inject_nonatomic_lease_revoke(patcher: MonkeyPatcher) -> None:
     def revoke(self: StateMachine, request: Any) -> bytes:
         for key in self.lessor.revoke(LeaseID(request.ID)):
             write = self.store.begin_write()
-            write.delete_range(key, b"")
+            write.delete_key(key)
             write.end()
         return b""
 
@@ -845,13 +857,17 @@ def _inject_corruption_as_txn_error(patcher: MonkeyPatcher) -> None:
     the transaction."""
 
     def make_wrapper(apply: Any) -> Any:
-        def mutant(self: StateMachine, steps: Any) -> Any:
+        def fail_if_corrupt(steps: Any) -> Any:
             try:
-                return apply(self, steps)
+                while not isinstance(step := next(steps), CorruptRecordError):
+                    yield step
+            except StopIteration as stop:
+                return stop.value
             except CorruptRecordError:
-                raise errors.CorruptRecord from None
+                pass
+            raise errors.CorruptRecord
 
-        return mutant
+        return lambda self, request: fail_if_corrupt(apply(self, request))
 
     patcher.wrap_attribute(StateMachine, "_apply_txn", make_wrapper)
 

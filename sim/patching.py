@@ -25,14 +25,15 @@ from unittest.mock import patch
 import lmdb
 
 from kvorum.common import thread_pool
-from kvorum.member.api.rpc import kv, large_delete_queue
 from kvorum.member.backend import commit_thread, defrag, integrity_check, lmdb_pages, raw_file_copy
+from kvorum.member.mvcc import store, store_reader
 from kvorum.member.mvcc.index import disk_index, file_manager, layered_index
 from kvorum.member.server import event_dispatcher
+from kvorum.member.server.apply import applier, state_machine
 from kvorum.member.server.autopilot import measurements
 from kvorum.member.server.consensus import raftnode
 from kvorum.member.server.disk import aio_fsync, disk_thread
-from kvorum.member.server.kv import range_requests, txn
+from kvorum.member.server.kv import chunked_reads, range_requests, txn
 from kvorum.member.server.maintenance import index_flush
 from kvorum.member.server.repair import replace_db, scrubber, startup_check
 from kvorum.member.wal import encoder, log
@@ -54,6 +55,7 @@ is low in order to exercise backpressure."""
 KEYS_PER_STEP: Final = 2
 """The number of keys that a read or delete handles in one step. It is low so that even small
 requests take the code paths for large reads and deletes."""
+BYTES_PER_STEP: Final = 100
 INDEX_FLUSH_CHANGES: Final = 40
 """The key index is flushed after this many changes. If a member restarts between flushes, its index
 is behind its database."""
@@ -92,16 +94,14 @@ def install_fakes(
             (event_dispatcher, "MAX_UNCOMMITTED_BYTES", MAX_UNCOMMITTED_BYTES),
             (raftnode, "MAX_UNAPPLIED_BYTES", MAX_UNCOMMITTED_BYTES),
             (range_requests, "KEYS_PER_STEP", KEYS_PER_STEP),
-            (
-                txn,
-                "MAX_READ_BYTES",
-                (txn.RANGE_LOOKUP_COST_KEYS + KEYS_PER_STEP) * txn.KEY_COST_BYTES,
-            ),
+            (state_machine, "KEYS_PER_STEP", KEYS_PER_STEP),
+            (txn, "OPS_PER_STEP", KEYS_PER_STEP),
             (layered_index, "KEYS_PER_PAGE", KEYS_PER_STEP),
-            (kv, "LARGE_DELETE_MIN_KEYS", KEYS_PER_STEP),
-            (large_delete_queue, "LARGE_DELETE_MIN_KEYS", KEYS_PER_STEP),
-            (large_delete_queue, "THROTTLE_MIN_KEYS", KEYS_PER_STEP),
-            (large_delete_queue, "THROTTLE_KEYS_PER_SECOND", 10 * KEYS_PER_STEP),
+            (layered_index, "KEYS_PER_RUN", KEYS_PER_STEP),
+            (store, "KEYS_PER_PAGE", 1),
+            (store_reader, "BYTES_PER_STEP", BYTES_PER_STEP),
+            (applier, "perf_counter", system.time.perf_counter_after_step),
+            (chunked_reads, "perf_counter", system.time.perf_counter_after_step),
             (index_flush, "FLUSH_THRESHOLD_CHANGES", INDEX_FLUSH_CHANGES),
             (index_flush, "can_spawn_python", lambda: False),
             (scrubber, "can_spawn_python", lambda: False),

@@ -16,6 +16,8 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from kvorum.common.errors import Code, EtcdError
 from kvorum.member.ipc.connection import ProcessConnection
 from kvorum.member.ipc.sidecar_messages import ServerActivityReport, decode_activity_report
+from kvorum.member.mvcc.index.key_index import live_revisions
+from kvorum.member.mvcc.store_reader import StoreReader
 from kvorum.member.server.server import Server
 from kvorum.sidecar.autopilot import Autopilot
 from kvorum.sidecar.member_db_reader import MemberDatabaseReader
@@ -194,7 +196,11 @@ class SimSidecarProcess:
         store, revision = self._server.state.store, int(file_store.rev)
         if not store.compact_rev <= revision <= store.rev:
             return  # the revision was compacted, or the database was replaced
-        actual = file_store.range_kvs(*ALL_KEYS, rev=revision)
-        expected = store.range_kvs(*ALL_KEYS, rev=revision)
-        if actual.kvs != expected.kvs or len(file_store.index) != expected.count:
+        actual, expected = read_all_records(file_store, revision), read_all_records(store, revision)
+        if actual != expected or len(file_store.index) != len(expected):
             self._report_failure(f"keys differ at revision {revision}")
+
+
+def read_all_records(store: StoreReader, revision: int = 0) -> list[bytes]:
+    batches = store.snapshot(revision).iter_entry_batches(*ALL_KEYS)
+    return [store.read_record(rev) for entries in batches for rev in live_revisions(entries)]

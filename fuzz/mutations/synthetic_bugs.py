@@ -14,7 +14,7 @@ from kvorum.member.server.apply.state_machine import StateMachine
 from kvorum.member.server.authn.password_hashing import PasswordHasher
 from kvorum.member.server.consensus import proposer
 from kvorum.member.server.consensus.message_filter import RaftMessageValidator
-from kvorum.member.server.kv.txn_compares import CompareEvaluator
+from kvorum.member.server.kv import txn
 
 
 @register_mutation("json-decode-crash", target="json")
@@ -115,13 +115,15 @@ def _match_any_version_of_missing_key() -> None:
     """Make a comparison between a missing key's version and any nonzero number succeed."""
 
     def wrap_original(holds: Any) -> Any:
-        def buggy_compare(self: Any, compare: Any) -> Any:
-            exists = compare.range_end or self._store.index.current_revision(compare.key)
-            return (not compare.target and compare.number and not exists) or holds(self, compare)
+        def buggy_compare(snapshot: Any, compare: Any) -> Any:
+            exists = compare.range_end or snapshot.find_entry(compare.key)
+            return (not compare.target and compare.number and not exists) or holds(
+                snapshot, compare
+            )
 
         return buggy_compare
 
-    patch_attribute(CompareEvaluator, "evaluate", wrap_original)
+    patch_attribute(txn, "evaluate_at_once", wrap_original)
 
 
 @register_mutation("members-differ", target="log")

@@ -50,10 +50,10 @@ COMPILED_MODULES = {
     ),
     "member/lease": "expiry_queue lessor",
     "member/mvcc": "kv_codec revision store store_reader",
-    "member/mvcc/index": "delete_plan disk_index key_index layered_index memtable",
+    "member/mvcc/index": "disk_index key_index layered_index memtable",
     "member/mvcc/watch": (
-        "event_batch hub interval_tree progress_scheduler response_encoding stream types"
-        " unsynced_watchers watcher_group"
+        "event_batch hub interval_tree large_revision progress_scheduler response_encoding stream"
+        " types unsynced_watchers watcher_group"
     ),
     "member/peer": (
         "frame_decoder http_connection message_codec msgapp_codec peers rafthttp stream_reader"

@@ -21,6 +21,11 @@ from tests.harness.compaction_runner import run_compaction
 from tests.harness.grpc_client import COMPACT, HASH_KV, LEASE_GRANT, RANGE, TXN, GrpcClient
 from tests.harness.member_process import MemberFactory
 from tests.harness.server_binaries import EtcdBinaries
+from tests.harness.store_steps import (
+    count_keys,
+    delete_range,
+    list_records,
+)
 
 KEYS = [b"k%d" % i for i in range(12)]
 LEASE_IDS = [0, 0, 0, 7, 2**62 + 5, -3]
@@ -54,7 +59,7 @@ class MvccStoreEtcdComparator:
                 txn.put(key, value, LeaseID(lease))
             else:
                 ops.append(pb.RequestOp(request_delete_range=pb.DeleteRangeRequest(key=key)))
-                txn.delete_range(key, b"")
+                txn.delete_key(key)
         response = self.client.call(TXN, success=ops)
         assert response.header.revision == txn.end()
 
@@ -64,7 +69,7 @@ class MvccStoreEtcdComparator:
         request = pb.DeleteRangeRequest(key=key, range_end=end)
         response = self.client.call(TXN, success=[pb.RequestOp(request_delete_range=request)])
         txn = self.store.begin_write()
-        assert response.responses[0].response_delete_range.deleted == txn.delete_range(key, end)
+        assert response.responses[0].response_delete_range.deleted == delete_range(txn, key, end)
         assert response.header.revision == txn.end()
 
     async def compact(self) -> None:
@@ -98,9 +103,12 @@ class MvccStoreEtcdComparator:
         rev = self.rng.randint(max(self.store.compact_rev, 1), self.store.rev)
         limit = self.rng.randint(0, 4)
         expected = self.client.call(RANGE, key=b"k", range_end=b"\x00", revision=rev, limit=limit)
-        actual = self.store.range_kvs(b"k", b"\x00", rev=rev, limit=limit)
-        assert [kv.SerializeToString() for kv in expected.kvs] == actual.kvs
-        assert (expected.count, expected.header.revision) == (actual.count, self.store.rev)
+        actual = list_records(self.store, b"k", b"\x00", rev=rev, limit=limit)
+        assert [kv.SerializeToString() for kv in expected.kvs] == actual
+        assert (expected.count, expected.header.revision) == (
+            count_keys(self.store, b"k", b"\x00", rev),
+            self.store.rev,
+        )
 
 
 @pytest.mark.parametrize("seed", [11])

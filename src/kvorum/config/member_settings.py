@@ -127,6 +127,13 @@ class MemberSettings:
         "branches. Larger transactions are rejected.",
         kind=UINT,
     )
+    max_txn_read_bytes: int = setting(
+        64 << 20,
+        "Maximum number of stored bytes that a transaction may read for its conditions and for "
+        "puts with ignore_value, while other writes wait. Each key of a compared range counts as "
+        "64 bytes, plus its value if that is read. 0 means no limit, as in etcd. Kvorum only.",
+        kind=UINT,
+    )
     max_request_bytes: int = setting(
         1572864,
         "Maximum size of a client request in bytes, and therefore of a value. The limit for the "

@@ -38,6 +38,7 @@ class Settings(TypedDict, total=False):
     backend_batch_interval: float
     backend_batch_limit: int
     max_txn_ops: int
+    max_txn_read_bytes: int
     max_request_bytes: int
     memory_budget_bytes: int
     max_concurrent_streams: int

@@ -72,6 +72,7 @@ class MemberDatabaseReader:
         return await self._reload_store()
 
     async def _reload_store(self) -> StoreReader:
+        await self._server.request("index")
         # A defragmentation, or a snapshot from the leader, replaces the file.
         while self._reader is None or not self._reader.is_database_current():
             await self._server.request("open files")

@@ -14,6 +14,9 @@ from kvorum.common.types import LeaseID
 from kvorum.member.backend import Backend
 from kvorum.member.mvcc.store import Store
 from tests.harness.compaction_runner import run_compaction
+from tests.harness.store_steps import (
+    list_records,
+)
 
 NO_LEASE = LeaseID(0)
 FAILPOINT_EXIT_CODE = 2
@@ -31,7 +34,7 @@ def populate_store(store: Store) -> None:
         store.put(b"%d" % (i % 7), b"%d" % i, NO_LEASE)
         if i % 9 == 0:
             txn = store.begin_write()
-            txn.delete_range(b"%d" % (i % 7), b"")
+            txn.delete_key(b"%d" % (i % 7))
             txn.end()
 
 
@@ -39,7 +42,7 @@ async def capture_visible_state(store: Store) -> list[object]:
     """Return the KV hash and the keys at every revision that clients can still read."""
     kv_hash, _ = await store.hash_kv(store.rev)
     revs = range(COMPACT_REVISION, store.rev + 1)
-    return [kv_hash, *(store.range_kvs(b"\x00", b"\x00", rev=rev).kvs for rev in revs)]
+    return [kv_hash, *(list_records(store, b"\x00", b"\x00", rev=rev) for rev in revs)]
 
 
 async def compute_state_without_crash(path: Path) -> list[object]:

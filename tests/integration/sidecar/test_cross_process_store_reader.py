@@ -18,6 +18,9 @@ from kvorum.pb import mvccpb
 from kvorum.testing import Factory, Member
 from tests.harness.polling import wait_for
 from tests.harness.random_seeds import get_session_seed
+from tests.harness.store_steps import (
+    list_records,
+)
 
 
 @pytest.fixture
@@ -43,7 +46,7 @@ def wait_for_revision(reader: CrossProcessStoreReader, revision: int) -> None:
 
 
 def read_all_keys(reader: CrossProcessStoreReader, revision: int) -> dict[bytes, bytes]:
-    kvs = reader.store.range_kvs(b"\0", b"\0", rev=revision).kvs
+    kvs = list_records(reader.store, b"\0", b"\0", rev=revision)
     return {kv.key: kv.value for kv in map(mvccpb.KeyValue.FromString, kvs)}
 
 

@@ -80,6 +80,7 @@ KVORUM_ONLY_FLAGS = {
     "backup-keep",
     "backup-recipient",
     "backup-signing-key",
+    "max-txn-read-bytes",
     "memory-budget-bytes",
     "backup-to",
     "self-check-interval",

@@ -16,7 +16,7 @@ from __future__ import annotations
 import asyncio
 import os
 import time
-from collections.abc import Awaitable, Callable, Coroutine, Iterable
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Sequence
 from contextlib import AbstractAsyncContextManager
 from pathlib import Path
 from typing import Any, Final, TypeVar
@@ -91,6 +91,9 @@ class Backend(BackendReader):
     including those that are being committed. It does not include deletions by a compaction. These
     cannot pile up, because a compaction waits for a commit after each batch.
 
+    No commit starts while ``holds_commits`` is set, because the writes in memory are incomplete.
+    After clearing it, the owner calls `start_postponed_commit`.
+
     The owner can set these hooks:
         pre_commit: called right before a commit takes the pending writes. It can add more.
         on_commit: called after each commit, when `size` may have changed.
@@ -132,6 +135,7 @@ class Backend(BackendReader):
         self.on_change: Callable[[str, bytes, bytes | None], None] = _noop
         self.pending_ops = 0
         self.uncommitted_bytes = 0
+        self.holds_commits = False
         self.commit_delay = 0.0
         self._committing_bytes = 0  # the part of `uncommitted_bytes` that is being written
         self.commit_count = 0
@@ -190,7 +194,7 @@ class Backend(BackendReader):
         if pending == 1 or pending == self._batch_limit:
             self._committer.schedule_commit(pending)
 
-    def put_tombstones(self, rev_keys: list[bytes], records: list[bytes]) -> None:
+    def put_tombstones(self, rev_keys: Sequence[bytes], records: list[bytes]) -> None:
         """Put the tombstones of many deletions into bucket ``key``.
 
         They are counted without `RECORD_OVERHEAD_BYTES`, so that a client cannot reach the quota by
@@ -305,6 +309,10 @@ class Backend(BackendReader):
         """Commit in the next iteration of the event loop, after all callbacks that are ready
         now."""
         self._committer.commit_soon()
+
+    def start_postponed_commit(self) -> None:
+        """Start a commit if one became due while ``holds_commits`` was set."""
+        self._committer.start_postponed_commit()
 
     def commit_later(self) -> None:
         """Commit within the interval, even if nothing is written until then."""

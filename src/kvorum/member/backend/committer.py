@@ -147,6 +147,8 @@ class Committer:
         # worker.
         assert self._worker is None, "there is a thread for commits"
         self._raise_if_failed()
+        if self._backend.holds_commits:
+            raise BackendError(f"the writes to {self._backend.database.path} are incomplete")
         self._take_pending_writes()
         # While the backend is being closed, callers may still be waiting for a commit. This one is
         # theirs.
@@ -196,13 +198,17 @@ class Committer:
         """Allow new commits after `pause`."""
         assert self._paused, "commits were not held"
         self._paused = False
-        if self._commit_requested and not self._committing:
+        self.start_postponed_commit()
+
+    def start_postponed_commit(self) -> None:
+        """Start a commit if one was requested while none could start."""
+        if self._commit_requested:
             self._start_commit()
 
     def _start_commit(self) -> None:
         """Start a commit. If that is not possible now, remember to do it later."""
-        # `_on_write_done` or `resume` will start the commit that was requested now.
-        self._commit_requested = self._committing or self._paused
+        # `start_postponed_commit` will start the commit that was requested now.
+        self._commit_requested = self._committing or self._paused or self._backend.holds_commits
         if self._commit_requested or self.failure is not None or self._worker is None:
             return
         self._take_pending_writes()
@@ -253,8 +259,7 @@ class Committer:
             self._wake_waiters(None)
         if self._idle is not None and not self._idle.done():
             self._idle.set_result(None)
-        if self._commit_requested:
-            self._start_commit()
+        self.start_postponed_commit()
 
     def fail(self, cause: BaseException) -> None:
         """Refuse all further commits, and notify everybody who is waiting for one."""

@@ -108,53 +108,56 @@ class BackendReader:
             self.record_cache.put(rev_key, record)
         return record
 
-    def get_revisions(self, rev_keys: Sequence[bytes]) -> list[bytes]:
-        """Return the records of many revisions, in the given order.
+    def get_revisions(
+        self, revs: Sequence[bytes], max_bytes: int, *, cached: bool = False
+    ) -> list[bytes]:
+        """Return the records of the first revisions, in the given order. It stops after the record
+        with which they reach ``max_bytes``, so at least one is read.
 
-        Raises CorruptDatabaseError if a revision does not exist.
+        Pass ``cached`` if they are likely to be read again. A read that goes through a large store
+        would only evict the records that are needed. Raises CorruptDatabaseError if a revision does
+        not exist.
         """
-        if len(rev_keys) < MIN_RECORDS_TO_CACHE:
-            return self.get_revisions_uncached(rev_keys)
-        return self.record_cache.get_many(rev_keys, self.get_revisions_uncached)
-
-    def get_revisions_uncached(self, rev_keys: Sequence[bytes]) -> list[bytes]:
-        """Like `get_revisions`, but without caching.
-
-        Otherwise, a read that goes through a large store in parts would evict the records that are
-        needed again.
-        """
-        overlay, frozen = self._key_buffer.overlay, self._key_buffer.frozen
-        # If everything is committed, there is only one place to look.
-        if not overlay and not frozen:
-            return self._read_committed_records(rev_keys)
-        uncommitted = [overlay.get(rev) or frozen.get(rev) for rev in rev_keys]
-        stored = iter(
-            self._read_committed_records(
-                [k for k, record in zip(rev_keys, uncommitted, strict=True) if not record]
-            )
-        )
-        return [decompress_record(record) if record else next(stored) for record in uncommitted]
-
-    def _read_committed_records(self, revs: Sequence[bytes]) -> list[bytes]:
-        """Return the records of committed revisions."""
+        cache = self.record_cache
+        cached = cached and len(revs) >= MIN_RECORDS_TO_CACHE
         records: list[bytes] = []
+        loaded_revs: list[bytes] = []
+        loaded: list[bytes] = []
         corrupt_revs: list[bytes] = []
-        # All steps run for one record at a time, while it is in the CPU's cache.
         for rev in revs:
-            try:
-                stored: bytes | None = self._get(rev)
-            except lmdb.Error as error:
-                raise self.report_corruption(error) from error
-            if stored is None:
-                raise self._report_missing_record(rev)
-            if checksum_matches(rev, stored):
-                records.append(decompress_record(stored, CHECKSUM_BYTES))
-            else:
-                corrupt_revs.append(rev)
+            record = cache.get_listed(rev) if cached else None
+            if record is None:
+                record = self._load_record(rev, corrupt_revs)
+                loaded_revs.append(rev)
+                loaded.append(record)
+            records.append(record)
+            max_bytes -= len(record)
+            if max_bytes <= 0:
+                break
         if corrupt_revs:
             # Report all of them, so that they are repaired together.
             raise self._key_buffer.source.report_corruption(CorruptRecordError(corrupt_revs))
+        if cached and loaded:
+            cache.put_many(loaded_revs, loaded)
         return records
+
+    def _load_record(self, rev: bytes, corrupt_revs: list[bytes]) -> bytes:
+        """Return the record of a revision. If it is corrupt, add it to ``corrupt_revs``, and return
+        it as it is stored."""
+        buffer = self._key_buffer
+        uncommitted = buffer.overlay.get(rev) or buffer.frozen.get(rev)
+        if uncommitted:
+            return decompress_record(uncommitted)
+        try:
+            stored: bytes | None = self._get(rev)
+        except lmdb.Error as error:
+            raise self.report_corruption(error) from error
+        if stored is None:
+            raise self._report_missing_record(rev)
+        if checksum_matches(rev, stored):
+            return decompress_record(stored, CHECKSUM_BYTES)
+        corrupt_revs.append(rev)
+        return stored
 
     def get_revision_if_intact(self, rev_key: bytes) -> bytes | None:
         """Like `get_revision`, but also return None if the record is corrupt."""

@@ -7,7 +7,7 @@ of date.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from typing import Final
 
 from kvorum.member.backend.large_record_cache import ENTRY_OVERHEAD_BYTES, LargeRecordCache
@@ -17,11 +17,6 @@ MAX_CACHE_BYTES: Final = 32 << 20
 MAX_RECORD_BYTES: Final = 4096
 """Records above this average size would fill the cache before they are read again. Those of a list
 go to the `LargeRecordCache`."""
-MAX_BATCH_RECORDS: Final = 10_000
-"""If more records than this are missing at once, they are not cached.
-
-Otherwise, a single read of a large store would evict everything else.
-"""
 
 
 class RecordCache:
@@ -52,29 +47,12 @@ class RecordCache:
                 self._clear_small_records()
             self._records[rev] = record
 
-    def get_many(
-        self, revs: Sequence[bytes], load: Callable[[Sequence[bytes]], list[bytes]]
-    ) -> list[bytes]:
-        """Return the records of revisions, in the given order.
+    def get_listed(self, rev: bytes) -> bytes | None:
+        """Like `get`, but also find the large records of lists."""
+        record = self._records.get(rev)
+        return self.large.get(rev) if record is None and self.large.size else record
 
-        `load` reads those that are not cached.
-        """
-        cached = list(map(self._records.get, revs))
-        if self.large.size:
-            cached = [record or self.large.get(revs[i]) for i, record in enumerate(cached)]
-        if None not in cached:
-            return cached  # type: ignore[return-value] # nothing is None, as was just checked
-        missing = [rev for rev, record in zip(revs, cached, strict=True) if record is None]
-        loaded = load(missing)
-        assert len(loaded) == len(missing), (len(loaded), len(missing))
-        if len(missing) <= MAX_BATCH_RECORDS:
-            self._put_many(missing, loaded)
-        if len(missing) == len(revs):
-            return loaded
-        loaded_iter = iter(loaded)
-        return [next(loaded_iter) if record is None else record for record in cached]
-
-    def _put_many(self, revs: Sequence[bytes], records: list[bytes]) -> None:
+    def put_many(self, revs: Sequence[bytes], records: list[bytes]) -> None:
         """Cache ``records``, or clear the cache if it becomes too large."""
         size = sum(map(len, records))
         if size > MAX_RECORD_BYTES * len(records):

@@ -95,19 +95,15 @@ class BucketWriteBuffer:
         overlay, frozen = self.overlay, self.frozen
         if not overlay and not frozen:
             return iter_verified_rows(txn, self.source, self.bucket, lo=lo, hi=hi)
-        # Find the range in each layer by bisection.
-        uncommitted = [
-            (rev, value)
-            for revs, layer in ((self.frozen_revs, frozen), (self.revs, overlay))
-            for rev in revs[bisect_left(revs, lo) : None if hi is None else bisect_left(revs, hi)]
-            if (value := layer[rev]) is not None and (layer is overlay or rev not in overlay)
-        ]
-        uncommitted.sort()  # a repaired record in the overlay is older than the frozen ones
         visible = partial(_exclude_keys, first=overlay, second=frozen)
         committed = iter_verified_rows(
             txn, self.source, self.bucket, lo=lo, hi=hi, row_filter=visible
         )
-        return merge(committed, uncommitted) if uncommitted else committed
+        return merge(
+            committed,
+            _exclude_keys(_iter_layer(frozen, self.frozen_revs, lo, hi), overlay, overlay),
+            _iter_layer(overlay, self.revs, lo, hi),
+        )
 
     def _get_uncommitted_writes(self, lo: bytes, hi: bytes | None) -> dict[bytes, bytes | None]:
         """Return the uncommitted writes in a range."""
@@ -148,8 +144,18 @@ class BucketWriteBuffer:
         self.frozen, self.frozen_revs = {}, []
 
 
-# This must be a generator function. mypyc turns a generator expression into a complete list, so a
+# These must be generator functions. mypyc turns a generator expression into a complete list, so a
 # watch that catches up would read the whole remaining history for every chunk.
+
+
+def _iter_layer(
+    layer: dict[bytes, bytes | None], revs: list[bytes], lo: bytes, hi: bytes | None
+) -> Iterator[KeyValuePair]:
+    """Iterate over the records of a layer with lo <= revision < hi, given its sorted ``revs``."""
+    for i in range(bisect_left(revs, lo), len(revs) if hi is None else bisect_left(revs, hi)):
+        value = layer[revs[i]]
+        if value is not None:
+            yield revs[i], value
 
 
 def _exclude_keys(

@@ -72,13 +72,10 @@ class CrossProcessStoreReader:
             self._replay_new_records(store.index)
         else:
             checkpoints = [] if disk is None else disk.read_checkpoints()
-            index, self._last_rev, store.max_record_size = LayeredIndex(), b"", 0
+            index, self._last_rev = LayeredIndex(), b""
             if checkpoints:
                 index = LayeredIndex(disk, partial_flush_rev=checkpoints[-1].last_rev)
-                self._last_rev, store.max_record_size = (
-                    checkpoints[0].last_rev,
-                    checkpoints[0].max_record_size,
-                )
+                self._last_rev = checkpoints[0].last_rev
             self._replay_new_records(index)
             store.index.replace_contents(index)
             self._index_version = version
@@ -91,7 +88,7 @@ class CrossProcessStoreReader:
         store = self.store
         records = store.reader.scan(Bucket.KEY, self._last_rev + b"\0" if self._last_rev else b"")
         while chunk := take_size_limited_chunk(records, _RECORDS_PER_CHUNK):
-            store.max_record_size = max(store.max_record_size, index.replay_records(chunk))
+            index.replay_records(chunk)
             self._last_rev = chunk[-1][0]
 
     def end_transactions(self) -> None:

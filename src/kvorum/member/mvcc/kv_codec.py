@@ -15,7 +15,7 @@ The record of a delete, called a tombstone, contains only the key.
 from __future__ import annotations
 
 import re
-from typing import Any, Final
+from typing import Final
 
 from kvorum.pb.varint import encode_int64_varint, encode_varint, read_varint
 
@@ -24,13 +24,6 @@ _METADATA_PATTERN: Final = re.compile(
 )
 """Matches the create revision, mod revision and version of a put. A regular expression finds their
 end faster than Python code."""
-_SHORT_RECORD_BYTES: Final = 1024
-"""`truncate_record` does not parse records up to this size, in bytes."""
-_MAX_KEY_PREFIX_BYTES: Final = 11
-"""The maximum size of a key's tag and length, in bytes."""
-_MAX_METADATA_BYTES: Final = 44
-"""The maximum number of bytes between a key and its value: three numbers and a length, with
-tags."""
 
 
 def encode_key_value(
@@ -124,35 +117,6 @@ def strip_value(record: bytes) -> bytes:
     length = record[1] if record else 0
     match = _METADATA_PATTERN.match(record, 2 + length) if length < 0x80 else None
     return record[: match.end() if match else _find_value_offset(record)]
-
-
-def truncate_record(record: Any, max_value_bytes: int) -> bytes:
-    """Return a put's record without its key, and with at most `max_value_bytes` bytes of its value.
-
-    `record` can be a memoryview. If the record is long, this reads only the returned bytes, however
-    long the key and value are. A short record is returned unchanged, because copying it is faster
-    than parsing it.
-    """
-    if len(record) <= _SHORT_RECORD_BYTES:
-        return bytes(record)
-    length, start = read_varint(bytes(record[:_MAX_KEY_PREFIX_BYTES]), 1)
-    start += length
-    metadata = bytes(record[start : start + _MAX_METADATA_BYTES])
-    match = _METADATA_PATTERN.match(metadata)
-    assert match is not None, f"no numbers in {metadata!r}"
-    offset = match.end()
-    size, value_start = (
-        read_varint(metadata, offset + 1) if metadata[offset : offset + 1] == b"*" else (0, offset)
-    )
-    value_start += start
-    truncated_size = min(size, max_value_bytes)
-    lease = bytes(record[value_start + size :])
-    return b"%b*%b%b%b" % (
-        metadata[:offset],
-        encode_varint(truncated_size),
-        bytes(record[value_start : value_start + truncated_size]),
-        lease,
-    )
 
 
 def decode_lease_id(record: bytes) -> int:

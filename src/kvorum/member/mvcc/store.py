@@ -8,11 +8,12 @@ memory are read from LMDB's memory map.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Generator, Iterable, Iterator
 from contextlib import suppress
 from functools import partial
-from operator import itemgetter
-from typing import Any, Final, Protocol
+from typing import Final, Protocol
+
+from google_crc32c import value as crc32c
 
 from kvorum.common import errors, failpoint
 from kvorum.common.types import LeaseID, Revision
@@ -26,13 +27,14 @@ from kvorum.member.backend import (
 from kvorum.member.mvcc.compaction import Compaction
 from kvorum.member.mvcc.hash import HashRevisionScope, KeyValueHash, hash_records
 from kvorum.member.mvcc.index.file_manager import IndexFileManager
+from kvorum.member.mvcc.index.key_index import live_revisions
 from kvorum.member.mvcc.index.layered_index import (
     KEYS_PER_PAGE,
     OPEN_RANGE_END,
-    DeletedKey,
     LayeredIndex,
+    LiveKeys,
 )
-from kvorum.member.mvcc.kv_codec import encode_key_value
+from kvorum.member.mvcc.kv_codec import encode_key_value, encode_tombstone
 from kvorum.member.mvcc.revision import (
     FINISHED_COMPACT_KEY,
     REV_SEPARATOR,
@@ -42,15 +44,17 @@ from kvorum.member.mvcc.revision import (
     pack_rev,
     rev_lower_bound,
 )
-from kvorum.member.mvcc.store_reader import NO_COMPACTION, KeyChange, StoreReader, StoreSnapshot
+from kvorum.member.mvcc.store_reader import (
+    BYTES_PER_STEP,
+    NO_COMPACTION,
+    BulkDelete,
+    KeyChange,
+    StoreReader,
+    StoreSnapshot,
+)
 
 MAX_HASHES: Final = 10
 """How many hashes of compactions are saved, as in etcd."""
-
-_GET_REVISION: Final[Any] = itemgetter(0)
-_GET_KEY: Final[Any] = itemgetter(1)
-_GET_RECORD: Final[Any] = itemgetter(2)
-"""Parts of a `DeletedKey`. With these, a loop over all of them runs in C."""
 
 
 class LeaseAttacher(Protocol):
@@ -119,14 +123,15 @@ class OperationCounters:
 
 
 class Store(StoreReader):
-    """All keys with their history. ``changes`` collects all changes for the watchers until
-    `take_changes` is called."""
+    """All keys with their history. ``changes`` and ``bulk_deletes`` collect all changes for the
+    watchers until `take_changes` is called."""
 
     def __init__(self, backend: Backend, leases: LeaseAttacher | None = None) -> None:
         super().__init__(backend)
         self.backend = backend
         self.leases: LeaseAttacher = NullLeaseAttacher() if leases is None else leases
         self.changes: list[KeyChange] = []
+        self.bulk_deletes: list[BulkDelete] = []
         self.operations = OperationCounters()
         self.compactions: deque[Compaction] = deque()
         """The unfinished compactions, oldest first. The task that runs them also removes them."""
@@ -140,6 +145,7 @@ class Store(StoreReader):
         self.compact_rev = NO_COMPACTION
         self.index = LayeredIndex()
         self.changes.clear()
+        self.bulk_deletes.clear()
         for job in self.compactions:
             job.abandoned = True
         self.compactions = deque()  # the task that runs the old compactions empties the old queue
@@ -147,9 +153,7 @@ class Store(StoreReader):
         """A token for each read that continues while others write. Each compaction waits for the
         reads that started before it. `restore` replaces this set, which tells a read that the
         store's content was replaced."""
-        self.in_write_txn = False
-        """Whether a `WriteTxn` is open."""
-        self.max_record_size = 0
+        assert not self.in_write_txn, "a transaction is open"
         self.cached_counts.clear()
 
     def restore(self) -> None:
@@ -181,18 +185,16 @@ class Store(StoreReader):
         fail, because otherwise members would differ.
         """
         main: Revision = self.rev + 1  # type: ignore[assignment] # Revision() would be a call
-        self._put(main, 0, key, value, lease)
+        self.changes.append(self._put(main, 0, key, value, lease))
         self.rev = main
         return main
 
-    def _put(self, main: int, sub: int, key: bytes, value: bytes, lease: LeaseID) -> None:
+    def _put(self, main: int, sub: int, key: bytes, value: bytes, lease: LeaseID) -> KeyChange:
         rev = pack_rev(main, REV_SEPARATOR, sub)
         create_rev, version, previous = self.index.put(key, rev, main, lease)
         record = encode_key_value(key, create_rev, main, version, value, lease)
         self.backend.put_revision(rev, record)
         self.operations.put_bytes += len(key) + len(value)
-        if len(record) > self.max_record_size:
-            self.max_record_size = len(record)
         # The attachment is not stored, because it follows from the put in the same way on every
         # member.
         if lease:
@@ -200,35 +202,19 @@ class Store(StoreReader):
         elif previous is not None:
             # A key that did not exist cannot be attached to a lease.
             self.leases.detach(key)
-        self.changes.append((rev, key, record, previous))
+        return rev, key, record, previous
 
-    def _write_tombstones(self, deleted: list[DeletedKey]) -> int:
-        """Write the tombstones of keys that the index has deleted, and return their number.
-
-        There may be a hundred thousand, and this blocks all other requests. Therefore each step
-        handles all keys at once where possible.
-        """
-        if deleted:
-            self.backend.put_tombstones(
-                list(map(_GET_REVISION, deleted)), list(map(_GET_RECORD, deleted))
-            )
-            self.leases.detach_all(map(_GET_KEY, deleted))
-            self.changes += deleted
-        return len(deleted)
-
-    def take_changes(self) -> list[KeyChange]:
-        """Return the changes since the last call, in revision order."""
-        assert not self.in_write_txn, "a transaction is open"
+    def take_changes(self) -> tuple[list[KeyChange], list[BulkDelete]]:
+        """Return the changes of the revisions that were completed since the last call, in order."""
         changes, self.changes = self.changes, []
+        bulk_deletes, self.bulk_deletes = self.bulk_deletes, []
         self.operations.written += len(changes)
-        return changes
+        for bulk in bulk_deletes:
+            self.operations.written += bulk.count
+        return changes, bulk_deletes
 
     def begin_write(self) -> WriteTxn:
-        """Start a transaction.
-
-        There can be only one at a time, and `WriteTxn.end` must be called before the event loop
-        continues.
-        """
+        """Start a transaction. There can be only one at a time, and nothing else may write."""
         return WriteTxn(self)
 
     # Compaction
@@ -327,12 +313,10 @@ class Store(StoreReader):
         As in etcd, this ignores keys that were deleted and put again in that revision.
         """
         index = self.index
-        for batch in index.iter_revision_batches(
-            b"", OPEN_RANGE_END, rev_lower_bound(rev + 1), KEYS_PER_PAGE
-        ):
+        for entries in index.iter_entry_batches(b"", OPEN_RANGE_END, rev_lower_bound(rev + 1)):
             if any(
                 main_revision(key_rev) < rev or not index.is_recreated_in_txn(key_rev)
-                for key_rev in batch
+                for key_rev in live_revisions(entries)
             ):
                 return True
             await self.backend.sleep(0)
@@ -340,69 +324,101 @@ class Store(StoreReader):
 
 
 class WriteTxn:
-    """A write transaction. Its first change increases the store's revision.
+    """A write transaction, which may span many iterations of the event loop.
 
-    Reads from the store see its changes before it ends, but no other request can read in the
-    meantime. ``ranges`` counts such reads.
+    Until it ends, the store's revision stays the same, readers of the store do not see its changes,
+    and the backend commits nothing. ``ranges`` counts the reads of the transaction.
     """
 
     def __init__(self, store: Store) -> None:
         assert not store.in_write_txn, "a transaction inside a transaction"
-        store.in_write_txn = True
+        store.in_write_txn = store.backend.holds_commits = True
         self.store = store
         self.ranges = 0
         self._main = Revision(store.rev + 1)
         self._sub = 0  # the sub revision of the next change, and therefore the number of changes
         self._deletes = 0
         self._deleted = 0
+        self._changes: list[KeyChange] = []
+        self._bulk_deletes: list[BulkDelete] = []
+
+    @property
+    def rev(self) -> Revision:
+        """The revision that the store would have if the transaction ended now."""
+        return self._main if self._sub else self.store.rev
 
     def put(self, key: bytes, value: bytes, lease: LeaseID) -> Revision:
         """Put a key, and return the revision of the transaction. The lease must exist."""
         assert self.store.in_write_txn, "the transaction has ended"
-        self.store._put(self._main, self._sub, key, value, lease)
-        self.store.rev = self._main
+        self._changes.append(self.store._put(self._main, self._sub, key, value, lease))
         self._sub += 1
         return self._main
 
-    def delete_range(self, key: bytes, end: bytes) -> int:
-        """Delete the live keys of a range, in key order, and return their number."""
-        assert self.store.in_write_txn, "the transaction has ended"
-        return self._apply_deletions(self.store.index.delete(key, end, self._main, self._sub))
-
-    def delete_keys(self, keys: Collection[bytes]) -> int:
-        """Delete individual keys in the given order, and return how many of them were live.
-
-        As in etcd, each key counts as an operation.
-        """
-        assert self.store.in_write_txn, "the transaction has ended"
-        self._deletes += len(keys) - 1
-        return self._apply_deletions(self.store.index.delete_keys(keys, self._main, self._sub))
-
-    def _apply_deletions(self, deletions: list[DeletedKey]) -> int:
-        """Write and count what the index has deleted."""
-        deleted = self.store._write_tombstones(deletions)
-        if deleted:
-            self.store.rev = self._main
-        self._sub += deleted
+    def delete_key(self, key: bytes) -> int:
+        """Delete one key, and return how many were deleted."""
         self._deletes += 1
-        self._deleted += deleted
+        live = self.store.index.find_live_keys([key])
+        return self._write_tombstones(live, None) if live[0] else 0
+
+    def delete_range(self, key: bytes, end: bytes) -> Generator[None, None, int]:
+        """Delete the live keys of a range, in key order and in steps. Return their number."""
+        self._deletes += 1
+        return self._delete_in_steps(self.store.index.iter_live_keys(key, end))
+
+    def delete_keys(self, batches: Iterable[list[bytes]]) -> Generator[None, None, int]:
+        """Delete keys that are given in ascending order, in steps. Return how many were live."""
+        deleted = yield from self._delete_in_steps(map(self.store.index.find_live_keys, batches))
+        self._deletes += deleted  # as in etcd, each key counts as an operation
         return deleted
+
+    def _delete_in_steps(self, pages: Iterable[LiveKeys]) -> Generator[None, None, int]:
+        count = size = 0
+        bulk: BulkDelete | None = None
+        for live in _split_by_size(pages):
+            keys = live[0]
+            if keys:
+                if bulk is None and (count >= KEYS_PER_PAGE or size >= BYTES_PER_STEP):
+                    bulk = BulkDelete(self._main, keys[0])
+                    self._bulk_deletes.append(bulk)
+                count += self._write_tombstones(live, bulk)
+                size += sum(map(len, keys))
+            yield
+        return count
+
+    def _write_tombstones(self, live: LiveKeys, bulk: BulkDelete | None) -> int:
+        """Delete these keys, and return their number."""
+        store, keys = self.store, live[0]
+        assert store.in_write_txn, "the transaction has ended"
+        tombstones = store.index.delete(live, self._main, self._sub, as_run=bulk is not None)
+        records = [encode_tombstone(key) for key in keys]
+        store.backend.put_tombstones(tombstones, records)
+        store.leases.detach_all(keys)
+        if bulk is None:
+            for i, previous in enumerate(live_revisions(live[1])):
+                self._changes.append((tombstones[i], keys[i], records[i], previous))
+        else:
+            bulk.last_key = keys[-1]
+            bulk.count += len(keys)
+            bulk.checksum += sum(map(crc32c, records))
+        self._sub += len(keys)
+        self._deleted += len(keys)
+        return len(keys)
 
     def snapshot(self, rev: int = 0) -> StoreSnapshot:
         """Like `Store.snapshot`, but "now" includes the changes made so far, and not later ones."""
-        store = self.store
-        main = store._resolve_read_revision(rev)
-        current_bound = pack_rev(self._main, REV_SEPARATOR, self._sub)
-        return StoreSnapshot(
-            store, store.rev, current_bound if main == store.rev else rev_lower_bound(main + 1)
-        )
+        if rev > 0:
+            return self.store.snapshot(rev)
+        return StoreSnapshot(self.store, self.rev, pack_rev(self._main, REV_SEPARATOR, self._sub))
 
     def end(self) -> Revision:
-        """End the transaction, and return the store's new revision."""
+        """Make the changes visible, and return the store's new revision."""
         store = self.store
         assert store.in_write_txn, "the transaction has ended"
-        assert store.rev == self._main - (not self._sub), (store.rev, self._main, self._sub)
-        store.in_write_txn = False
+        assert store.rev == self._main - 1, (store.rev, self._main)  # nothing else has written
+        store.rev = self.rev
+        store.in_write_txn = store.backend.holds_commits = False
+        store.changes += self._changes
+        store.bulk_deletes += self._bulk_deletes
         self._update_counters(store.operations)
         return store.rev
 
@@ -417,3 +433,15 @@ class WriteTxn:
             operations.deleted += self._deleted
         if puts + non_puts > 1:
             operations.txns += 1
+
+
+def _split_by_size(pages: Iterable[LiveKeys]) -> Iterator[LiveKeys]:
+    """Split pages whose keys are very long, so that none has much more than `BYTES_PER_STEP`."""
+    for keys, entries in pages:
+        start = size = 0
+        for i, key in enumerate(keys):
+            if size >= BYTES_PER_STEP:
+                yield keys[start:i], entries[start:i]
+                start, size = i, 0
+            size += len(key)
+        yield keys[start:], entries[start:]

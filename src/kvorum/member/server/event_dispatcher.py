@@ -214,6 +214,8 @@ class ServerEventDispatcher:
         if batch.index - self._commit_point[0] >= MEMORY_SNAPSHOT_COUNT:
             self._state.backend.commit_later()
         self.feed.publish(batch)
+        # Only now, because the commit includes the checksum that a subscriber has just updated.
+        self._state.backend.start_postponed_commit()
         for change in batch.member_changes:
             # Only after the subscribers, so that a client that requested the removal through this
             # member has received its response.
@@ -247,7 +249,7 @@ class ServerEventDispatcher:
         state = self._state
         return (
             state.backend.uncommitted_bytes > MAX_UNCOMMITTED_BYTES
-            or state.store.index.flush_backlog > MAX_UNFLUSHED_CHANGES
+            or state.store.index.unflushed_changes > MAX_UNFLUSHED_CHANGES
         )
 
     def maybe_resume_apply(self) -> None:

@@ -246,6 +246,11 @@ class Server:
         # the files are closed.
         self.tasks.cancel_timers()
         consensus.raft.stop()
+        try:
+            if not self.failure.done():
+                consensus.raft.finish_open_entry()
+        except Exception as error:
+            self.events.on_fatal_error(error)
         self.health.handle(HealthEvent.MEMBER_STOPPED)
         await consensus.raft.transport.close()
         await self.peers.installer.stop()

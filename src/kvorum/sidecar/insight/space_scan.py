@@ -9,7 +9,7 @@ from typing import Final
 from kvorum.common.types import RevKey
 from kvorum.member.ipc.key_truncation import truncate_key
 from kvorum.member.mvcc.revision import is_tombstone, main_revision
-from kvorum.member.mvcc.store_reader import MAX_READ_BYTES, StoreReader
+from kvorum.member.mvcc.store_reader import StoreReader
 from kvorum.sidecar.insight.key_prefix_totals import get_parent_prefix
 from kvorum.sidecar.insight.prefix_sizes import (
     PrefixSizeTable,
@@ -51,33 +51,29 @@ class SpaceUsageScan:
     def _scan_keys(self) -> Iterator[None]:
         index = self._store.index
         while True:
-            # Reading a record copies it, so read fewer of them without a pause if they are large.
-            batch_size = max(
-                1, min(BATCH_SIZE, MAX_READ_BYTES // (self._store.max_record_size or 1))
-            )
-            names = index.keys_after(self._position, batch_size)
+            names = index.keys_after(self._position, BATCH_SIZE)
             if not names:
                 return
             for name in names:
                 self._position = name
                 paused = False
-                for _ in self._scan_key_versions(name, batch_size):
+                for _ in self._scan_key_versions(name):
                     paused = True
                     yield
                 if paused:
                     break  # new keys may have been written between this one and the next
             yield
 
-    def _scan_key_versions(self, name: bytes, batch_size: int) -> Iterator[None]:
+    def _scan_key_versions(self, name: bytes) -> Iterator[None]:
         """Count the versions of a key, a few at a time. `on_key_changed` adds versions that are
         written in the meantime."""
         usage = PrefixStorageUsage()
         versions = self._store.index.iter_key_revisions(name, self._store.compact_rev)
         next_version: RevKey | None = None
-        while batch := list(islice(versions, batch_size)):
+        while batch := list(islice(versions, BATCH_SIZE)):
             self._add_version_sizes(usage, batch, next_version)
             next_version = batch[-1]
-            if len(batch) == batch_size:
+            if len(batch) == BATCH_SIZE:
                 yield
         self._record_key_usage(name, usage)
 

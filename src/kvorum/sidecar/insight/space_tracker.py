@@ -151,6 +151,8 @@ class SpaceUsageTracker:
             return
         now = self._clock()
         stride = _choose_stride(new_revisions, now - self._processed_at)
+        # A single revision can have millions of changes.
+        stride = max(stride, sum(map(len, _list_revisions(store, start))) // MAX_EXACT_REVISIONS)
         self._processed_at = now
         if stride > 1:
             self._sampled_revision = store.rev

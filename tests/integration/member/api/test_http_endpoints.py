@@ -66,7 +66,7 @@ class FakeHealthCheckedServer:
         self.disk = disk
         self.insight = SimpleNamespace(serve_dashboard_file=None)
         self.store = SimpleNamespace(
-            range_kvs=self.range_kvs,
+            get=self.get_key,
             index={"a": 1},
             rev=5,
             compact_rev=-1,
@@ -79,8 +79,8 @@ class FakeHealthCheckedServer:
     def is_learner(self) -> bool:
         return self.learner
 
-    def range_kvs(self, key: bytes, end: bytes, *, limit: int = 0, rev: int = 0) -> None:
-        assert (key, end, limit) == (b"\0", b"", 1)
+    def get_key(self, key: bytes) -> None:
+        assert key == b"\0"
         if self.read_error is not None:
             raise self.read_error
 

@@ -12,10 +12,8 @@ from kvorum.common import errors, failpoint
 from kvorum.common.errors import Code
 from kvorum.common.types import LeaseID
 from kvorum.http2.client.calls import StreamCall
-from kvorum.member.api.rpc import kv
 from kvorum.member.server.kv import chunked_reads
 from kvorum.member.server.kv.range_requests import KEYS_PER_STEP
-from kvorum.member.server.kv.request_limits import TooManyLeaseKeysError
 from kvorum.member.wal.log import WriteSyncDurations
 from kvorum.pb import etcdserverpb as pb
 from tests.harness.embedded_member import (
@@ -76,27 +74,6 @@ async def test_large_range_does_not_block_other_clients(
             await other_client.put(b"second")
             assert len((await read_task).kvs) == KEYS_PER_STEP + 2 + serializable
         await other_client.close()
-
-
-@async_test
-@pytest.mark.interpreted_only
-async def test_keys_per_lease_are_limited(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The limit exists because all the keys attached to a lease are deleted at once when the lease
-    expires."""
-    monkeypatch.setattr(kv, "MAX_KEYS_PER_LEASE", 2)
-    async with run_embedded_member(tmp_path) as (_, client):
-        await client.call(LEASE_GRANT, ID=5, TTL=60)
-        for key in (b"a", b"b", b"a"):
-            await client.call(PUT, key=key, lease=5)
-        extra_put = txn_op("put", key=b"c", lease=5)
-        assert await client.expect_error(PUT, key=b"c", lease=5) == to_grpc_status(
-            TooManyLeaseKeysError
-        )
-        assert await client.expect_error(TXN, success=[extra_put]) == to_grpc_status(
-            TooManyLeaseKeysError
-        )
-        await client.call(DELETE_RANGE, key=b"b")
-        await client.call(TXN, success=[extra_put])
 
 
 @async_test

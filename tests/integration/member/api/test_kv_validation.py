@@ -5,7 +5,6 @@ from __future__ import annotations
 import sys
 from collections.abc import Iterable
 from itertools import product
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -13,19 +12,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvorum.common import errors
-from kvorum.member.server.kv.request_limits import (
-    MAX_COMPARED_KEYS,
-    MAX_DELETED_KEYS,
-    MAX_PROCESSED_BYTES,
-    ComparedValuesTooLargeError,
-    IgnoreValueTooLargeError,
-    TooManyComparedKeysError,
-    TooManyDeletedKeysError,
-)
 from kvorum.member.server.kv.request_parser import from_message
 from kvorum.member.server.kv.validate import (
     KeyRangeSet,
-    check_cost_limits,
     validate_range_request,
     validate_request,
 )
@@ -318,105 +307,6 @@ def test_validation_cost_is_not_quadratic() -> None:
 
 
 # Limits on the work done by a single transaction
-
-
-def fake_key_count(key: bytes, end: bytes) -> int:
-    """Return a fake key count for a range. The test passes the desired count as the start key."""
-    return int(key) if end else 1
-
-
-def fake_record_size(key: bytes) -> int:
-    """Return a fake record size in bytes. The test passes the desired size as the key."""
-    return int(key)
-
-
-def fake_live_size(key: bytes, end: bytes) -> tuple[int, int]:
-    """Return a fake (count, size) pair for the live keys in a range. The count is 0 if `end` is
-    b"deleted"."""
-    return 0 if end == b"deleted" else int(key), 0
-
-
-FAKE_STORE: Any = SimpleNamespace(
-    get_record_size=fake_record_size,
-    index=SimpleNamespace(
-        estimate_keys_to_scan=fake_key_count, count_keys_and_long_key_bytes=fake_live_size
-    ),
-)
-
-
-@pytest.mark.interpreted_only  # compiled code rejects the fake store
-def test_tombstones_of_single_range_do_not_count_toward_delete_limit() -> None:
-    live, deleted = (delete_op(b"%d" % MAX_DELETED_KEYS, end) for end in (b"z", b"deleted"))
-    check_cost_limits(from_message(make_txn([live, deleted])), FAKE_STORE)
-    with pytest.raises(TooManyDeletedKeysError):
-        check_cost_limits(from_message(make_txn([deleted] * 3)), FAKE_STORE)
-
-
-@pytest.mark.parametrize("depth", [0, 3])
-@pytest.mark.interpreted_only  # compiled code rejects the fake store
-def test_deleted_keys_per_txn_are_limited(depth: int) -> None:
-    half = MAX_DELETED_KEYS // 2
-    fits = make_txn(
-        [delete_op(b"%d" % half, b"z"), delete_op(b"%d" % (half - 1), b"z"), delete_op(b"one")]
-    )
-    too_large = make_txn([delete_op(b"%d" % half, b"z")], [delete_op(b"%d" % (half + 1), b"z")])
-    for _ in range(depth):
-        fits, too_large = (
-            make_txn([pb.RequestOp(request_txn=fits)]),
-            make_txn([pb.RequestOp(request_txn=too_large)]),
-        )
-    check_cost_limits(from_message(fits), FAKE_STORE)
-    with pytest.raises(TooManyDeletedKeysError, match="100000"):
-        check_cost_limits(from_message(too_large), FAKE_STORE)
-
-
-@pytest.mark.interpreted_only  # compiled code rejects the fake store
-def test_compared_keys_per_txn_are_limited() -> None:
-    compare = pb.Compare(key=b"%d" % MAX_COMPARED_KEYS, range_end=b"z")
-    check_cost_limits(from_message(pb.TxnRequest(compare=[compare])), FAKE_STORE)
-    with pytest.raises(TooManyComparedKeysError, match="10000"):
-        check_cost_limits(
-            from_message(pb.TxnRequest(compare=[compare, pb.Compare(key=b"k")])), FAKE_STORE
-        )
-
-
-@pytest.mark.interpreted_only  # compiled code rejects the fake store
-def test_compared_bytes_per_txn_are_limited() -> None:
-    """The cost of a comparison is the size of its value multiplied by the number of keys in its
-    range."""
-    key_count = 1000
-    max_value_bytes = MAX_PROCESSED_BYTES // key_count
-    for value, fits in ((bytes(max_value_bytes), True), (bytes(max_value_bytes + 1), False)):
-        compare = pb.Compare(
-            target=pb.Compare.VALUE, key=b"%d" % key_count, range_end=b"z", value=value
-        )
-        steps = from_message(pb.TxnRequest(compare=[compare]))
-        if fits:
-            check_cost_limits(steps, FAKE_STORE)
-        else:
-            with pytest.raises(ComparedValuesTooLargeError):
-                check_cost_limits(steps, FAKE_STORE)
-
-
-@pytest.mark.interpreted_only  # compiled code rejects the fake store
-def test_bytes_rewritten_by_ignore_value_puts_are_limited() -> None:
-    half = b"%d" % (MAX_PROCESSED_BYTES // 2)
-    puts = [
-        pb.RequestOp(request_put=pb.PutRequest(key=key, ignore_value=True))
-        for key in (half, half, b"1")
-    ]
-    check_cost_limits(from_message(make_txn(puts[:2])), FAKE_STORE)
-    with pytest.raises(IgnoreValueTooLargeError):
-        check_cost_limits(from_message(make_txn(puts)), FAKE_STORE)
-
-
-@pytest.mark.interpreted_only  # compiled code rejects the fake store
-def test_compares_of_empty_ranges_count_toward_limit() -> None:
-    compare = pb.Compare(key=b"0", range_end=b"z")
-    with pytest.raises(TooManyComparedKeysError):
-        check_cost_limits(
-            from_message(pb.TxnRequest(compare=[compare] * (MAX_COMPARED_KEYS + 1))), FAKE_STORE
-        )
 
 
 def test_txn_flattening_stops_at_total_operation_limit() -> None:

@@ -1,144 +1,139 @@
-"""Tests that a member prepares a large delete before proposing it, and keeps serving other writes
-in the meantime."""
+"""Tests deletes and revocations that span many iterations of the event loop."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator
-from contextlib import contextmanager
+import shutil
+from collections.abc import AsyncIterator, Iterator
+from contextlib import asynccontextmanager, contextmanager
+from math import inf
 from pathlib import Path
+from typing import Any
 from unittest.mock import patch
 
 import pytest
 
-from kvorum.http2.core import RpcError
-from kvorum.member.api.rpc import kv, large_delete_queue
+from kvorum.embed import Member
+from kvorum.member.mvcc import store
 from kvorum.member.mvcc.index import layered_index
-from kvorum.member.server.kv import request_limits, validate
+from kvorum.member.server.apply import state_machine
+from kvorum.member.server.kv.request_limits import TxnReadsTooMuchError
+from kvorum.pb import etcdserverpb as pb
 from tests.harness.async_runner import poll_until
 from tests.harness.embedded_member import async_test, run_embedded_member, to_grpc_status, txn_op
-from tests.harness.grpc_client import DELETE_RANGE, LEASE_GRANT, PUT, RANGE, TXN
+from tests.harness.grpc_client import DELETE_RANGE, LEASE_GRANT, LEASE_REVOKE, RANGE, TXN
 
 pytestmark = pytest.mark.interpreted_only
-PUT_OPS = [txn_op("put", key=b"k%03d" % number) for number in range(100)]
+
+KEY_COUNT = 100
+LEASE = 5
+PREFIX: dict[str, Any] = {"key": b"k", "range_end": b"l"}
+DELETIONS = {
+    "range": (DELETE_RANGE, PREFIX),
+    "txn": (TXN, {"success": [txn_op("put", key=b"a"), txn_op("delete_range", **PREFIX)]}),
+    "lease": (LEASE_REVOKE, {"ID": LEASE}),
+}
 
 
 @pytest.fixture(autouse=True)
-def small_limits(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(kv, "LARGE_DELETE_MIN_KEYS", 50)
-    monkeypatch.setattr(large_delete_queue, "LARGE_DELETE_MIN_KEYS", 50)
-    monkeypatch.setattr(large_delete_queue, "THROTTLE_MIN_KEYS", 50)
+def small_steps(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(layered_index, "KEYS_PER_PAGE", 10)
-    monkeypatch.setattr(large_delete_queue, "PREPARE_TIMEOUT_SECONDS", 60.0)
+    monkeypatch.setattr(layered_index, "KEYS_PER_RUN", 25)
+    monkeypatch.setattr(store, "KEYS_PER_PAGE", 10)
+    monkeypatch.setattr(state_machine, "KEYS_PER_STEP", 10)
 
 
 @contextmanager
-def stall_delete_preparation(key_index: layered_index.LayeredIndex) -> Iterator[None]:
-    prepare = key_index.prepare_delete
-    with patch.object(key_index, "prepare_delete", lambda *bounds: prepare(*bounds) and False):
+def pause_halfway(member: Member) -> Iterator[None]:
+    """Let no delete get further than half of the keys, unless it must be completed at once."""
+    applier, index = member.server.consensus.applier, member.server.state.store.index
+    run_steps = applier._run_steps
+
+    def run_one_step(steps: Any, deadline: float) -> Any:
+        if deadline != inf and index.count(b"k", b"l") <= KEY_COUNT // 2:
+            applier._open_steps = steps
+            return None
+        return run_steps(steps, inf if deadline == inf else 0.0)
+
+    with patch.object(applier, "_run_steps", run_one_step):
         yield
 
 
+@asynccontextmanager
+async def delete_half(member: Member, client: Any, kind: str) -> AsyncIterator[asyncio.Future[Any]]:
+    await client.call(LEASE_GRANT, ID=LEASE, TTL=600)
+    puts = [txn_op("put", key=b"k%03d" % number, lease=LEASE) for number in range(KEY_COUNT)]
+    await client.call(TXN, success=puts)
+    await member.server.state.backend.commit()
+    method, fields = DELETIONS[kind]
+    with pause_halfway(member):
+        deletion = asyncio.ensure_future(client.call(method, **fields))
+        index = member.server.state.store.index
+        await poll_until(lambda: index.count(b"k", b"l") == KEY_COUNT // 2)
+        yield deletion
+
+
+@pytest.mark.parametrize("kind", DELETIONS)
 @async_test
-async def test_key_put_during_preparation_is_deleted(tmp_path: Path) -> None:
+async def test_nobody_sees_part_of_revision(tmp_path: Path, kind: str) -> None:
     async with run_embedded_member(tmp_path) as (member, client):
-        await client.call(TXN, success=PUT_OPS)
-        key_index = member.server.state.store.index
-        with stall_delete_preparation(key_index):
-            delete = asyncio.ensure_future(client.call(DELETE_RANGE, key=b"k", range_end=b"l"))
-            await poll_until(
-                lambda: any(not plan.unread_ranges for plan in key_index._delete_plans.values())
+        state = member.server.state
+        async with delete_half(member, client, kind) as deletion:
+            waiting = asyncio.gather(
+                client.put(b"later"),
+                client.call(RANGE, **PREFIX),
+                state.backend.commit(),
+                state.store.index_manager.flush(),
             )
-            revision = await client.put(b"k050a")
-        response = await delete
-        assert (response.deleted, response.header.revision) == (101, revision + 1)
-        assert not (await client.call(RANGE, key=b"k", range_end=b"l")).kvs
-        assert not key_index._delete_plans
+            commit_count = state.backend.commit_count
+            for fields in ({}, {"limit": 1}, {"count_only": True}, {"sort_order": 2, "limit": 1}):
+                response = await client.call(RANGE, serializable=True, **PREFIX, **fields)
+                assert (response.count, response.header.revision) == (KEY_COUNT, 2)
+            for key, count in ((b"k000", 1), (b"k049", 1), (b"a", 0)):
+                assert (await client.call(RANGE, key=key, serializable=True)).count == count
+            exists = pb.Compare(key=b"k000", range_end=b"k050", result=pb.Compare.GREATER)
+            assert (await client.call(TXN, compare=[exists])).succeeded
+            assert state.backend.commit_count == commit_count
+            assert not deletion.done()
+        assert (await deletion).header.revision == 3
+        put_revision, read, *_ = await waiting
+        assert (put_revision, read.count) == (4, 0)
+        assert (await client.call(RANGE, revision=2, **PREFIX)).count == KEY_COUNT
+
+
+@pytest.mark.parametrize("kind", DELETIONS)
+@async_test
+async def test_delete_is_completed_after_crash_or_stop(tmp_path: Path, kind: str) -> None:
+    stopped, crashed = tmp_path / "stopped", tmp_path / "crashed"
+    stopped.mkdir()
+    async with run_embedded_member(stopped) as (member, client):
+        async with delete_half(member, client, kind) as deletion:
+            member.server.state.backend.commit_soon()
+            await client.call(RANGE, key=b"k", serializable=True)
+            shutil.copytree(stopped, crashed)
+            await member.stop()
+        await asyncio.gather(deletion, return_exceptions=True)
+    checksums = set()
+    for directory in (stopped, crashed):
+        async with run_embedded_member(directory) as (member, client):
+            response = await client.call(RANGE, **PREFIX)
+            assert (response.count, response.header.revision) == (0, 3)
+            assert member.server.state.lessor.has_lease(LEASE) == (kind != "lease")
+            checksums.add(member.server.repair.checkpoints.latest.records_checksum)
+    assert len(checksums) == 1
 
 
 @async_test
-async def test_delete_whose_range_outgrows_limit_is_rejected_and_freed(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(validate, "MAX_DELETED_KEYS", 100)
-    async with run_embedded_member(tmp_path) as (member, client):
-        await client.call(TXN, success=PUT_OPS)
-        key_index = member.server.state.store.index
-        with stall_delete_preparation(key_index):
-            delete = asyncio.ensure_future(client.call(DELETE_RANGE, key=b"k", range_end=b"l"))
-            await poll_until(lambda: bool(key_index._delete_plans))
-            await client.put(b"k050a")
-        with pytest.raises(RpcError, match="delete"):
-            await delete
-        await poll_until(lambda: not key_index._delete_plans)
-        assert (await client.call(RANGE, key=b"k", range_end=b"l")).count == 101
-
-
-@async_test
-async def test_delete_in_untaken_txn_branch_is_not_prepared(tmp_path: Path) -> None:
-    async with run_embedded_member(tmp_path) as (member, client):
-        await client.call(TXN, success=PUT_OPS)
-        with patch.object(member.server.state.store.index, "prepare_delete") as prepare:
-            await client.call(TXN, failure=[txn_op("delete_range", key=b"k", range_end=b"l")])
-        prepare.assert_not_called()
-
-
-@pytest.mark.slow
-@async_test
-async def test_repeated_deletes_wait_only_while_others_write(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(large_delete_queue, "THROTTLE_KEYS_PER_SECOND", 0.001)
-    monkeypatch.setattr(large_delete_queue, "MAX_THROTTLE_SECONDS", 3600.0)
-    now = asyncio.get_running_loop().time
-    async with run_embedded_member(tmp_path) as (member, client):
-        for _ in range(2):
-            await client.call(TXN, success=PUT_OPS)
-            uncontended_delete = client.call(DELETE_RANGE, key=b"k", range_end=b"l", timeout=3600)
-            await asyncio.wait_for(uncontended_delete, 60)
-        await client.call(TXN, success=PUT_OPS)
-        key_index, started_at = member.server.state.store.index, now()
-        with stall_delete_preparation(key_index):
-            delete = asyncio.ensure_future(
-                client.call(DELETE_RANGE, key=b"k", range_end=b"l", timeout=6)
-            )
-            await poll_until(lambda: bool(key_index._delete_plans))
-            await client.put(b"other")
-        assert (await delete).deleted == 100
-        assert now() - started_at > 2.9  # the delete was delayed by half of its timeout
-
-
-@async_test
-async def test_put_overtakes_concurrent_deletes(tmp_path: Path) -> None:
-    async with run_embedded_member(tmp_path) as (member, client):
-        await client.call(TXN, success=PUT_OPS)
-        key_index, delete = (
-            member.server.state.store.index,
-            txn_op("delete_range", key=b"k", range_end=b"l"),
-        )
-        with stall_delete_preparation(key_index):
-            deletes = asyncio.gather(*(client.call(TXN, success=[delete]) for _ in range(3)))
-            await poll_until(lambda: bool(key_index._delete_plans))
-            revision = await client.put(b"other")
-        assert [response.header.revision for response in await deletes] == [revision + 1] * 3
-
-
-@async_test
-async def test_total_key_size_is_limited_for_deletes_and_leases(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(validate, "MAX_PROCESSED_BYTES", 2000)
-    monkeypatch.setattr(kv, "MAX_PROCESSED_BYTES", 2000)
-    a, b, c = (letter * 1000 for letter in (b"a", b"b", b"c"))
-    async with run_embedded_member(tmp_path) as (_, client):
-        await client.call(LEASE_GRANT, ID=5, TTL=600)
-        await client.call(TXN, success=[txn_op("put", key=key, lease=5) for key in (a, b)])
-        assert await client.expect_error(PUT, key=c, lease=5) == to_grpc_status(
-            request_limits.TooManyLeaseKeysError
-        )
-        await client.put(c)
-        error = await client.expect_error(DELETE_RANGE, key=b"a", range_end=b"z")
-        assert error == to_grpc_status(request_limits.DeletedKeysTooLargeError)
-        await client.call(DELETE_RANGE, key=a)
-        await client.call(PUT, key=c, lease=5)
-        assert (await client.call(DELETE_RANGE, key=b"a", range_end=b"z")).deleted == 2
+async def test_compare_that_reads_too_much_never_enters_log(tmp_path: Path) -> None:
+    async with run_embedded_member(tmp_path, max_txn_read_bytes=15_000) as (member, client):
+        compare = pb.Compare(target=pb.Compare.VALUE, result=pb.Compare.NOT_EQUAL, **PREFIX)
+        await client.put(b"k1", bytes(10_000))
+        assert (
+            await client.call(TXN, compare=[compare], success=[txn_op("put", key=b"a")])
+        ).succeeded
+        await client.put(b"k2", bytes(10_000))
+        applied = member.server.consensus.applier.index
+        for ops in ([], [txn_op("put", key=b"a")]):
+            error = await client.expect_error(TXN, compare=[compare], success=ops)
+            assert error == to_grpc_status(TxnReadsTooMuchError)
+        assert member.server.consensus.applier.index == applied

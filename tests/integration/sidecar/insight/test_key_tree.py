@@ -13,6 +13,9 @@ from kvorum.http2.core import RpcError
 from kvorum.member.mvcc.index.layered_index import LayeredIndex
 from kvorum.sidecar.insight.handlers.key_tree import detect_key_separator, iter_prefix_children
 from tests.harness.embedded_member import async_test, run_embedded_member
+from tests.harness.store_steps import (
+    delete_range,
+)
 from tests.integration.sidecar.insight.async_insight_client import call_insight, get_insight_rpc
 from tests.unit.member.server.caller_and_store_fixtures import StoreFixture, open_store_fixture
 
@@ -69,8 +72,8 @@ def test_deleted_keys_are_skipped(tmp_path: Path) -> None:
     with open_store_fixture(tmp_path) as state:
         index = put_keys(state, *(b"/gone/%d" % n for n in range(300)), b"/left", b"/old", b"/z/1")
         txn = state.store.begin_write()
-        txn.delete_range(b"/gone/", b"/gone0")
-        txn.delete_range(b"/old", b"")
+        delete_range(txn, b"/gone/", b"/gone0")
+        delete_range(txn, b"/old", b"")
         txn.end()
         assert list_level(index) == {b"/left": 0, b"/z/": 1}
         assert list_level(index, b"/gone/") == {}

@@ -24,6 +24,9 @@ from kvorum.sidecar.insight.space_tracker import (
 )
 from tests.harness.compaction_runner import run_compaction_sync
 from tests.harness.random_seeds import get_session_seed
+from tests.harness.store_steps import (
+    delete_range,
+)
 
 
 class SpaceTrackerHarness:
@@ -49,7 +52,7 @@ class SpaceTrackerHarness:
 
     def delete(self, key: bytes, end: bytes = b"") -> None:
         txn = self.store.begin_write()
-        txn.delete_range(key, end)
+        delete_range(txn, key, end)
         txn.end()
         self.notify_tracker()
 

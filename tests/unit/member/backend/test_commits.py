@@ -77,7 +77,7 @@ def check_reads(backend: Backend, expected: dict[bytes, bytes]) -> None:
     values = [expected.get(key) for key in keys]
     assert [backend.get("key", key) for key in keys] == values
     assert [backend.get_revision(key) for key in keys] == values
-    assert backend.get_revisions(keys[:3]) == values[:3]
+    assert backend.get_revisions(keys[:3], 1 << 30) == values[:3]
     assert backend.range("key", b"", None) == sorted(expected.items())
     assert backend.range("key", b"e", b"p", 1) == [(b"frozen", b"frozen")]
 

@@ -406,10 +406,10 @@ class TestReplaceDatabase:
             for rev in revs:
                 backend.put_revision(rev, b"ours")
             await backend.commit()
-            assert backend.get_revisions(revs) == [b"ours"] * len(revs)
+            assert backend.get_revisions(revs, 1 << 30, cached=True) == [b"ours"] * len(revs)
             write_database(received, [(Bucket.KEY, [(rev, b"theirs") for rev in revs])])
             await backend.replace(received)
-            assert backend.get_revisions(revs) == [b"theirs"] * len(revs)
+            assert backend.get_revisions(revs, 1 << 30, cached=True) == [b"theirs"] * len(revs)
 
         run_with_backend(tmp_path, scenario)
 

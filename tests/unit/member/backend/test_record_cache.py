@@ -1,6 +1,6 @@
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 import pytest
 
@@ -21,16 +21,31 @@ class FakeRecordLoader:
         return [b"record of " + rev for rev in revs]
 
 
+def get_many(
+    cache: RecordCache, revs: list[bytes], load: Callable[[Sequence[bytes]], list[bytes]]
+) -> list[bytes | None]:
+    """Use the cache as a list does."""
+    records = {rev: cache.get_listed(rev) for rev in revs}
+    missing = [rev for rev in revs if records[rev] is None]
+    if missing:
+        loaded = load(missing)
+        cache.put_many(missing, loaded)
+        records.update(zip(missing, loaded, strict=True))
+    return list(records.values())
+
+
 def make_revs(*numbers: int) -> list[bytes]:
     return [b"%04d" % number for number in numbers]
 
 
 def test_cache_loads_only_missing_records_and_preserves_order() -> None:
     loader, cache = FakeRecordLoader(), RecordCache()
-    assert cache.get_many(make_revs(1, 3), loader.load) == [b"record of 0001", b"record of 0003"]
+    assert get_many(cache, make_revs(1, 3), loader.load) == [b"record of 0001", b"record of 0003"]
     expected = [b"record of %04d" % n for n in (3, 2, 1, 4)]
-    assert cache.get_many(make_revs(3, 2, 1, 4), loader.load) == expected
-    assert cache.get_many(make_revs(4, 3, 2, 1), loader.load) == [expected[i] for i in (3, 0, 1, 2)]
+    assert get_many(cache, make_revs(3, 2, 1, 4), loader.load) == expected
+    assert get_many(cache, make_revs(4, 3, 2, 1), loader.load) == [
+        expected[i] for i in (3, 0, 1, 2)
+    ]
     assert loader.requests == [make_revs(1, 3), make_revs(2, 4)]
 
 
@@ -39,19 +54,19 @@ def test_cache_is_cleared_at_size_limit(monkeypatch: pytest.MonkeyPatch) -> None
     loader, cache = FakeRecordLoader(), RecordCache()
     size = len(b"record of 0001") + record_cache.ENTRY_OVERHEAD_BYTES
     monkeypatch.setattr(record_cache, "MAX_CACHE_BYTES", 2 * size)
-    cache.get_many(make_revs(1, 2), loader.load)
-    cache.get_many(make_revs(3), loader.load)  # exceeds the limit
+    get_many(cache, make_revs(1, 2), loader.load)
+    get_many(cache, make_revs(3), loader.load)  # exceeds the limit
     loader.requests.clear()
-    cache.get_many(make_revs(1, 2), loader.load)
-    cache.get_many(make_revs(1, 2), loader.load)
+    get_many(cache, make_revs(1, 2), loader.load)
+    get_many(cache, make_revs(1, 2), loader.load)
     assert loader.requests == [make_revs(1, 2)]
 
 
 def test_records_are_reloaded_after_clear() -> None:
     loader, cache = FakeRecordLoader(), RecordCache()
-    cache.get_many(make_revs(1), loader.load)
+    get_many(cache, make_revs(1), loader.load)
     cache.clear()
-    cache.get_many(make_revs(1), loader.load)
+    get_many(cache, make_revs(1), loader.load)
     assert loader.requests == [make_revs(1)] * 2
 
 
@@ -62,7 +77,7 @@ class LargeRecordLoader(FakeRecordLoader):
 
 def count_loads(cache: RecordCache, revs: list[bytes]) -> int:
     loader = LargeRecordLoader()
-    assert cache.get_many(revs, loader.load) == LargeRecordLoader().load(revs)
+    assert get_many(cache, revs, loader.load) == LargeRecordLoader().load(revs)
     assert cache.large.size <= cache.large.max_bytes
     return sum(map(len, loader.requests))
 

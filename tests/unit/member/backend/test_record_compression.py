@@ -37,7 +37,7 @@ def test_truncated_record_is_reported_as_corrupt(length: int) -> None:
 def assert_readable(backend: Backend, rows: dict[bytes, bytes]) -> None:
     assert {rev: backend.get(Bucket.KEY, rev) for rev in rows} == rows
     assert {rev: backend.get_revision(rev) for rev in rows} == rows
-    assert backend.get_revisions_uncached(list(rows)) == list(rows.values())
+    assert backend.get_revisions(list(rows), 1 << 30) == list(rows.values())
     assert dict(backend.range(Bucket.KEY, b"", None)) == rows
 
 

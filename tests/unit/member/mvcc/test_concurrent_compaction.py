@@ -13,19 +13,22 @@ import pytest
 from kvorum.common import errors
 from kvorum.common.types import LeaseID
 from kvorum.member.backend import Backend, derived_index_file
-from kvorum.member.mvcc import store
 from kvorum.member.mvcc.index import layered_index
 from kvorum.member.mvcc.revision import is_tombstone, main_revision, rev_lower_bound
 from kvorum.member.mvcc.store import Store
 from tests.harness.async_runner import async_test
 from tests.harness.compaction_runner import run_compaction, run_compaction_sync
+from tests.harness.store_steps import (
+    delete_range,
+    list_records,
+    list_revisions,
+)
 
 NO_LEASE = LeaseID(0)
 
 
 @pytest.fixture(params=[1, 3])
 def small_batches(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(store, "KEYS_PER_PAGE", request.param)
     monkeypatch.setattr(layered_index, "KEYS_PER_PAGE", request.param)
     monkeypatch.setattr(derived_index_file, "READ_CHUNK_ROWS", request.param)
     monkeypatch.setattr(derived_index_file, "WRITE_CHUNK_ROWS", request.param)
@@ -79,7 +82,7 @@ class ConcurrentWorkload:
                 store.put(key, b"%d" % rng.randint(0, 99), NO_LEASE)
             else:
                 txn = store.begin_write()
-                txn.delete_range(key, rng.choice([b"", key + b"\x00", b"3"]))
+                delete_range(txn, key, rng.choice([b"", key + b"\x00", b"3"]))
                 txn.end()
         self.history.collect_changes(store)
 
@@ -165,7 +168,7 @@ def check_retained_records(workload: ConcurrentWorkload) -> None:
         for key, rev in history.get_latest_revisions(store.rev).items()
         if not is_tombstone(rev)
     }
-    assert store.index.range(b"\x00", b"\x00") == [rev for _, rev in sorted(live.items())]
+    assert list_revisions(store.index, b"\x00", b"\x00") == [rev for _, rev in sorted(live.items())]
 
 
 @pytest.fixture
@@ -183,7 +186,7 @@ def test_compaction_of_hot_key_keeps_later_revisions(hot_key_store: Store) -> No
     job = store.compact(41)
     run_compaction_sync(job)
     assert job.deleted == 39
-    assert store.range_kvs(b"hot", b"", rev=41).kvs == [values[41]]
+    assert list_records(store, b"hot", b"", rev=41) == [values[41]]
     assert {rev: store.kv_at(b"hot", rev) for rev in values} == values
     assert len(store.backend.range("key", b"", None)) == 11
 
@@ -225,7 +228,7 @@ async def test_hash_is_independent_of_compaction_progress(tmp_path: Path, emptie
         store.put(b"%d" % (i % 3), b"v", NO_LEASE)
     if emptied:
         txn = store.begin_write()
-        txn.delete_range(b"\0", b"\0")
+        delete_range(txn, b"\0", b"\0")
         txn.end()
     job = store.compact(6)
     hash_before, _ = await store.hash_kv()

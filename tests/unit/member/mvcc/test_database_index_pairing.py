@@ -17,6 +17,9 @@ from kvorum.member.backend.hash import hash_view
 from kvorum.member.mvcc.store import Store
 from kvorum.member.snap.bolt_convert import export_view_to_bolt
 from kvorum.member.snap.bolt_export import BoltExporter
+from tests.harness.store_steps import (
+    list_revisions,
+)
 
 NO_LEASE = LeaseID(0)
 
@@ -45,7 +48,7 @@ def is_index_trusted(data_dir: Path) -> bool:
     way."""
     store = open_store(data_dir)
     trusted = store.index.disk is not None
-    assert sorted(store.index.range(b"\0", b"\0")) == [
+    assert sorted(list_revisions(store.index, b"\0", b"\0")) == [
         rev for rev, _ in store.backend.scan(Bucket.KEY)
     ]
     store.backend.close()

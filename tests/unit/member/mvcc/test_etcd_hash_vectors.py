@@ -13,6 +13,10 @@ from kvorum.member.backend import Backend
 from kvorum.member.mvcc.store import Store
 from tests.harness.async_runner import async_test
 from tests.harness.compaction_runner import run_compaction
+from tests.harness.store_steps import (
+    delete_range,
+    list_records,
+)
 
 LEASE = LeaseID(0x5A4AA206751F080E)
 NO_LEASE = LeaseID(0)
@@ -49,7 +53,7 @@ def write_history(store: Store) -> None:
     txn = store.begin_write()
     txn.put(b"t1", b"1", NO_LEASE)
     txn.put(b"t2", b"2", NO_LEASE)
-    assert txn.delete_range(b"a2", b"a4") == 2
+    assert delete_range(txn, b"a2", b"a4") == 2
     assert txn.end() == 12
     store.put(b"t3", b"", NO_LEASE)
     store.put(b"z", b"1", OTHER_LEASE)
@@ -62,7 +66,7 @@ def write_history(store: Store) -> None:
 
 def delete_key(store: Store, key: bytes) -> None:
     txn = store.begin_write()
-    txn.delete_range(key, b"")
+    txn.delete_key(key)
     txn.end()
 
 
@@ -123,7 +127,7 @@ async def test_compaction_hash_matches_etcd_when_all_keys_were_deleted(tmp_path:
     store.put(b"m", b"b", NO_LEASE)
     store.put(b"n", b"b", NO_LEASE)
     txn = store.begin_write()
-    assert txn.delete_range(b"a", b"\0") == 2
+    assert delete_range(txn, b"a", b"\0") == 2
     assert txn.end() == 4
     await run_compaction(store.compact(3), sleep=0)
     store.put(b"a", b"b", NO_LEASE)
@@ -145,7 +149,7 @@ def test_record_bytes_match_etcd(populated_store: Store) -> None:
     tombstone = bytes.fromhex("00000000000000085f000000000000000074")
     assert populated_store.backend.get("key", tombstone) == bytes.fromhex("0a026131")
     with_lease = bytes.fromhex("0a026c31100a180a20012a0178308e90fca8e7c0a8a55a")
-    assert populated_store.range_kvs(b"l1", b"").kvs == [with_lease]
+    assert list_records(populated_store, b"l1", b"") == [with_lease]
     overwritten = bytes.fromhex("0a02613010021807" + "20022a03763062")
     assert populated_store.get(b"a0") == overwritten
 
@@ -173,7 +177,7 @@ async def test_key_recreated_in_one_txn_is_excluded_from_keep_set(
         store.put(b"k", value, NO_LEASE)
     await run_compaction(store.compact(3), sleep=0)
     txn = store.begin_write()
-    txn.delete_range(b"k", b"\0")
+    delete_range(txn, b"k", b"\0")
     txn.put(b"k", b"4", NO_LEASE)
     txn.end()
     value, _ = await store.hash_kv()

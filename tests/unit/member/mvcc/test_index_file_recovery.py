@@ -34,6 +34,9 @@ from kvorum.member.mvcc.store import Store
 from tests.harness.compaction_runner import run_compaction, run_compaction_sync
 from tests.harness.lessor_helpers import FakeLessor
 from tests.harness.random_seeds import parametrize_seeds
+from tests.harness.store_steps import (
+    list_revisions,
+)
 
 NO_LEASE: Final = LeaseID(0)
 FULL_RANGE: Final = (b"\x00", b"\x00")
@@ -53,7 +56,7 @@ def apply_random_writes(store: Store, rng: random.Random, count: int) -> None:
             store.put(key, b"%d" % rng.randrange(99), LeaseID(rng.choice([0, 5])))
         else:
             txn = store.begin_write()
-            txn.delete_range(key, b"")
+            txn.delete_key(key)
             txn.end()
     store.changes.clear()
 
@@ -71,9 +74,9 @@ def dump_index(store: Store) -> list[object]:
     return [
         store.rev,
         store.leases.lease_by_key,
-        index.range(*FULL_RANGE),
+        list_revisions(index, *FULL_RANGE),
         index.count(*FULL_RANGE),
-        *(index.range_at(*FULL_RANGE, rev) for rev in revs),
+        *(list_revisions(index, *FULL_RANGE, rev) for rev in revs),
     ]
 
 
@@ -318,9 +321,9 @@ def test_missing_record_is_reported_as_database_corruption(data_dir: Path) -> No
     distrust the index, so the error reports that the database is corrupt."""
     store = open_store(data_dir)
     flush_index(store)
-    store.backend.delete_revisions([store.index.range(*FULL_RANGE)[0]])
+    store.backend.delete_revisions([list_revisions(store.index, *FULL_RANGE)[0]])
     with pytest.raises(BackendError, match=r"is damaged: .* has no record"):
-        store.read_record(store.index.range(*FULL_RANGE)[0])
+        store.read_record(list_revisions(store.index, *FULL_RANGE)[0])
     store.backend.close()
 
 
@@ -377,11 +380,11 @@ async def _run_until_crash(data_dir: Path, rng: random.Random) -> None:
 
 
 def compare_with_rebuilt_index(store: Store) -> None:
-    revs, data_dir = store.index.range(*FULL_RANGE), store.backend.path.parent
+    revs, data_dir = list_revisions(store.index, *FULL_RANGE), store.backend.path.parent
     store.backend.close()
     (data_dir / "index.mdb").unlink()
     store = open_store(data_dir)
-    assert store.index.range(*FULL_RANGE) == revs
+    assert list_revisions(store.index, *FULL_RANGE) == revs
     store.backend.close()
 
 
@@ -419,7 +422,7 @@ def test_flush_survives_subprocess_failure(
     store = open_store(data_dir)
     assert store.index.unflushed_changes == 0
     for end in (b"many/5", b"\x00"):
-        assert store.index.count(b"\x00", end) == len(store.index.range(b"\x00", end))
+        assert store.index.count(b"\x00", end) == len(list_revisions(store.index, b"\x00", end))
     compare_with_rebuilt_index(store)
 
 
@@ -502,12 +505,12 @@ def test_startup_recovers_from_index_that_missed_compaction(tmp_path: Path) -> N
     flush_index(store)
     old = (tmp_path / "index.mdb").read_bytes()
     txn = store.begin_write()
-    txn.delete_range(b"a", b"")
+    txn.delete_key(b"a")
     txn.end()
     store.put(b"b", b"", NO_LEASE)
     run_compaction_sync(store.compact(7))
     store.backend.close()
     (tmp_path / "index.mdb").write_bytes(old)
     store = open_store(tmp_path)
-    assert store.index.range(*FULL_RANGE) == [encode_rev_key(7)]
+    assert list_revisions(store.index, *FULL_RANGE) == [encode_rev_key(7)]
     store.backend.close()

@@ -41,13 +41,6 @@ def test_record_encoding_matches_protobuf(
     assert kv_codec.decode_key(record) == key
     assert kv_codec.decode_lease_id(record) == lease
     assert kv_codec.decode_create_rev_and_version(record) == (create, version)
-    for limit in (0, 5, len(value) + 1):
-        truncated = mvccpb.KeyValue.FromString(kv_codec.truncate_record(memoryview(record), limit))
-        assert truncated.value.startswith(value[:limit])
-        assert len(truncated.value) <= max(limit, len(record) if len(record) <= 1024 else 0)
-        expected.key, expected.value = truncated.key, truncated.value  # other fields must be intact
-        assert truncated == expected
-    expected.key, expected.value = key, value
     expected.ClearField("value")
     expected.ClearField("lease")
     assert kv_codec.strip_value(record) == expected.SerializeToString()

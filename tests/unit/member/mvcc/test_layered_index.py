@@ -9,13 +9,16 @@ from __future__ import annotations
 
 import random
 from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
+from unittest.mock import patch
 
 import pytest
 
 from kvorum.common.types import LeaseID
 from kvorum.member.backend import Backend, derived_index_file
+from kvorum.member.mvcc import store as store_module
 from kvorum.member.mvcc.index import disk_index, key_index, layered_index
 from kvorum.member.mvcc.revision import (
     encode_rev_key,
@@ -28,6 +31,9 @@ from kvorum.member.mvcc.store_reader import KeyChange
 from tests.harness.compaction_runner import prune_index_sync, run_compaction_sync
 from tests.harness.lessor_helpers import FakeLessor
 from tests.harness.random_seeds import parametrize_seeds
+from tests.harness.store_steps import (
+    list_revisions,
+)
 
 NO_LEASE: Final = LeaseID(0)
 LONG_PREFIX: Final = b"long" * 130
@@ -49,6 +55,8 @@ FULL_RANGE: Final = (b"", b"\x00")
 def small_batches(monkeypatch: pytest.MonkeyPatch) -> None:
     for module, name, value in (
         (layered_index, "KEYS_PER_PAGE", 3),
+        (layered_index, "KEYS_PER_RUN", 4),
+        (store_module, "KEYS_PER_PAGE", 3),
         (disk_index, "MAX_ROWS_PER_FENCE", 6),
         (disk_index, "MAX_DIRECT_COUNT", 2),
         (disk_index, "RANK_CACHE_SIZE", 3),
@@ -105,15 +113,20 @@ class IndexModelChecker:
     def apply_random_txn(self) -> None:
         store, rng = self.store, self.rng
         txn = store.begin_write()
-        for key in rng.sample(self.keys, rng.randint(1, 3)):
+        for key in rng.sample(self.keys, rng.choice([1, 2, 3, len(self.keys) // 2])):
             if rng.random() < 0.7:
                 txn.put(key, b"", LeaseID(rng.choice([0, 0, 7])))
             else:
-                txn.delete_range(key, b"")
-        if rng.random() < 0.1:
-            txn.delete_range(*self.pick_range())
-        txn.end()
-        changes = store.take_changes()
+                txn.delete_key(key)
+        if rng.random() < 0.15:
+            key, end = self.pick_range()
+            for _ in txn.delete_range(key, end or b"\0"):
+                self.check_history(store.rev)  # between two steps
+            txn.put(rng.choice(self.keys), b"", NO_LEASE)
+        before = store.rev
+        changes = list(store.history(before + 1, txn.end()))
+        reported, bulk_deletes = store.take_changes()
+        assert len(reported) + sum(bulk.count for bulk in bulk_deletes) == len(changes)
         self.history.changes += changes
         for rev, key, record, _ in changes:
             self.leases.pop(key, None)
@@ -142,45 +155,53 @@ class IndexModelChecker:
                 prune_index_sync(store, rev)
 
     def check_queries(self) -> None:
-        store, rng = self.store, self.rng
-        current_rev = store.rev
-        at_rev = rng.randint(max(store.compact_rev, 1), current_rev)
+        store, index = self.store, self.store.index
+        self.check_history(self.rng.randint(max(store.compact_rev, 1), store.rev))
+        self.check_history(store.rev)
         for key, end in (self.pick_range(), FULL_RANGE):
-            self.check_current_revision(key, end, self.history.get_revisions(key, end, current_rev))
-            expected = self.history.get_revisions(key, end, at_rev)
-            limit = rng.randint(0, 4)
-            assert store.index.range_at(key, end, at_rev, limit) == (
-                expected[:limit] if limit else expected
-            )
-            assert store.index.count_at(key, end, at_rev) == len(expected)
-            batches = store.index.iter_revision_batches(
-                key, end, rev_lower_bound(at_rev + 1), rng.randint(1, 9)
-            )
-            assert [rev for batch in batches for rev in batch] == expected
-            assert store.index.revision_at(key, at_rev) == next(
-                iter(self.history.get_revisions(key, b"", at_rev)), None
-            )
+            assert index.count(key, end) == len(self.history.get_revisions(key, end, store.rev))
+            assert index.current_revision(key) == index.revision_at(key, store.rev)
+        assert len(index) == index.count(*FULL_RANGE)
         assert self.attached.lease_by_key == self.leases
+        assert {key: 7 for key in self.keys if index.get_lease_id(key)} == self.leases
 
-    def check_current_revision(self, key: bytes, end: bytes, revs: list[bytes]) -> None:
-        key_index, limit = self.store.index, self.rng.randint(1, 9)
-        assert key_index.range(key, end) == revs
-        assert key_index.range(key, end, limit) == revs[:limit]
-        assert key_index.range_descending(key, end, limit) == revs[::-1][:limit]
-        assert key_index.count(key, end) == len(revs) <= key_index.estimate_keys_to_scan(key, end)
-        assert key_index.current_revision(key) == next(
-            iter(self.history.get_revisions(key, b"", self.store.rev)), None
-        )
-        if (key, end) == FULL_RANGE:
-            assert len(key_index) == len(revs)
+    def check_history(self, rev: int) -> None:
+        index = self.store.index
+        for key, end in (self.pick_range(), FULL_RANGE):
+            expected, size = self.history.get_revisions(key, end, rev), self.rng.randint(0, 4)
+            assert list_revisions(index, key, end, rev, first_size=size) == expected
+            assert list_revisions(index, key, end, rev, reverse=True) == expected[::-1]
+            assert index.revision_at(key, rev) == next(
+                iter(self.history.get_revisions(key, b"", rev)), None
+            )
+
+    def crash_during_flush(self) -> None:
+        """Restart after only some layers were written, even in the middle of a revision."""
+        index, layers_left = self.store.index, self.rng.randint(1, 4)
+        finish_flush = index.finish_flush
+
+        def finish_or_crash(*args: Any) -> None:
+            nonlocal layers_left
+            finish_flush(*args)
+            self.check_queries()
+            layers_left -= 1
+            if not layers_left:
+                raise InterruptedError
+
+        with patch.object(index, "finish_flush", finish_or_crash), suppress(InterruptedError):
+            self.flush_index()
+        had_file = index.disk is not None
+        self.restart()
+        assert had_file == (self.store.index.disk is not None), "the index was discarded"
 
 
 @pytest.mark.interpreted_only
 @parametrize_seeds(6)
 def test_index_matches_write_history(tmp_path: Path, seed: int) -> None:
     checker = IndexModelChecker(tmp_path, seed)
-    steps: list[Callable[[], None]] = [checker.apply_random_txn] * 12 + [
+    steps: list[Callable[[], None]] = [checker.apply_random_txn] * 14 + [
         checker.flush_index,
+        checker.crash_during_flush,
         checker.restart,
         checker.compact,
     ]
@@ -188,39 +209,6 @@ def test_index_matches_write_history(tmp_path: Path, seed: int) -> None:
         checker.rng.choice(steps)()
         checker.check_queries()
     checker.store.backend.close()
-
-
-@pytest.mark.interpreted_only
-@parametrize_seeds(6)
-def test_prepared_delete_sees_later_changes(tmp_path: Path, seed: int) -> None:
-    checker = IndexModelChecker(tmp_path, seed)
-    store, rng = checker.store, checker.rng
-    for _ in range(20):
-        key, end = checker.pick_range()
-        end = end or b"\0"
-        for _ in range(30):
-            rng.choice([checker.apply_random_txn] * 30 + [checker.flush_index, checker.compact])()
-            if rng.random() < 0.5:
-                store.index.prepare_delete(key, end)
-        expected = checker.history.get_revisions(key, end, store.rev)
-        txn = store.begin_write()
-        txn.delete_range(key, end)
-        txn.end()
-        assert [previous for *_, previous in store.changes] == expected
-        checker.apply_random_txn()
-        checker.check_queries()
-    store.backend.close()
-
-
-def test_single_large_delete_does_not_count_as_backlog() -> None:
-    key_index = layered_index.LayeredIndex()
-    for main in range(2, 102):
-        key_index.put(b"%d" % main, encode_rev_key(main), main, 0)
-    key_index.freeze_memtable()
-    key_index.delete(b"1", b"9", 102, 0)
-    assert key_index.flush_backlog == 0
-    deleted = key_index.delete(*FULL_RANGE, 103, 0)
-    assert key_index.flush_backlog == 2 * len(deleted) > 0
 
 
 def test_old_revision_of_hot_key_is_found_in_few_steps() -> None:
@@ -243,7 +231,9 @@ def test_old_revision_of_hot_key_is_found_in_few_steps() -> None:
 
     for at_rev in range(1, count - 1, 13):
         steps = 0
-        actual = key_index.revision_as_of(newest, rev_lower_bound(at_rev + 1), counting_lookup)
-        assert actual == (None if at_rev % 7 == 0 else encode_rev_key(at_rev))
+        actual = key_index.entry_as_of(newest, rev_lower_bound(at_rev + 1), counting_lookup)
+        assert actual is not None
+        encode = encode_tombstone_key if at_rev % 7 == 0 else encode_rev_key
+        assert key_index.entry_revision(actual) == encode(at_rev)
         assert steps <= 8 * 5
     assert len(newest) < 200

@@ -32,7 +32,7 @@ def apply_random_writes(store: Store, rng: random.Random, count: int) -> None:
             store.put(key, b"value", LeaseID(rng.choice([0, 5])))
         else:
             txn = store.begin_write()
-            txn.delete_range(key, b"")
+            txn.delete_key(key)
             txn.end()
     store.changes.clear()
     store.backend.commit_now()
@@ -72,7 +72,9 @@ def test_unfinished_first_write_of_index_is_not_reported_as_corruption(tmp_path:
             store.put(b"%06d" % number, b"", LeaseID(0))
         backend.commit_now()
         checkpoint = store.index_manager._current_checkpoint()
-        first_step, *_ = plan_flush_steps(store.index.freeze_memtable(), checkpoint, iter)
+        first_step, *_ = plan_flush_steps(
+            store.index.begin_flush()[0].to_memtable(), checkpoint, iter
+        )
         backend.index_file.create(INDEX_TABLES)
         backend.index_file.write(first_step)
     scrub_database(path, is_urgent=True)

@@ -18,6 +18,10 @@ from kvorum.member.mvcc.revision import encode_rev_key, encode_tombstone_key
 from kvorum.member.mvcc.store import MAX_HASHES, Store
 from tests.harness.async_runner import async_test
 from tests.harness.compaction_runner import run_compaction, run_compaction_sync
+from tests.harness.store_steps import (
+    count_keys,
+    list_records,
+)
 
 NO_LEASE = LeaseID(0)
 SCHEDULED_COMPACT_KEY = b"scheduledCompactRev"
@@ -54,6 +58,7 @@ def test_put_bypassing_open_transaction_is_detected(store: Store) -> None:
     store.put(b"a", b"", NO_LEASE)
     with pytest.raises(AssertionError):
         txn.end()
+    store.backend.holds_commits = False  # so that it can be closed
 
 
 def test_revision_missing_from_backend_raises_error(store: Store) -> None:
@@ -61,9 +66,9 @@ def test_revision_missing_from_backend_raises_error(store: Store) -> None:
     store.put(b"b", b"", NO_LEASE)
     store.backend.delete_revisions([encode_rev_key(2)])
     with pytest.raises(BackendError, match=r"00000000000000025f.* has no record"):
-        store.range_kvs(b"a", b"")
+        store.get(b"a")
     with pytest.raises(BackendError, match=r"00000000000000025f.* has no record"):
-        store.range_kvs(b"a", b"z")
+        list_records(store, b"a", b"z")
 
 
 class TestRestore:
@@ -106,7 +111,7 @@ class TestRestore:
         store = self.restore_store(backend)
         assert (store.rev, store.compact_rev) == (1000, 1000)
         run_compaction_sync(store.compactions[0])
-        assert store.range_kvs(b"a", b"").kvs == [encode_key_value(b"a", 5, 5, 1, b"v", 0)]
+        assert list_records(store, b"a", b"") == [encode_key_value(b"a", 5, 5, 1, b"v", 0)]
         assert store.put(b"a", b"", NO_LEASE) == 1001
 
     def test_key_starting_with_tombstone_gets_new_generation(self, backend: Backend) -> None:
@@ -114,8 +119,8 @@ class TestRestore:
         backend.put("key", encode_rev_key(3), encode_key_value(b"a", 3, 3, 1, b"", 0))
         backend.put("key", encode_rev_key(4), encode_key_value(b"a", 3, 4, 2, b"", 0))
         store = self.restore_store(backend)
-        assert store.range_kvs(b"a", b"", rev=2).kvs == []
-        assert store.count(b"a", b"").count == 1
+        assert list_records(store, b"a", b"", rev=2) == []
+        assert count_keys(store, b"a", b"") == 1
         store.put(b"a", b"", NO_LEASE)
         assert store.get(b"a") == encode_key_value(b"a", 3, 5, 3, b"", 0)
 

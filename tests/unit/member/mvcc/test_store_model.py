@@ -25,6 +25,11 @@ from tests.harness.async_runner import async_test
 from tests.harness.compaction_runner import run_compaction
 from tests.harness.lessor_helpers import FakeLessor
 from tests.harness.random_seeds import parametrize_seeds
+from tests.harness.store_steps import (
+    count_keys,
+    delete_range,
+    list_records,
+)
 
 Rev = tuple[int, int]
 STEP_COUNT = 70
@@ -183,7 +188,7 @@ class StoreModelChecker:
         changed: set[bytes] = set()
         sub = 0
         for _ in range(rng.randint(1, 3)):
-            self.compare_ranges(naive.rev + bool(sub), naive.rev + bool(sub))
+            self.compare_ranges(naive.rev, naive.rev)  # the changes so far are invisible
             key, end = rng.choice([*((key, b"") for key in KEYS), *RANGES])
             targets = set(naive.keys_in_range(key, end) if end else [key])
             if targets & changed:
@@ -201,11 +206,11 @@ class StoreModelChecker:
                 for user_key in deleted_keys:
                     naive.delete((main, sub), user_key)
                     sub += 1
-                assert txn.delete_range(key, end) == len(deleted_keys)
-            assert self.store.rev == naive.rev + bool(sub)
-            assert len(self.store.changes) == sub
+                assert delete_range(txn, key, end) == len(deleted_keys)
+            assert (self.store.rev, txn.rev) == (naive.rev, naive.rev + bool(sub))
         naive.rev += bool(sub)
         assert txn.end() == naive.rev
+        assert len(self.store.changes) == sub
 
     def put(self) -> None:
         key, lease = self.rng.choice(KEYS), self.rng.choice([0, 0, 5])
@@ -277,12 +282,10 @@ class StoreModelChecker:
         for key, end in RANGES:
             expected = self.naive.range(key, end, at_rev)
             limit = self.rng.randint(0, 3)
-            result = self.store.range_kvs(key, end, limit=limit, rev=rev)
+            records = list_records(self.store, key, end, limit=limit, rev=rev)
             limited = expected[:limit] if limit else expected
-            assert result.kvs == [pair.encode_record() for pair in limited], (key, end, at_rev)
-            assert result.count == len(expected)
-            counted = self.store.count(key, end, rev)
-            assert (counted.count, counted.kvs) == (len(expected), [])
+            assert records == [pair.encode_record() for pair in limited], (key, end, at_rev)
+            assert count_keys(self.store, key, end, rev) == len(expected)
 
     async def compare_state(self) -> None:
         naive, store = self.naive, self.store
@@ -294,9 +297,9 @@ class StoreModelChecker:
             self.compare_ranges(at_rev, naive.rev)
         if naive.compact_rev > 1:
             with pytest.raises(errors.Compacted):
-                store.range_kvs(b"a", b"", rev=naive.compact_rev - 1)
+                store.get(b"a", naive.compact_rev - 1)
         with pytest.raises(errors.FutureRev):
-            store.count(b"a", b"", naive.rev + 1)
+            count_keys(store, b"a", b"", naive.rev + 1)
 
     async def compare_hashes(self) -> None:
         naive, saved_hashes = self.naive, self.store.hashes
@@ -381,7 +384,7 @@ async def test_store_matches_model_on_random_histories(
 def test_noop_transaction_does_not_increase_revision(tmp_path: Path) -> None:
     store = Store(Backend(tmp_path / "kvorum.mdb"))
     txn = store.begin_write()
-    assert txn.delete_range(b"a", b"\x00") == 0
+    assert delete_range(txn, b"a", b"\x00") == 0
     assert store.rev == 1
     assert txn.end() == Revision(1)
     assert (store.rev, store.changes) == (1, [])

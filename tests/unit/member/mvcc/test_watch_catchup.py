@@ -177,7 +177,7 @@ def test_step_after_a_huge_batch_is_bounded() -> None:
     assert len(read_revisions(client)) == 4
 
 
-@pytest.mark.parametrize(("revision_size", "ranges"), [(40, 1), (1, 10)])
+@pytest.mark.parametrize(("revision_size", "ranges"), [(38, 1), (1, 10)])
 def test_expensive_slice_ends_the_step(revision_size: int, ranges: int) -> None:
     store = FakeWatchStore()
     harness = WatchHarness(store, WatchLimits(slice_changes=4, slice_matches=40 // ranges))

@@ -91,10 +91,10 @@ class FakeWatchStore:
             or (newest[c[1]] is c and (len(c[0]) == 17 or main_revision(c[0]) == rev))
         ]
 
-    def history(self, first: Revision, last: Revision) -> Iterator[KeyChange]:
+    def history(self, first: Revision, last: Revision, after: bytes = b"") -> Iterator[KeyChange]:
         self.reads += 1
         for change in self.log:
-            if first <= main_revision(change[0]) <= last:
+            if first <= main_revision(change[0]) <= last and change[0] > after:
                 yield (*change[:3], None)
 
     def kv_at(self, key: bytes, rev: Revision) -> bytes | None:
@@ -123,7 +123,7 @@ class RealStoreAdapter:
         txn = self.store.begin_write()
         for key, value in ops:
             if value is None:
-                txn.delete_range(key, b"")
+                txn.delete_key(key)
             else:
                 txn.put(key, value, LeaseID(0))
         txn.end()

@@ -38,6 +38,9 @@ from kvorum.pb.varint import encode_varint
 from kvorum.pb.wire_encoding import encode_delimited, encode_tag
 from tests.harness.compaction_runner import run_compaction_sync
 from tests.harness.flatten_chunks import flatten_chunks
+from tests.harness.store_steps import (
+    list_records,
+)
 from tests.unit.member.server.caller_and_store_fixtures import RecordingCaller, StoreFixture
 from tests.unit.member.server.kv_model import SAMPLE_KEYS
 
@@ -134,12 +137,16 @@ class ApplierHarness:
     # Test helpers
 
     def apply(self, entries: Iterable[Entry]) -> AppliedBatch:
-        """Apply a batch of entries and respond to the waiting callers."""
-        batch = self.applier.apply(list(entries), fake_apply_conf_change)
-        self.state.lessor.on_batch_applied(self.clock)
-        self.responder.on_applied(batch)
-        self.batches.append(batch)
-        return batch
+        """Apply entries and respond to the waiting callers. Return the last batch."""
+        remaining = list(entries)
+        while True:
+            batch = self.applier.apply(remaining, fake_apply_conf_change)
+            self.state.lessor.on_batch_applied(self.clock)
+            self.responder.on_applied(batch)
+            self.batches.append(batch)
+            remaining = [entry for entry in remaining if entry.index > batch.index]
+            if not remaining or batch.blocked_by is not None:
+                return batch
 
     def take_entries(self) -> list[Entry]:
         """Take the proposed entries and assign each an index and a term, as Raft would."""
@@ -186,7 +193,7 @@ class ApplierHarness:
         ]
         alarms = [(alarm.memberID, alarm.alarm) for alarm in self.alarms.get()]
         members = self.cluster.sorted_members()
-        pairs = state.store.range_kvs(b"\0", b"\0").kvs
+        pairs = list_records(state.store, b"\0", b"\0")
         return state.store.rev, state.store.compact_rev, pairs, leases, alarms, members
 
     def crash_and_restart(self, directory: Path) -> ApplierHarness:

@@ -129,6 +129,7 @@ class FakeApplier:
     def __init__(self, harness: RaftNodeHarness) -> None:
         self.index = Index(0)
         self.conf_state = ConfState()
+        self.has_open_entry = False
         self.skipped: list[Index] = []
         self.is_slow = False
         """If set, applying a single entry uses up the time budget for the whole batch."""

@@ -125,7 +125,7 @@ def test_batch_counts_requests_by_kind(harness: ApplierHarness) -> None:
 
 
 def test_batch_may_end_after_potentially_slow_request(harness: ApplierHarness) -> None:
-    delete_range = pb.DeleteRangeRequest(key=b"a", range_end=b"z")
+    delete_range = pb.DeleteRangeRequest(key=b"a")
     simple_put = pb.PutRequest(key=b"a", value=b"1")
     harness.proposer.propose("put", simple_put, RecordingCaller())
     for request in (delete_range, pb.PutRequest(key=b"b")):
@@ -136,17 +136,19 @@ def test_batch_may_end_after_potentially_slow_request(harness: ApplierHarness) -
     assert harness.apply(entries[2:]).counts == {"put": 1}
 
 
-def test_large_delete_is_prepared_in_steps_and_applied_atomically(harness: ApplierHarness) -> None:
+def test_large_delete_takes_several_batches_but_is_published_once(harness: ApplierHarness) -> None:
     for number in range(2500):
         harness.propose(pb.PutRequest(key=b"k%d" % number))
     harness.apply(harness.take_entries())
     harness.propose(pb.DeleteRangeRequest(key=b"k", range_end=b"l"))
+    harness.propose(pb.PutRequest(key=b"later"))
     entries = harness.take_entries()
-    batches = [
-        harness.applier.apply(entries, fake_apply_conf_change, deadline=0.0) for _ in range(3)
-    ]
-    assert [len(batch.changes) for batch in batches] == [0, 0, 2500]
-    assert [entries[0].index - batch.index for batch in batches] == [1, 1, 0]
+    batches = [harness.applier.apply(entries, fake_apply_conf_change, 0.0) for _ in range(3)]
+    assert {(batch.index, len(batch.changes)) for batch in batches} == {(entries[0].index - 1, 0)}
+    # The batch ends here, so that a commit can start before the next transaction does.
+    last = harness.applier.apply(entries, fake_apply_conf_change)
+    assert last.index == entries[0].index
+    assert (len(last.changes), [bulk.count for bulk in last.bulk_deletes]) == (1000, [1500])
 
 
 def test_compaction_is_not_batched_with_deferred_response(harness: ApplierHarness) -> None:

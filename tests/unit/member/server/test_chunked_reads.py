@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
+from itertools import count
 from pathlib import Path
 from typing import Any
 
@@ -12,19 +13,18 @@ import pytest
 from kvorum.common import errors
 from kvorum.common.types import ANONYMOUS, LeaseID, MemberID
 from kvorum.member.backend import Backend
+from kvorum.member.mvcc.index import layered_index
 from kvorum.member.mvcc.store import Store
-from kvorum.member.mvcc.store_reader import StoreSnapshot
 from kvorum.member.server.kv import chunked_reads, range_requests
 from kvorum.member.server.kv.chunked_reads import ChunkedReadScheduler
-from kvorum.member.server.kv.range_requests import (
-    ReadSteps,
-    execute_range,
-    execute_range_in_steps,
-    is_large_range,
-)
+from kvorum.member.server.kv.range_requests import read_range
 from kvorum.member.server.kv.response_header import ResponseHeaderEncoder
 from kvorum.pb import etcdserverpb as pb
 from tests.harness.compaction_runner import run_compaction
+from tests.harness.store_steps import (
+    delete_range,
+    execute_range,
+)
 
 pytestmark = pytest.mark.interpreted_only  # these tests patch the size limits
 
@@ -74,15 +74,9 @@ class ChunkedReadHarness:
         return self.header.encode(revision) + body
 
     def submit_read(self, request: pb.RangeRequest, call: FakeCall) -> None:
-        store = self.store
-
-        def start_read_steps(snapshot: StoreSnapshot) -> ReadSteps:
-            snapshot = store.snapshot(request.revision) if request.revision else snapshot
-            return execute_range_in_steps(
-                snapshot, request, store.backend.get_revisions_uncached, store.max_record_size
-            )
-
-        self.reads.submit_read(call, start_read_steps)
+        self.reads.submit_read(
+            call, lambda now: read_range(now.at_revision(request.revision), request)
+        )
 
     async def start_partial_read(self, request: pb.RangeRequest) -> FakeCall:
         """Start a read and let it process some, but not all, of the keys."""
@@ -99,7 +93,7 @@ class ChunkedReadHarness:
         for number in range(KEY_COUNT):
             self.store.put(b"%03d" % number, b"changed", NO_LEASE)
         write = self.store.begin_write()
-        write.delete_range(b"01", b"03")
+        delete_range(write, b"01", b"03")
         write.put(b"0055", b"new", NO_LEASE)
         write.end()
 
@@ -119,6 +113,8 @@ def run_scenario(
 @pytest.fixture(autouse=True)
 def small_chunk_limits(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(range_requests, "KEYS_PER_STEP", 3)
+    monkeypatch.setattr(layered_index, "KEYS_PER_PAGE", 3)
+    monkeypatch.setattr(chunked_reads, "INLINE_SECONDS", 0.0)
     monkeypatch.setattr(chunked_reads, "TIME_SLICE_SECONDS", 0.0)
 
 
@@ -139,7 +135,6 @@ def test_chunked_read_sees_single_revision(tmp_path: Path, fields: dict[str, Any
 
     async def scenario(harness: ChunkedReadHarness) -> None:
         request = pb.RangeRequest(key=b"0", range_end=b"\0", **fields)
-        assert is_large_range(harness.store, request)
         expected = harness.compute_expected_response(request)
         call = await harness.start_partial_read(request)
         harness.modify_keys()
@@ -213,16 +208,33 @@ def test_clients_are_scheduled_fairly(tmp_path: Path) -> None:
     run_scenario(scenario, tmp_path)
 
 
-def test_small_reads_are_not_chunked(tmp_path: Path) -> None:
+def test_short_read_overtakes_queue(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async def scenario(harness: ChunkedReadHarness) -> None:
-        for fields in (
-            {"key": b"0"},
-            {"key": b"000", "range_end": b"003"},
-            {"key": b"0", "range_end": b"\0", "limit": 3},
-            {"key": b"0", "range_end": b"\0", "limit": 1, "sort_order": 2},
-            {"key": b"0", "range_end": b"\0", "count_only": True},
-        ):
-            assert not is_large_range(harness.store, pb.RangeRequest(**fields)), fields  # type: ignore[arg-type]
+        request = pb.RangeRequest(key=b"0", range_end=b"\0")
+        queued = await harness.start_partial_read(request)
+        monkeypatch.setattr(chunked_reads, "INLINE_SECONDS", 60.0)
+        call = FakeCall(queued.conn)
+        harness.submit_read(request, call)
+        assert call.message
+        await queued.ended.wait()
+
+    run_scenario(scenario, tmp_path)
+
+
+def test_reads_that_wait_for_their_turn_hold_nothing(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(chunked_reads, "INLINE_SECONDS", 3.0)
+    monkeypatch.setattr(chunked_reads, "perf_counter", count().__next__)
+
+    async def scenario(harness: ChunkedReadHarness) -> None:
+        request = pb.RangeRequest(key=b"0", range_end=b"\0")
+        calls = [FakeCall("one connection") for _ in range(5)]
+        for call in calls:
+            harness.submit_read(request, call)
+        assert len(harness.store.active_reads) == 1
+        await asyncio.gather(*(call.ended.wait() for call in calls))
+        assert {call.message for call in calls} == {harness.compute_expected_response(request)}
 
     run_scenario(scenario, tmp_path)
 

@@ -6,13 +6,13 @@ import random
 from pathlib import Path
 
 from kvorum.member.mvcc.store import Store
-from kvorum.member.server.kv.range_requests import (
-    execute_range,
-    execute_range_in_steps,
-    join_response_parts,
-)
+from kvorum.member.server.kv.range_requests import read_range
 from kvorum.pb import etcdserverpb as pb
 from tests.harness.compaction_runner import run_compaction_sync
+from tests.harness.store_steps import (
+    execute_range,
+    run_steps,
+)
 from tests.unit.member.server.caller_and_store_fixtures import open_store_fixture
 from tests.unit.member.server.kv_model import SAMPLE_KEYS, KVModel, evaluate_range
 from tests.unit.member.server.test_range_requests import (
@@ -25,14 +25,14 @@ from tests.unit.member.server.test_range_requests import (
 def read_during_writes(
     rng: random.Random, store: Store, model: KVModel, request: pb.RangeRequest
 ) -> bytes:
-    steps = execute_range_in_steps(store.snapshot(request.revision), request, store.read_records, 1)
+    steps = read_range(store.snapshot(request.revision), request)
     while True:
         if rng.random() < 0.3:
             write_random_revision(rng, store, model)
         try:
             next(steps)
         except StopIteration as end:
-            return join_response_parts(end.value)
+            return b"".join(end.value)
 
 
 def check_list(rng: random.Random, store: Store, model: KVModel, request: pb.RangeRequest) -> None:
@@ -66,7 +66,7 @@ def test_page_counts_match_model_while_keys_change(tmp_path: Path, seed: int) ->
             write = store.begin_write()
             rev = model.rev + 1
             add_random_txn_changes(rng, write, model)
-            execute_range(store, first_page)
+            run_steps(read_range(write.snapshot(), first_page))
             write.put(b"zzz", b"", LEASE_IDS[0])
             model.put(rev, b"zzz", b"", LEASE_IDS[0])
             write.end()
@@ -76,5 +76,5 @@ def test_page_counts_match_model_while_keys_change(tmp_path: Path, seed: int) ->
                 write_random_revision(rng, store, model)
                 check_list(rng, store, model, request)
             write = store.begin_write()
-            write.delete_range(b"zzz", b"")
+            write.delete_key(b"zzz")
             model.delete(write.end(), b"zzz")

@@ -14,15 +14,20 @@ import pytest
 from kvorum.common.types import LeaseID
 from kvorum.member.mvcc.kv_codec import decode_key
 from kvorum.member.mvcc.store import Store, WriteTxn
-from kvorum.member.mvcc.store_reader import MAX_READ_BYTES, StoreSnapshot
+from kvorum.member.mvcc.store_reader import StoreSnapshot
 from kvorum.member.server.kv.range_requests import (
-    ReadSteps,
-    execute_range,
-    execute_range_in_steps,
+    execute_get,
+    is_simple_get,
     read_first_kvs,
+    read_range,
 )
 from kvorum.pb import etcdserverpb as pb
 from tests.harness.compaction_runner import run_compaction_sync
+from tests.harness.store_steps import (
+    delete_range,
+    execute_range,
+    run_steps,
+)
 from tests.unit.member.server.caller_and_store_fixtures import StoreFixture, open_store_fixture
 from tests.unit.member.server.kv_model import (
     SAMPLE_KEYS,
@@ -89,7 +94,7 @@ def add_random_txn_changes(rng: random.Random, write: WriteTxn, model: KVModel) 
         if rng.random() < 0.5:
             write.put(key, value, lease)
             model.put(rev, key, value, lease)
-        elif write.delete_range(key, b""):
+        elif write.delete_key(key):
             model.delete(rev, key)
 
 
@@ -102,40 +107,29 @@ def generate_random_kv(rng: random.Random) -> tuple[bytes, bytes, LeaseID]:
 def test_random_ranges_match_model(modeled_store: StoreWithModel) -> None:
     rng = random.Random(7)
     rejected = 0
-    for number in range(4000):
+    store = modeled_store.store
+    for _ in range(4000):
         request = generate_range_request(rng)
         expected = evaluate_range(modeled_store.model, request)
         if isinstance(expected, type):
             rejected += 1
             with pytest.raises(expected):
-                execute_range(modeled_store.store, request)
+                modeled_store.snapshot_at(request.revision)
             continue
-        body, revision = execute_range(modeled_store.store, request), modeled_store.store.rev
+        if request.revision > store.rev:
+            continue  # a transaction cannot ask for its own revision
+        body = b"".join(run_steps(read_range(modeled_store.snapshot_at(request.revision), request)))
         assert pb.RangeResponse.FromString(body) == expected, request
-        assert revision == modeled_store.model.rev
-        snapshot = modeled_store.snapshot_at(request.revision)
-        steps = execute_range_in_steps(
-            snapshot, request, modeled_store.store.read_records, MAX_READ_BYTES // (1 + number % 4)
-        )
-        assert b"".join(run_read_steps(steps)) == body, request
-        assert snapshot.rev == modeled_store.model.rev
+        if is_simple_get(request) and not store.in_write_txn:
+            assert execute_get(store, request, b"") == body, request
     assert 100 < rejected < 1000
-
-
-def run_read_steps(steps: ReadSteps) -> list[bytes]:
-    while True:
-        try:
-            next(steps)
-        except StopIteration as end:
-            parts: list[bytes] = end.value
-            return parts
 
 
 @pytest.mark.interpreted_only
 @pytest.mark.parametrize(
     ("fields", "expected_reads"),
     [
-        ({"sort_order": 2, "limit": 1}, 2),  # one extra record is read to determine ``more``
+        ({"sort_order": 2, "limit": 1}, 1),
         ({"sort_order": 2, "sort_target": pb.RangeRequest.MOD, "limit": 1}, 1),
         ({"min_mod_revision": 100}, 2),
         ({"max_mod_revision": 3, "sort_order": 2}, 2),
@@ -154,9 +148,9 @@ def test_only_needed_records_are_read(
     loads: list[int] = []
     get_revisions = state.backend.get_revisions
 
-    def count_loads(revs: Sequence[bytes]) -> list[bytes]:
+    def count_loads(revs: Sequence[bytes], max_bytes: int, **options: Any) -> list[bytes]:
         loads.append(len(revs))
-        return get_revisions(revs)
+        return get_revisions(revs, max_bytes, **options)
 
     monkeypatch.setattr(state.backend, "get_revisions", count_loads)
     execute_range(state.store, pb.RangeRequest(key=b"0", range_end=b"\0", **fields))
@@ -171,14 +165,14 @@ def test_reading_first_page_does_not_count_keys(
     scan the index every time."""
     for number in range(9):
         state.store.put(b"%d" % number, b"", LeaseID(0))
-    monkeypatch.setattr(state.store.index, "count_at", None)
+    monkeypatch.setattr(state.store.index, "count", None)
     request = pb.RangeRequest(key=b"0", range_end=b"\0", limit=3, revision=5)
     for start, expected, more in (
         (b"0", [b"0", b"1", b"2"], True),
         (b"1", [b"1", b"2", b"3"], False),
     ):
         request.key = start
-        kvs, has_more = read_first_kvs(state.store, request)
+        kvs, has_more = read_first_kvs(state.store.snapshot(5), request)
         assert ([decode_key(kv) for kv in kvs], has_more) == (expected, more)
 
 
@@ -187,7 +181,7 @@ def test_descending_range_skips_deleted_keys(state: StoreFixture) -> None:
     for number in range(100):
         store.put(b"%03d" % number, b"", LeaseID(0))
     write = store.begin_write()
-    write.delete_range(b"003", b"098")
+    delete_range(write, b"003", b"098")
     write.end()
     request = pb.RangeRequest(key=b"0", range_end=b"099", sort_order=2, limit=3)
     response = pb.RangeResponse.FromString(execute_range(store, request))

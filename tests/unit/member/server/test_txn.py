@@ -5,14 +5,14 @@ from __future__ import annotations
 import random
 from collections.abc import Iterable, Iterator
 from pathlib import Path
+from typing import Any
 
 import pytest
 
 from kvorum.common import errors
 from kvorum.common.types import LeaseID
-from kvorum.member.mvcc import store_reader
 from kvorum.member.mvcc.store import Store
-from kvorum.member.mvcc.store_reader import MAX_READ_BYTES
+from kvorum.member.mvcc.store_reader import BYTES_PER_STEP
 from kvorum.member.server.kv.range_requests import KEYS_PER_STEP
 from kvorum.member.server.kv.request_parser import from_message
 from kvorum.member.server.kv.txn import DeferredResponse, execute_read_txn, execute_write_txn
@@ -20,6 +20,11 @@ from kvorum.member.server.kv.validate import validate_request
 from kvorum.pb import etcdserverpb as pb
 from kvorum.pb import mvccpb
 from tests.harness.flatten_chunks import flatten_chunks
+from tests.harness.store_steps import (
+    delete_range,
+    list_records,
+    run_steps,
+)
 from tests.unit.member.server.caller_and_store_fixtures import StoreFixture, open_store_fixture
 from tests.unit.member.server.kv_model import (
     SAMPLE_KEYS,
@@ -74,13 +79,24 @@ def nested_txn_op(request: pb.TxnRequest) -> pb.RequestOp:
     return pb.RequestOp(request_txn=request)
 
 
+def apply_txn(state: StoreFixture, request: pb.TxnRequest, **options: bool) -> Any:
+    has_lease = state.lessor.has_lease
+    return run_steps(execute_write_txn(state.store, from_message(request), has_lease, **options))
+
+
 def run_write_txn(state: StoreFixture, request: pb.TxnRequest) -> pb.TxnResponse:
-    body = execute_write_txn(state.store, from_message(request), state.lessor.has_lease)
+    result = apply_txn(state, request)
+    body = result if isinstance(result, bytes) else b"".join(run_steps(result.steps))
     return pb.TxnResponse.FromString(body)
 
 
+def run_read_txn(store: Store, request: pb.TxnRequest) -> pb.TxnResponse:
+    parts: Any = run_steps(execute_read_txn(store, store.snapshot(), from_message(request), 0))
+    return pb.TxnResponse.FromString(b"".join(parts))
+
+
 def list_keys(store: Store) -> list[bytes]:
-    kvs = store.range_kvs(b"\0", b"\0").kvs
+    kvs = list_records(store, b"\0", b"\0")
     return [mvccpb.KeyValue.FromString(kv).key for kv in kvs]
 
 
@@ -129,8 +145,7 @@ def make_compare(
 
 
 def evaluate_compare(store: Store, compare: pb.Compare) -> bool:
-    body = execute_read_txn(store, from_message(pb.TxnRequest(compare=[compare])))
-    return pb.TxnResponse.FromString(body).succeeded
+    return run_read_txn(store, pb.TxnRequest(compare=[compare])).succeeded
 
 
 @pytest.mark.parametrize("end", [b"", b"z", b"\0"])
@@ -149,7 +164,7 @@ def test_missing_key_compares_as_zero_except_for_value(store: Store, end: bytes)
 
 
 @pytest.mark.parametrize("end", [b"", b"w"])
-def test_long_values_compare_correctly_despite_partial_reads(store: Store, end: bytes) -> None:
+def test_long_values_compare_correctly(store: Store, end: bytes) -> None:
     value = b"x" * 3000
     store.put(b"v", value, LeaseID(0))
     store.put(b"v\0", value, LeaseID(0))
@@ -166,32 +181,6 @@ def test_long_values_compare_correctly_despite_partial_reads(store: Store, end: 
             assert evaluate_compare(
                 store, make_compare("VALUE", "GREATER", operand, b"v", end)
             ) == (value > operand)
-
-
-@pytest.mark.interpreted_only
-def test_duplicate_compares_share_reads_and_load_only_value_prefix(
-    state: StoreFixture, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    for number in range(100):
-        state.store.put(b"k%02d" % number, bytes(10_000), LeaseID(0))
-    read_sizes: list[int] = []
-    original = store_reader.truncate_record
-
-    def record_read_size(record: bytes, max_size: int) -> bytes:
-        read_sizes.append(len(clipped := original(record, max_size)))
-        return clipped
-
-    monkeypatch.setattr(store_reader, "truncate_record", record_read_size)
-    compares = [
-        make_compare("VALUE", "GREATER", b"", b"k", b"l"),
-        make_compare("CREATE", "GREATER", 0, b"k", b"l"),
-        make_compare("VALUE", "NOT_EQUAL", b"x", b"k", b"l"),
-    ]
-    request = pb.TxnRequest(compare=compares * 50)
-    body = execute_read_txn(state.store, from_message(request))
-    assert pb.TxnResponse.FromString(body).succeeded
-    assert len(read_sizes) == 300
-    assert max(read_sizes) < 50
 
 
 # Validation
@@ -218,7 +207,7 @@ def test_rejected_txn_has_no_side_effects(
     for _ in range(depth):
         request = make_txn(put_op(b"other"), nested_txn_op(request))
     with pytest.raises(error):
-        execute_write_txn(state.store, from_message(request), state.lessor.has_lease)
+        apply_txn(state, request)
     assert list_keys(state.store) == [b"v", b"w"]
     assert state.store.rev == 4
     assert not state.store.in_write_txn
@@ -231,7 +220,7 @@ def test_first_failing_op_determines_error(state: StoreFixture) -> None:
     second = make_txn(nested_txn_op(make_txn(put_op(b"x", lease=8))), range_op(b"v", revision=99))
     for request, error in ((first, errors.FutureRev), (second, errors.LeaseNotFound)):
         with pytest.raises(error):
-            execute_write_txn(state.store, from_message(request), state.lessor.has_lease)
+            apply_txn(state, request)
 
 
 # Comparison with the model
@@ -304,7 +293,7 @@ def test_random_txns_match_model(tmp_path: Path) -> None:
             request = generator.generate_valid_txn()
             rejected += check_txn_against_model(state, model, request)
             assert state.store.rev == model.rev
-        kvs = state.store.range_kvs(b"\0", b"\0").kvs
+        kvs = list_records(state.store, b"\0", b"\0")
         live = model.kvs_by_revision[model.rev]
         assert [mvccpb.KeyValue.FromString(kv) for kv in kvs] == [live[k] for k in sorted(live)]
         attached = {
@@ -323,13 +312,12 @@ def check_txn_against_model(state: StoreFixture, model: KVModel, request: pb.Txn
         expected = run_txn(model, request, lambda i: has_lease(LeaseID(i)))
     except TxnRejectedError as error:
         with pytest.raises(error.args[0]):
-            execute_write_txn(state.store, from_message(request), has_lease)
+            apply_txn(state, request)
         assert state.store.rev == before
         return True
-    steps = from_message(request)
-    assert pb.TxnResponse.FromString(execute_write_txn(state.store, steps, has_lease)) == expected
-    if steps.is_read_only():
-        assert pb.TxnResponse.FromString(execute_read_txn(state.store, steps)) == expected
+    assert run_write_txn(state, request) == expected
+    if from_message(request).is_read_only():
+        assert run_read_txn(state.store, request) == expected
     return False
 
 
@@ -343,11 +331,7 @@ def test_missing_lease_does_not_cause_partial_txn(tmp_path: Path) -> None:
     with open_store_fixture(tmp_path) as state:
         assert not state.lessor.has_lease(LEASE_ID)
         try:
-            execute_write_txn(
-                state.store,
-                from_message(make_txn(put_op(b"a"), put_op(b"k", ignore_lease=True))),
-                state.lessor.has_lease,
-            )
+            apply_txn(state, make_txn(put_op(b"a"), put_op(b"k", ignore_lease=True)))
         except errors.EtcdError:
             assert state.store.get(b"a") is None, "rejected transaction was partly applied"
         assert not state.store.in_write_txn
@@ -361,7 +345,7 @@ def overwrite_and_finish_response(store: Store, result: bytes | DeferredResponse
     assert isinstance(result, DeferredResponse)
     assert result.snapshot.rev == store.rev
     write = store.begin_write()
-    write.delete_range(b"\0", b"\0")
+    delete_range(write, b"\0", b"\0")
     write.put(b"k0001", b"late", LeaseID(0))
     write.end()
     while True:
@@ -396,7 +380,7 @@ def test_deferred_response_reflects_state_at_each_op(state: StoreFixture) -> Non
             )
         ),
     )
-    result = execute_write_txn(store, from_message(request), state.lessor.has_lease)
+    result = apply_txn(state, request)
     response = overwrite_and_finish_response(store, result)
     first, _, second, inner = response.responses
     assert [kv.value for kv in first.response_range.kvs] == [b"old"] * 3
@@ -409,9 +393,8 @@ def test_deferred_response_reflects_state_at_each_op(state: StoreFixture) -> Non
 
 
 def test_reads_of_many_large_values_are_deferred_for_every_op_type(state: StoreFixture) -> None:
-    """No single operation reads enough data to be deferred, but together they exceed the limit."""
     store = state.store
-    value = bytes(MAX_READ_BYTES // 4)
+    value = bytes(BYTES_PER_STEP)
     for number in range(10):
         store.put(b"k%d" % number, value, LeaseID(0))
     keys = [b"k%d" % number for number in range(10)]
@@ -425,35 +408,10 @@ def test_reads_of_many_large_values_are_deferred_for_every_op_type(state: StoreF
         expected = run_txn(
             build_model_from_store(store, [b"a", b"b", *keys]), request, lambda lease: True
         )
-        result = execute_write_txn(store, from_message(request), state.lessor.has_lease)
+        result = apply_txn(state, request)
         assert overwrite_and_finish_response(store, result) == expected
         for key in keys:
             store.put(key, value, LeaseID(0))
-
-
-@pytest.mark.interpreted_only
-def test_number_of_immediate_range_lookups_is_bounded(
-    state: StoreFixture, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """The number of lookups stays bounded, no matter how many range operations a transaction has or
-    how many keys they cover."""
-    for number in range(KEYS_PER_STEP):
-        state.store.put(b"k%04d" % number, b"", LeaseID(0))
-    lookups: list[bytes] = []
-    original = state.store.index.estimate_keys_to_scan
-
-    def record_lookup(key: bytes, end: bytes) -> int:
-        lookups.append(key)
-        return original(key, end)
-
-    monkeypatch.setattr(state.store.index, "estimate_keys_to_scan", record_lookup)
-    for op in (range_op(b"k", b"l"), range_op(b"k", b"l", count_only=True), range_op(b"x", b"y")):
-        lookups.clear()
-        result = execute_write_txn(
-            state.store, from_message(make_txn(put_op(b"a"), *[op] * 2000)), state.lessor.has_lease
-        )
-        assert isinstance(result, DeferredResponse)
-        assert len(lookups) < KEYS_PER_STEP
 
 
 def build_model_from_store(store: Store, keys: Iterable[bytes]) -> KVModel:
@@ -472,9 +430,6 @@ def test_ranges_are_skipped_when_no_response_is_needed(
     loads: list[object] = []
     monkeypatch.setattr(state.backend, "get_revisions", loads.append)
     request = make_txn(range_op(b"k", b"l"), put_op(b"a"))
-    steps = from_message(request)
-    assert (
-        execute_write_txn(state.store, steps, state.lessor.has_lease, needs_response=False) == b""
-    )
+    assert apply_txn(state, request, needs_response=False) == b""
     assert not loads
     assert state.store.get(b"a") is not None

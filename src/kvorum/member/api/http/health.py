@@ -158,7 +158,7 @@ class HealthCheckHandler:
         if (refusal := self._server.health.rejection_error) is not None:
             raise HealthCheckError(refusal.message)
         try:
-            self._server.state.store.range_kvs(FIRST_KEY, b"", limit=1)
+            self._server.state.store.get(FIRST_KEY)
         except (EtcdError, CorruptRecordError) as error:
             raise HealthCheckError(str(error)) from error
 

@@ -11,18 +11,23 @@ from kvorum.common import errors, failpoint
 from kvorum.common.errors import EtcdError
 from kvorum.common.fair_queue import identify_client
 from kvorum.common.request_error_log import log_request_error
-from kvorum.common.types import LeaseID, Revision
+from kvorum.common.types import Revision
 from kvorum.http2.server import ServerCall
 from kvorum.http2.server.memory_budget import GUARANTEED_BYTES
-from kvorum.member.api.rpc.large_delete_queue import LARGE_DELETE_MIN_KEYS, LargeDeleteQueue
 from kvorum.member.api.rpc.unary import expect_single_request
 from kvorum.member.api.time_slice_scheduler import FairScheduler
 from kvorum.member.backend import CorruptRecordError
 from kvorum.member.ipc.sidecar_messages import LARGE_MESSAGE_BYTES
+from kvorum.member.mvcc.index.key_index import live_revisions
 from kvorum.member.mvcc.kv_codec import decode_key
-from kvorum.member.mvcc.store_reader import MAX_READ_BYTES, ReadTooLargeError, StoreSnapshot
+from kvorum.member.mvcc.store_reader import StoreSnapshot
 from kvorum.member.server.consensus.linearizable_reads import ReadHandler
-from kvorum.member.server.consensus.proposer import Caller, abort_with_internal_error, send_error
+from kvorum.member.server.consensus.proposer import (
+    Caller,
+    Proposer,
+    abort_with_internal_error,
+    send_error,
+)
 from kvorum.member.server.kv.latency_metrics import (
     NESTED_RANGE_WAIT,
     ReadLatencyRecorder,
@@ -30,29 +35,24 @@ from kvorum.member.server.kv.latency_metrics import (
 )
 from kvorum.member.server.kv.quota import compute_quota_cost
 from kvorum.member.server.kv.range_requests import (
-    KEYS_PER_STEP,
     MORE_FIELD,
     ReadSteps,
     encode_kvs,
-    execute_range,
-    execute_range_in_steps,
+    execute_get,
     has_default_order,
     has_revision_filters,
-    is_large_range,
+    is_simple_get,
     read_first_kvs,
+    read_range,
 )
 from kvorum.member.server.kv.request_limits import (
-    MAX_KEYS_PER_LEASE,
-    MAX_PROCESSED_BYTES,
-    MIN_RANGE_COST_KEYS,
     RangeStreamFiltersUnsupportedError,
     RangeStreamSortUnsupportedError,
-    TooManyLeaseKeysError,
 )
 from kvorum.member.server.kv.request_types import DeleteOp, KvRequest, PutOp, RangeOp
 from kvorum.member.server.kv.txn import execute_read_txn
+from kvorum.member.server.kv.txn_compares import MeteredReader, has_stored_input
 from kvorum.member.server.kv.validate import (
-    check_cost_limits,
     validate_range_request,
     validate_request,
 )
@@ -61,9 +61,6 @@ from kvorum.pb import etcdserverpb as pb
 from kvorum.pb.varint import encode_varint
 from kvorum.pb.wire_encoding import encode_delimited, encode_delimited_header, encode_int64_field
 
-KEY_COST_BYTES: Final = 1024
-"""Each key that a write has to visit counts as this many bytes of its request. So a connection has
-at most 8,192 such keys (about 25 ms) and one more request in the log ahead of other clients."""
 FIRST_CHUNK_PAIRS: Final = 10
 """Number of pairs in the first chunk of a RangeStream. The size of later chunks grows towards
 ``--max-request-bytes``."""
@@ -87,6 +84,10 @@ def _fits_memory_budget(caller: Caller, size: int) -> bool:
     )
 
 
+def _read_range_at_revision(request: pb.RangeRequest, snapshot: StoreSnapshot) -> ReadSteps:
+    return read_range(snapshot.at_revision(request.revision), request)
+
+
 def _retry_after_repair(
     server: Server, corruption: CorruptRecordError, call: ServerCall, retry: Callable[[], None]
 ) -> None:
@@ -104,7 +105,6 @@ class KVService:
     def __init__(self, server: Server) -> None:
         self._server = server
         self._store = server.state.store
-        self._lessor = server.state.lessor
         self._header = server.state.header
         self._quota = server.state.quota
         self._no_space = server.maintenance.no_space
@@ -115,11 +115,11 @@ class KVService:
         self._slow_threshold = self._slow_requests.threshold
         self.read_latency = ReadLatencyRecorder(server.telemetry.server)
         self.scheduler = FairScheduler(server.loop)
-        self._large_deletes = LargeDeleteQueue(self._store, self._proposer, server.loop)
         self._chunked_reads = server.state.chunked_reads
         self._auth = server.state.auth
         self._authenticator = server.authn.authenticator
         self._max_txn_ops = server.config.max_txn_ops
+        self._max_txn_read_bytes = server.config.max_txn_read_bytes
         self._sampler = server.reporter.calls
 
     def range(self, call: ServerCall, request: pb.RangeRequest, message: bytes) -> None:
@@ -151,68 +151,48 @@ class KVService:
     def serve_range(self, request: pb.RangeRequest, call: Caller, waited: float) -> None:
         """Respond to a range request. The caller's permission has already been checked, and the
         state is up to date."""
-        store = self._store
-        end = request.range_end
-        latency = self.read_latency
-        started_at = latency.start_range_timer(end)
-        if not (end and is_large_range(store, request)):
+        is_get = is_simple_get(request)
+        started_at = self.read_latency.start_range_timer(is_get=is_get)
+        if is_get:
             try:
-                message = execute_range(store, request, self._header.encode(store.rev))
+                message = execute_get(self._store, request, self._header.encode(self._store.rev))
             except EtcdError as error:
-                latency.record_failure(started_at, waited)
+                self.read_latency.record_failure(started_at, waited)
                 send_error(call, error)
                 return
-            # The size of the values is known only while reading. Nothing has been sent yet, so
-            # start over with a chunked read, which also waits for corrupt records to be repaired.
-            except (ReadTooLargeError, CorruptRecordError):
-                self._serve_chunked_range(request, call, started_at or perf_counter(), waited)
-                return
-            if _fits_memory_budget(call, len(message)):
+            except CorruptRecordError:
+                message = b""
+            # Otherwise, the general path waits for the repair, or for memory.
+            if message and _fits_memory_budget(call, len(message)):
                 call.reply(message)
-                seconds = latency.record_success(started_at, end, waited)
-                if seconds > self._slow_threshold:
-                    self._slow_requests.record_slow_request(
-                        call, seconds, request, message, waited=waited
-                    )
-                if len(message) >= LARGE_MESSAGE_BYTES:
-                    self._sampler.record_large_message(
-                        call, "/etcdserverpb.KV/Range", request.key, len(message)
-                    )
+                self._on_range_done(request, call, started_at, waited, True, message)
                 return
-        self._serve_chunked_range(request, call, started_at or perf_counter(), waited)
-
-    def _serve_chunked_range(
-        self, request: pb.RangeRequest, call: Caller, started_at: float, waited: float
-    ) -> None:
-        def on_done(response: ResponseOrSize) -> None:
-            if not response:
-                self.read_latency.record_failure(started_at, waited)
-                return
-            seconds = self.read_latency.record_success(
-                started_at, request.range_end or b"\0", waited
-            )
-            if seconds > self._slow_threshold:
-                self._slow_requests.record_slow_request(
-                    call, seconds, request, response, waited=waited
-                )
-            size = response if isinstance(response, int) else len(response)
-            if size >= LARGE_MESSAGE_BYTES:
-                self._sampler.record_large_message(
-                    call, "/etcdserverpb.KV/Range", request.key, size
-                )
-
         self._chunked_reads.submit_read(
-            call, lambda snapshot: self._scan_range(request, snapshot), on_done=on_done
+            call,
+            partial(_read_range_at_revision, request),
+            on_done=partial(
+                self._on_range_done, request, call, started_at or perf_counter(), waited, False
+            ),
         )
 
-    def _scan_range(self, request: pb.RangeRequest, snapshot: StoreSnapshot) -> ReadSteps:
-        store = self._store
-        if request.revision > 0:
-            snapshot = store.snapshot(request.revision)
-        # Pages are cached at any revision, but a larger read would displace everything else.
-        is_page = 0 < request.limit <= KEYS_PER_STEP and has_default_order(request)
-        load = store.backend.get_revisions if is_page else store.backend.get_revisions_uncached
-        return execute_range_in_steps(snapshot, request, load, store.max_record_size)
+    def _on_range_done(
+        self,
+        request: pb.RangeRequest,
+        call: Caller,
+        started_at: float,
+        waited: float,
+        is_get: bool,
+        response: ResponseOrSize,
+    ) -> None:
+        if not response:
+            self.read_latency.record_failure(started_at, waited)
+            return
+        seconds = self.read_latency.record_success(started_at, waited, is_get=is_get)
+        if seconds > self._slow_threshold:
+            self._slow_requests.record_slow_request(call, seconds, request, response, waited=waited)
+        size = response if isinstance(response, int) else len(response)
+        if size >= LARGE_MESSAGE_BYTES:
+            self._sampler.record_large_message(call, "/etcdserverpb.KV/Range", request.key, size)
 
     def put(self, call: ServerCall, request: KvRequest, message: bytes) -> None:
         if not self._admit(call, request, "/etcdserverpb.KV/Put"):
@@ -246,7 +226,7 @@ class KVService:
         return True
 
     def _authorize_and_execute(self, kind: str, request: KvRequest, call: ServerCall) -> None:
-        """Call `_check_limits_and_execute` if the caller has permission. Its errors and delays
+        """Call `_execute` if the caller has permission. Its errors and delays
         depend on the stored keys, so an unauthorized caller could discover key names by bisection.
         """
         try:
@@ -257,7 +237,7 @@ class KVService:
             # Another member may have just granted the permission.
             self._reads.read(partial(self._retry_authorization, kind), request, call)
         else:
-            self._check_limits_and_execute(kind, request, call)
+            self._execute(kind, request, call)
 
     def _retry_authorization(self, kind: str, request: KvRequest, call: ServerCall) -> None:
         if call.done:
@@ -265,68 +245,21 @@ class KVService:
         try:
             self._authenticator.check_permission(kind, request, call)
             call.principal = self._authenticator.identify_caller(call)
-            self._check_limits_and_execute(kind, request, call)
+            self._execute(kind, request, call)
         except EtcdError as error:
             send_error(call, error)
 
-    def _check_limits_and_execute(self, kind: str, request: KvRequest, call: ServerCall) -> None:
-        """Check the limits of a put, delete or transaction against the stored keys, and run it."""
-        key_count = check_cost_limits(request, self._store)
-        for step in request.steps:
-            if isinstance(step, PutOp) and step.lease:
-                self.check_lease_capacity(step.lease, step.key)
-            if isinstance(step, PutOp) and step.ignore_value:
-                call.reserve_memory(self._store.get_record_size(step.key))
-        if not request.is_read_only():
-            self._charge_for_value_reads(call, request)
-            if key_count < LARGE_DELETE_MIN_KEYS:
-                self._propose(kind, request, call, key_count)
+    def _execute(self, kind: str, request: KvRequest, call: ServerCall) -> None:
+        if request.is_read_only():
+            if request.is_serializable():
+                self._run_read_only_txn(request, call)
             else:
-                propose = partial(self._propose_large_delete, kind, request, call)
-                self._large_deletes.submit(call, request, propose, key_count * KEY_COST_BYTES)
-            return
-        call.charge_extra_cost(key_count * KEY_COST_BYTES)
-        if request.is_serializable():
-            self._run_read_only_txn(request, call)
+                self._reads.read(self._run_read_only_txn, request, call)
+        elif has_stored_input(request):
+            check = _ReadCostCheck(self._proposer, kind, request, call, self._max_txn_read_bytes)
+            self._chunked_reads.submit_read(check, check.read_input)
         else:
-            self._reads.read(self._run_read_only_txn, request, call)
-
-    def _propose(self, kind: str, request: KvRequest, call: ServerCall, key_count: int) -> None:
-        """Propose a write that visits this many keys."""
-        call.charge_extra_cost(key_count * KEY_COST_BYTES)
-        self._proposer.propose(kind, request, call)
-
-    def _propose_large_delete(self, kind: str, request: KvRequest, call: ServerCall) -> None:
-        # The ranges may have grown while the request waited.
-        self._propose(kind, request, call, check_cost_limits(request, self._store))
-
-    def _charge_for_value_reads(self, call: ServerCall, request: KvRequest) -> None:
-        """Charge a write for the large values that it reads while all later entries wait."""
-        store = self._store
-        if store.max_record_size <= GUARANTEED_BYTES:
-            return
-        size = 0
-        for step in request.steps:
-            if isinstance(step, PutOp) and (step.prev_kv or step.ignore_value):
-                size += store.get_record_size(step.key)
-            elif isinstance(step, RangeOp) or (isinstance(step, DeleteOp) and step.prev_kv):
-                if not step.range_end:
-                    size += store.get_record_size(step.key)
-                else:
-                    is_empty = not store.index.estimate_keys_to_scan(step.key, step.range_end)
-                    size += (
-                        MIN_RANGE_COST_KEYS * KEY_COST_BYTES if is_empty else store.max_record_size
-                    )
-            if size >= MAX_READ_BYTES:  # the rest is read later
-                break
-        call.charge_extra_cost(size)
-
-    def check_lease_capacity(self, lease: int, key: bytes) -> None:
-        """Raise `TooManyLeaseKeysError` if attaching this key would exceed the lease's limits."""
-        if not self._lessor.can_attach(
-            LeaseID(lease), key, MAX_KEYS_PER_LEASE, MAX_PROCESSED_BYTES
-        ):
-            raise TooManyLeaseKeysError
+            self._proposer.propose(kind, request, call)
 
     def _run_read_only_txn(self, request: KvRequest, call: ServerCall) -> None:
         if call.done:
@@ -335,24 +268,16 @@ class KVService:
         try:
             if self._auth.enabled:
                 self._authenticator.check_read_permission("txn", request, call)
-            body = execute_read_txn(self._store, request, call)
         except EtcdError as error:
             send_error(call, error)
             on_done(b"")
-        except CorruptRecordError as corruption:
-            on_done(b"")
-            _retry_after_repair(
-                self._server, corruption, call, partial(self._run_read_only_txn, request, call)
-            )
-        else:
-            if isinstance(body, bytes):
-                message = self._header.encode(self._store.rev) + body
-                call.reply(message)
-                on_done(message)
-            else:
-                self._chunked_reads.submit_deferred_response(
-                    call, body, was_applied=False, on_done=on_done
-                )
+            return
+        store, max_bytes = self._store, self._max_txn_read_bytes
+        self._chunked_reads.submit_read(
+            call,
+            lambda snapshot: execute_read_txn(store, snapshot, request, max_bytes),
+            on_done=on_done,
+        )
 
     def compact(self, call: ServerCall, request: pb.CompactionRequest, message: bytes) -> None:
         caller = _PhysicalCompactionCaller(call, self._server) if request.physical else call
@@ -374,6 +299,41 @@ class KVService:
             stream.start()
         else:
             self._reads.read(lambda _request, _caller: stream.start(), request, call)
+
+
+class _ReadCostCheck:
+    """Reads what a write will read when it is applied, and proposes it if that is within
+    ``--max-txn-read-bytes``. Once it is in the log, every member must do that work while all later
+    writes wait."""
+
+    def __init__(
+        self, proposer: Proposer, kind: str, request: KvRequest, call: ServerCall, max_bytes: int
+    ) -> None:
+        self.conn = identify_client(call)
+        self._proposer = proposer
+        self._kind = kind
+        self._request = request
+        self._call = call
+        self._max_bytes = max_bytes
+        self._read_bytes = 0
+
+    @property
+    def done(self) -> bool:
+        return self._call.done
+
+    def read_input(self, snapshot: StoreSnapshot) -> ReadSteps:
+        reader = MeteredReader(snapshot, self._max_bytes)
+        yield from reader.read_all_input(self._request)
+        self._read_bytes = reader.read_bytes
+        return []
+
+    def reply(self, message: bytes) -> None:
+        # So that one connection cannot put many such writes ahead of everybody else's.
+        self._call.charge_extra_cost(self._read_bytes)
+        self._proposer.propose(self._kind, self._request, self._call)
+
+    def fail(self, code: int, message: str) -> None:
+        self._call.fail(code, message)
 
 
 class _PhysicalCompactionCaller:
@@ -494,16 +454,11 @@ class _RangeStream:
         request = self._request
         latency, started_at = self._service.read_latency, perf_counter()
         try:
-            kvs, more = read_first_kvs(self._store, request)
-        # The values are larger than those from which the number of pairs was estimated.
-        except ReadTooLargeError:
-            # This terminates, because a single pair is read whatever its size.
-            request.limit = max(1, request.limit // 4)
-            return False
+            kvs, more = read_first_kvs(self._store.snapshot(request.revision), request)
         except EtcdError:
             latency.record_failure(started_at, NESTED_RANGE_WAIT)
             raise
-        latency.record_success(started_at, request.range_end, NESTED_RANGE_WAIT)
+        latency.record_success(started_at, NESTED_RANGE_WAIT, is_get=False)
         self._chunk_size = sum(map(len, kvs))
         if not self._call.can_write(self._chunk_size):
             return False
@@ -521,13 +476,15 @@ class _RangeStream:
         size = sum(1 + len(encode_varint(len(kv))) + len(kv) for kv in kvs)
         prefix = encode_delimited_header(1, len(header) + size + len(trailer))
         self._call.send(encode_kvs(kvs, before=prefix + header, after=trailer))
-        request.limit = min(self._compute_next_limit(size), self._max_pairs - self._sent_pairs)
+        request.limit = min(
+            self._compute_next_limit(len(kvs), size), self._max_pairs - self._sent_pairs
+        )
         return is_last
 
-    def _compute_next_limit(self, size: int) -> int:
+    def _compute_next_limit(self, limit: int, size: int) -> int:
         """Return the number of pairs for the next chunk. It is doubled or halved if the last chunk
         was much smaller or larger than the target size."""
-        limit, target_bytes = self._request.limit, self._server.config.max_request_bytes
+        target_bytes = self._server.config.max_request_bytes
         if size < target_bytes // 2:
             return limit * 2
         return max(1, limit // 2) if size > target_bytes * 2 else limit
@@ -539,5 +496,10 @@ class _RangeStream:
             return header, encode_int64_field(4, count)
         # The limit excludes the remaining pairs, but the count includes them.
         request = self._request
-        count += self._store.count(request.key, request.range_end, request.revision).count
+        snapshot = self._store.snapshot(request.revision)
+        rest = snapshot.get_known_count(request.key, request.range_end)
+        if rest is None:
+            batches = snapshot.iter_entry_batches(request.key, request.range_end)
+            rest = sum(map(len, map(live_revisions, batches)))
+        count += rest
         return header, MORE_FIELD + encode_int64_field(4, count)

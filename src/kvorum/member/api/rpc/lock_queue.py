@@ -74,12 +74,6 @@ class LockQueueManager:
         # As in etcd's client, so that acquiring a free lock takes only one request.
         request.success.append(get_owner)
         request.failure.append(get_owner)
-        try:
-            self._kv.check_lease_capacity(lease, key)
-        except EtcdError:
-            # Only a caller with permission may learn that the lease is full.
-            self._server.authn.authenticator.check_permission("txn", from_message(request), call)
-            raise
 
         def undo_enqueue(message: bytes) -> None:
             if pb.TxnResponse.FromString(message).succeeded:

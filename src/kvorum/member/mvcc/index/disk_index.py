@@ -76,8 +76,6 @@ MAX_ROWS_PER_FENCE: Final = 128
 """If there are more rows than this between two fences, new fences are added."""
 MAX_DIRECT_COUNT: Final = 64
 """Up to this many keys are counted one by one."""
-MAX_DELETED_COUNT: Final = 1001
-"""The maximum number of deleted keys that are counted in a range."""
 RANK_CACHE_SIZE: Final = 1000
 """How many key ranks are cached, for repeated counts of the same ranges."""
 KEYS_PER_TXN: Final = 5000
@@ -100,7 +98,7 @@ _CHECKPOINT_KEY: Final = b"state"
 _PENDING_CHECKPOINT_KEY: Final = b"begun"
 _FLUSH_PROGRESS_KEY: Final = b"parts"
 _DATABASE_ID_KEY: Final = b"owner"
-_checkpoint_struct: Final = Struct(">BQQI")
+_checkpoint_struct: Final = Struct(">BQ8xI")  # eight bytes are no longer used
 _FORMAT_VERSION: Final = 2
 _fence_struct: Final = Struct(">QQ")
 _get_key: Final = itemgetter(0)
@@ -117,14 +115,12 @@ class IndexCoverageCheckpoint(NamedTuple):
 
     ``last_rev`` is the last revision in it, and ``crc`` is the checksum of its record, which shows
     whether the index matches the database. ``main`` is the store's revision at that time.
-    ``max_record_size`` is the size of the largest record in bytes. ``database_id`` is the ID of the
-    database (see ``database_index_pairing.py``).
+    ``database_id`` is the ID of the database (see ``database_index_pairing.py``).
     """
 
     last_rev: RevKey
     crc: int
     main: int
-    max_record_size: int
     database_id: bytes = NO_DATABASE_ID
 
 
@@ -142,6 +138,14 @@ class DiskIndex:
         self._rank_cache: dict[bytes, int] = {}  # maps a key to the number of live keys below it
         self.live_count = self._live.row_count()
         """The number of live keys, except long ones."""
+        self._last_rev = b""
+
+    def has_deletes_since(self, bound: bytes) -> bool:
+        """Whether the file may contain keys that were deleted at or after a revision."""
+        if self._has_deleted and not self._last_rev:
+            checkpoints = self.read_checkpoints()
+            self._last_rev = checkpoints[-1].last_rev if checkpoints else b"\xff"
+        return self._has_deleted and self._last_rev >= bound
 
     def find_entry(self, key: bytes) -> KeyIndex | None:
         """Return the entry of a key."""
@@ -165,10 +169,6 @@ class DiskIndex:
         if reverse:
             return [table.read_last_rows(start, end, size) for table in tables]
         return [table.read_rows(start, end, size) for table in tables]
-
-    def count_deleted(self, start: bytes, end: bytes | None) -> int:
-        """Return the number of deleted keys in a range, up to `MAX_DELETED_COUNT`."""
-        return self._dead.count(start, end, MAX_DELETED_COUNT) if self._has_deleted else 0
 
     def count(self, start: bytes, end: bytes | None) -> int:
         """Return the number of live keys in a range."""
@@ -257,17 +257,13 @@ class DiskIndex:
 
 
 def _decode_checkpoint(value: bytes, database_id: bytes) -> IndexCoverageCheckpoint:
-    _, main, max_record_size, crc = _checkpoint_struct.unpack_from(value)
-    return IndexCoverageCheckpoint(
-        RevKey(value[_checkpoint_struct.size :]), crc, main, max_record_size, database_id
-    )
+    _, main, crc = _checkpoint_struct.unpack_from(value)
+    return IndexCoverageCheckpoint(RevKey(value[_checkpoint_struct.size :]), crc, main, database_id)
 
 
 def _encode_checkpoint(checkpoint: IndexCoverageCheckpoint) -> bytes:
     return (
-        _checkpoint_struct.pack(
-            _FORMAT_VERSION, checkpoint.main, checkpoint.max_record_size, checkpoint.crc
-        )
+        _checkpoint_struct.pack(_FORMAT_VERSION, checkpoint.main, checkpoint.crc)
         + checkpoint.last_rev
     )
 

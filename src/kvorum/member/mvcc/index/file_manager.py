@@ -191,7 +191,6 @@ class IndexFileManager:
                 )
             ):
                 store.index = LayeredIndex(disk, partial_flush_rev=checkpoints[-1].last_rev)
-                store.max_record_size = checkpoints[0].max_record_size
                 return checkpoints[0].last_rev
             lg.warn("the index does not belong to the database", path=str(self._file.path))
             self._discard_index()
@@ -213,7 +212,6 @@ class IndexFileManager:
     def _discard_index(self) -> None:
         self._file.remove()
         self._store.index = LayeredIndex()
-        self._store.max_record_size = 0
 
     def _replay_records_after(self, last: bytes, finished_rev: int, scheduled_rev: int) -> None:
         """Read the records after the revision `last`. Raises CorruptDatabaseError if some are
@@ -223,15 +221,13 @@ class IndexFileManager:
         with _gc_disabled():
             while chunk := take_size_limited_chunk(records, _RECORDS_PER_CHUNK):
                 count += len(chunk)
-                store.max_record_size = max(
-                    store.max_record_size, store.index.replay_records(chunk, verify=bool(last))
-                )
+                store.index.replay_records(chunk, verify=bool(last))
                 if store.index.unflushed_changes >= REBUILD_FLUSH_CHANGES:
                     rev, record = chunk[-1]
                     # This also covers everything that compactions have deleted until now.
                     main = max(main_revision(rev), finished_rev)
                     checkpoint = IndexCoverageCheckpoint(
-                        RevKey(rev), _crc32c(record), main, store.max_record_size, self._database_id
+                        RevKey(rev), _crc32c(record), main, self._database_id
                     )
                     self._flush_blocking(checkpoint)
                     self._log_rebuild_progress(main_revision(rev))
@@ -255,9 +251,12 @@ class IndexFileManager:
 
     def _flush_blocking(self, checkpoint: IndexCoverageCheckpoint) -> None:
         index = self._store.index
-        memtable = index.freeze_memtable()
-        self._write_memtable(memtable, checkpoint, paced=False)
-        index.finish_flush(DiskIndex(self._file.refresh_view()))
+        layers = index.begin_flush()
+        while layers:
+            memtable = layers.pop(0).to_memtable()
+            covered = self._checkpoint_after(memtable) if layers else checkpoint
+            self._write_memtable(memtable, covered, paced=False)
+            index.finish_flush(memtable, DiskIndex(self._file.refresh_view()))
 
     async def flush(self) -> None:
         """Write the current content of the index, and wait until it is on disk.
@@ -269,17 +268,30 @@ class IndexFileManager:
     async def _flush(self) -> None:
         async with self._file.lock:
             index = self._store.index
+            while self._store.in_write_txn:
+                await self._backend.commit()  # which waits for the end of the transaction
             if not index.unflushed_changes:
                 return
             checkpoint = self._current_checkpoint()
-            memtable = index.freeze_memtable()
+            layers = index.begin_flush()
             await self._backend.commit()
-            await self._file.run_in_thread(
-                partial(self._write_memtable, memtable, checkpoint, paced=True)
-            )
-            assert index is self._store.index, "the index was replaced while it was written"
-            index.finish_flush(DiskIndex(self._file.refresh_view()))
-            await self._free_memtable(memtable)
+            while layers:
+                memtable = await self._file.run_in_thread(layers.pop(0).to_memtable)
+                covered = self._checkpoint_after(memtable) if layers else checkpoint
+                await self._file.run_in_thread(
+                    partial(self._write_memtable, memtable, covered, paced=True)
+                )
+                assert index is self._store.index, "the index was replaced while it was written"
+                index.finish_flush(memtable, DiskIndex(self._file.refresh_view()))
+                await self._free_memtable(memtable)
+
+    def _checkpoint_after(self, memtable: Memtable) -> IndexCoverageCheckpoint:
+        """Return what the file covers with a layer that may end in the middle of a revision."""
+        last = memtable.last_rev
+        record = self._backend.get_revision(last) or b""
+        return IndexCoverageCheckpoint(
+            last, _crc32c(record), main_revision(last) - 1, self._database_id
+        )
 
     def _current_checkpoint(self) -> IndexCoverageCheckpoint:
         """Return what the index currently covers."""
@@ -287,9 +299,7 @@ class IndexFileManager:
         assert not store.in_write_txn, "a transaction is open"
         last = RevKey(self._backend.get_last_revision() or b"")
         record = self._backend.get_revision(last) or b""
-        return IndexCoverageCheckpoint(
-            last, _crc32c(record), store.rev, store.max_record_size, self._database_id
-        )
+        return IndexCoverageCheckpoint(last, _crc32c(record), store.rev, self._database_id)
 
     def _write_memtable(
         self, memtable: Memtable, checkpoint: IndexCoverageCheckpoint, *, paced: bool

@@ -56,6 +56,7 @@ _unpack_header: Final = cast(Callable[[bytes], tuple[Any, ...]], _header_struct.
 assert _header_struct.size == HEADER_BYTES
 _pack_counters: Final = cast(Callable[[int, int, int], bytes], Struct(">QQQ").pack)
 _TOMBSTONE_COUNTERS: Final = [_pack_counters(0, 0, depth) for depth in range(256)]
+_CREATE_REV_OFFSET: Final = REV_KEY_LEN + 1
 _DEPTH_OFFSET: Final = HEADER_BYTES - 8
 
 
@@ -99,15 +100,15 @@ def entry_after_delete(previous: KeyIndex, tombstone: RevKey) -> KeyIndex:
     )
     # A tombstone has the same bytes as the start of an entry: the revision, and the mark as the
     # kind.
-    return tombstone + encode_tombstone_suffix(previous)
+    return tombstone + _encode_tombstone_suffix(previous)
 
 
-def encode_tombstone_suffix(previous: KeyIndex) -> bytes:
+def _encode_tombstone_suffix(previous: KeyIndex) -> bytes:
     """Return what follows the tombstone in the entry of a key after a delete."""
     if len(previous) == REV_KEY_LEN:
         return _TOMBSTONE_COUNTERS[1]
     # Compiled, this is several times as fast as `_unpack_header`, and one request can delete
-    # 100,000 keys.
+    # millions of keys.
     depth = 0
     for offset in range(_DEPTH_OFFSET, HEADER_BYTES):
         depth = depth * 256 + previous[offset]
@@ -143,6 +144,19 @@ def with_create_rev_and_version(entry: KeyIndex, create_rev: int, version: int) 
     return header + entry[HEADER_BYTES:]
 
 
+def entry_create_rev(entry: KeyIndex) -> int:
+    """Return the create revision of a live key."""
+    offset = 0 if len(entry) == REV_KEY_LEN else _CREATE_REV_OFFSET
+    return int.from_bytes(entry[offset : offset + 8], "big")
+
+
+def entry_version(entry: KeyIndex) -> int:
+    """Return the version of a live key."""
+    if len(entry) == REV_KEY_LEN:
+        return 1
+    return int.from_bytes(entry[_DEPTH_OFFSET - 8 : _DEPTH_OFFSET], "big")
+
+
 def is_deleted_entry(entry: KeyIndex) -> bool:
     """Whether the key is deleted."""
     return len(entry) > REV_KEY_LEN and entry[REV_KEY_LEN] == _TOMBSTONE_BYTE
@@ -174,12 +188,17 @@ def live_revisions(entries: list[KeyIndex]) -> list[RevKey]:
     ]
 
 
-def revision_as_of(
-    entry: KeyIndex, bound: bytes, find_previous: PreviousEntryLookup
-) -> RevKey | None:
-    """Return the revision that a key had just before `bound`.
+def live_entries(entries: list[KeyIndex]) -> list[KeyIndex]:
+    """Return the entries of the keys that are not deleted."""
+    return [entry for entry in entries if not is_deleted_entry(entry)]
 
-    `entry` is the current entry of the key. Returns None if the key did not exist then.
+
+def entry_as_of(
+    entry: KeyIndex, bound: bytes, find_previous: PreviousEntryLookup
+) -> KeyIndex | None:
+    """Return the entry that a key had just before `bound`, which may be that of a delete.
+
+    `entry` is the current entry of the key. Returns None if the key had not been written by then.
     """
     while entry >= bound:
         if len(entry) == REV_KEY_LEN:
@@ -197,4 +216,4 @@ def revision_as_of(
             f"{previous[:SKIP_LINK_BYTES].hex()} is not before {entry[:SKIP_LINK_BYTES].hex()}"
         )
         entry = previous
-    return None if is_deleted_entry(entry) else entry_revision(entry)
+    return entry

@@ -1,10 +1,10 @@
 """The index: the revisions of each key, in key order.
 
 Most of it is in a file (``disk_index.py``), so that a member starts quickly, however many keys it
-has. Newer changes are in memtables. Each layer takes precedence over those below it:
+has. Newer changes are in memory. Each layer takes precedence over those below it:
 
-- active: changes since the last flush started
-- frozen: changes that are being flushed; otherwise empty
+- active: the newest changes
+- frozen: layers that are being flushed or wait for it; usually none
 - long keys: keys that are too long for the file, which always stay in memory
 - disk: the file after the last flush; None if nothing has been flushed yet
 
@@ -15,13 +15,12 @@ zero byte, it contains all keys from ``key`` on.
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
-from collections.abc import Iterable, Iterator, Sequence
-from itertools import chain, islice
-from typing import Any, Final
+from collections.abc import Iterable, Iterator
+from itertools import chain, compress, islice
+from typing import Final
 
 from kvorum.common.types import KeyValuePair, RevKey
 from kvorum.member.backend import LMDB_MAX_KEY_BYTES, KeyValueColumns
-from kvorum.member.mvcc.index.delete_plan import RangeDeleteBatch, RangeDeletePlan
 from kvorum.member.mvcc.index.disk_index import DiskIndex
 from kvorum.member.mvcc.index.key_index import (
     KIND_LEASED,
@@ -30,15 +29,14 @@ from kvorum.member.mvcc.index.key_index import (
     PreviousEntryLookup,
     entry_after_delete,
     entry_after_put,
+    entry_as_of,
     entry_revision,
     has_lease,
     is_deleted_entry,
-    live_revisions,
     new_entry,
-    revision_as_of,
     with_create_rev_and_version,
 )
-from kvorum.member.mvcc.index.memtable import Memtable
+from kvorum.member.mvcc.index.memtable import IndexLayer, Memtable, TombstoneRun
 from kvorum.member.mvcc.index.sorted_set import add_sorted_keys
 from kvorum.member.mvcc.kv_codec import decode_create_rev_and_version, decode_key, decode_lease_id
 from kvorum.member.mvcc.revision import (
@@ -49,14 +47,17 @@ from kvorum.member.mvcc.revision import (
     rev_lower_bound,
 )
 
-DeletedKey = tuple[RevKey, bytes, bytes, RevKey]
-"""A deleted key: the tombstone, the key, the record, and the previous live revision."""
+LiveKeys = tuple[list[bytes], list[KeyIndex]]
+"""Live keys in ascending order, and their current index entries."""
 IndexPage = tuple[list[bytes], list[KeyIndex], bytes | None]
 """Consecutive keys of a range, their index entries, and where to continue (None: at the end)."""
 OPEN_RANGE_END: Final = b"\x00"
 KEYS_PER_PAGE: Final = 1000
 """How many keys to read at a time if it is unknown how many are needed."""
-_NO_LIMIT: Final = 1 << 62
+_MISSING_ENTRY: Final = new_entry(RevKey(bytes(REV_KEY_LEN)), TOMBSTONE_MARK, 0, 0)
+KEYS_PER_RUN: Final = 15_000
+"""The size of a `TombstoneRun`. Each is written to the file separately, which bounds the memory of
+a flush."""
 
 
 class IndexMismatchError(Exception):
@@ -80,25 +81,24 @@ class LayeredIndex:
         self.disk = disk
         self._partial_flush_rev = partial_flush_rev
         self._active = Memtable()
-        self._frozen = Memtable()
+        self._frozen: list[IndexLayer] = []  # the oldest first
+        self._waiting_changes = 0  # in frozen layers that are not being flushed yet
         self._long_keys = Memtable()
-        self._delete_plans: dict[tuple[bytes, bytes], RangeDeletePlan] = {}
         if disk is not None:
             self._retain_long_keys(dict(disk.iter_long_keys()))
 
     def __len__(self) -> int:
         """The number of live keys."""
         on_disk = 0 if self.disk is None else self.disk.live_count
-        return on_disk + sum(len(layer.added) - len(layer.deleted) for layer in self._memtables())
+        return on_disk + sum([layer.count_change(b"", None) for layer in self._layers()])
 
     def flushed_keys_for_lease(self, lease: int) -> list[bytes]:
         """Return the keys that the file lists under a lease, except those that have since been
         detached or moved to another lease."""
         if self.disk is None:
             return []
-        frozen, active = self._frozen.leased, self._active.leased
         keys = self.disk.keys_for_lease(lease)
-        return [key for key in keys if active.get(key, frozen.get(key, lease)) == lease]
+        return [key for key in keys if self._find_unflushed_lease(key) in (None, lease)]
 
     def unflushed_leased_keys(self) -> list[tuple[bytes, int]]:
         """Return the keys that received a lease since the last write to the file started, with the
@@ -108,17 +108,16 @@ class LayeredIndex:
     @property
     def unflushed_changes(self) -> int:
         """The number of changes in memory that are not being written to the file."""
-        return len(self._active)
+        return len(self._active) + self._waiting_changes
 
     @property
-    def flush_backlog(self) -> int:
-        """Like `unflushed_changes`, but without those of the largest delete, which has two for each
-        key. A single request says nothing about whether the file keeps up with the writes."""
-        return len(self._active) - 2 * self._active.largest_delete
+    def frozen_changes(self) -> int:
+        """The number of changes in the layers that are being written or wait for it."""
+        return sum([len(layer) for layer in self._frozen])
 
-    def _memtables(self) -> tuple[Memtable, Memtable, Memtable]:
+    def _layers(self) -> list[IndexLayer]:
         """Return the layers in memory, from bottom to top."""
-        return self._long_keys, self._frozen, self._active
+        return [self._long_keys, *self._frozen, self._active]
 
     # Single keys
 
@@ -129,9 +128,12 @@ class LayeredIndex:
 
     def _find_in_lower_layers(self, key: bytes) -> KeyIndex | None:
         """Return the index entry of a key, ignoring the newest layer."""
-        entry = self._frozen.newest.get(key)
-        if entry is not None or self.disk is None:
-            return entry
+        for layer in reversed(self._frozen):
+            entry = layer.find_entry(key)
+            if entry is not None:
+                return entry
+        if self.disk is None:
+            return None
         if len(key) >= LMDB_MAX_KEY_BYTES or not key:
             return self._long_keys.newest.get(key)
         return self.disk.find_entry(key)
@@ -139,26 +141,31 @@ class LayeredIndex:
     def _find_previous_entry(self, rev: RevKey) -> KeyIndex | None:
         """Return the index entry that a key had before this revision."""
         entry = self._active.older.get(rev)
-        if entry is None:
-            entry = self._frozen.older.get(rev)
-            if entry is None and self.disk is not None:
-                return self.disk.find_previous_entry(rev)
-        return entry
+        if entry is not None:
+            return entry
+        for layer in reversed(self._frozen):
+            entry = layer.find_previous_entry(rev)
+            if entry is not None:
+                return entry
+        return None if self.disk is None else self.disk.find_previous_entry(rev)
 
     def current_revision(self, key: bytes) -> RevKey | None:
         """Return the current revision of a key, or None if it does not exist."""
         entry = self._find_entry(key)
         return None if entry is None or is_deleted_entry(entry) else entry_revision(entry)
 
+    def live_entry_before(self, key: bytes, bound: bytes) -> KeyIndex | None:
+        """Return the entry that a key had just before `bound`, or None if it did not exist then."""
+        entry = self._find_entry(key)
+        if entry is not None and entry >= bound:
+            entry = entry_as_of(entry, bound, self._find_previous_entry)
+        return None if entry is None or is_deleted_entry(entry) else entry
+
     def revision_at(self, key: bytes, main: int) -> RevKey | None:
         """Return the revision that a key had at revision `main`, or None if it did not exist
         then."""
-        entry = self._find_entry(key)
-        return (
-            None
-            if entry is None
-            else revision_as_of(entry, rev_lower_bound(main + 1), self._find_previous_entry)
-        )
+        entry = self.live_entry_before(key, rev_lower_bound(main + 1))
+        return None if entry is None else entry_revision(entry)
 
     def previous_revision(self, rev: RevKey) -> RevKey | None:
         """Return the revision that a key had before this one, or None if it did not exist."""
@@ -173,15 +180,22 @@ class LayeredIndex:
             return is_delete if entry is None else entry[:REV_KEY_LEN] >= rev[:REV_KEY_LEN]
         if entry is None:
             return False
-        indexed_rev = revision_as_of(entry, rev[:REV_KEY_LEN] + b"\xff", self._find_previous_entry)
-        return indexed_rev is None if is_delete else indexed_rev == rev
+        indexed = self.live_entry_before(key, rev[:REV_KEY_LEN] + b"\xff")
+        return is_delete if indexed is None else entry_revision(indexed) == rev
 
     def get_lease_id(self, key: bytes) -> int:
         """Return the lease of a key, or 0 if it has none."""
-        for layer in (self._active, self._frozen):
-            if key in layer.leased:
-                return layer.leased[key]
+        lease = self._find_unflushed_lease(key)
+        if lease is not None:
+            return lease
         return 0 if self.disk is None else self.disk.get_lease_id(key)
+
+    def _find_unflushed_lease(self, key: bytes) -> int | None:
+        lease = self._active.leased.get(key)
+        for layer in reversed(self._frozen):
+            if lease is None:
+                lease = layer.find_lease(key)
+        return lease
 
     def is_recreated_in_txn(self, rev: RevKey) -> bool:
         """Whether a revision is a put of a key that was deleted earlier in the same transaction."""
@@ -200,9 +214,8 @@ class LayeredIndex:
         Returns the create revision and the version of the put, and the previous live revision (None
         if there was none).
         """
-        if self._delete_plans:
-            self._invalidate_delete_plans(key, key)
         layer = self._active
+        layer.last_rev = rev
         previous = layer.newest.get(key)
         kind = KIND_LEASED if lease else KIND_PUT
         if previous is None:
@@ -230,77 +243,52 @@ class LayeredIndex:
             layer.leased[key] = lease
         return create_rev, version, None if was_deleted else entry_revision(previous)
 
-    def prepare_delete(self, key: bytes, end: bytes) -> bool:
-        """Do a few milliseconds of the work of `delete` for a range, and return whether all that
-        can be done in advance is done. This never changes the result of any other method.
+    def find_live_keys(self, keys: list[bytes]) -> LiveKeys:
+        """Return those of these ascending keys that exist."""
+        return _filter_live_keys(keys, [self._find_entry(key) or b"" for key in keys])
 
-        The memory is kept until `delete` or `discard_delete_plan` is called for the same range.
+    def iter_live_keys(self, key: bytes, end: bytes) -> Iterator[LiveKeys]:
+        """Iterate over the live keys of a range, a page at a time. Between pages, the index may
+        be flushed, and the keys returned so far may be deleted. Nothing else may change."""
+        assert end, "not a range"
+        # This avoids reading deleted keys after the last live one.
+        remaining = self.count(key, end)
+        upper = None if end == OPEN_RANGE_END else end
+        start: bytes | None = key
+        while remaining and start is not None:
+            keys, entries, start = self._read_page(start, upper, KEYS_PER_PAGE)
+            page = _filter_live_keys(keys, entries)
+            remaining -= len(page[0])
+            yield page
+
+    def delete(self, live: LiveKeys, main: int, sub: int, *, as_run: bool = False) -> list[RevKey]:
+        """Delete at least one key, and return the tombstones, whose sub revisions start at `sub`.
+
+        ``as_run`` is for the parts of a large delete: see `TombstoneRun`.
         """
-        assert end, "a single key needs no preparation"
-        plan = self._delete_plans.get((key, end))
-        if plan is None:
-            plan = self._delete_plans[key, end] = RangeDeletePlan(
-                key, None if end == OPEN_RANGE_END else end
-            )
-        if plan.unread_ranges:
-            keys, entries, next_key = self._read_page(*plan.unread_ranges[-1], KEYS_PER_PAGE)
-            plan.add_batch(RangeDeleteBatch(keys, entries), next_key)
-        return not plan.unread_ranges
-
-    def discard_delete_plan(self, key: bytes, end: bytes) -> None:
-        self._delete_plans.pop((key, end), None)
-
-    def _invalidate_delete_plans(self, first: bytes, last: bytes) -> None:
-        """Must be called for every change of keys. The bounds are inclusive."""
-        for plan in self._delete_plans.values():
-            plan.invalidate_range(first, last)
-
-    def delete(self, key: bytes, end: bytes, main: int, sub: int) -> list[DeletedKey]:
-        """Delete the live keys of a range, in key order.
-
-        The tombstones have the main revision `main`, and sub revisions that increase from `sub`.
-        """
-        if not end:
-            return self.delete_keys((key,), main, sub)
-        while not self.prepare_delete(key, end):
-            pass
-        deleted: list[DeletedKey] = []
-        keys: list[bytes] = []
-        for batch in self._delete_plans.pop((key, end)).batches:
-            deleted += self._add_tombstones(batch, main, sub + len(deleted))
-            keys += batch.keys
-        self._mark_deleted(keys)
-        return deleted
-
-    def delete_keys(self, keys: Iterable[bytes], main: int, sub: int) -> list[DeletedKey]:
-        """Delete individual keys in the given order. Otherwise the same as `delete`."""
-        entries = {key: entry for key in keys if (entry := self._find_entry(key)) is not None}
-        batch = RangeDeleteBatch(list(entries), list(entries.values()))
-        self._mark_deleted(sorted(batch.keys))
-        return self._add_tombstones(batch, main, sub)
-
-    def _mark_deleted(self, keys: list[bytes]) -> None:
-        """Add ascending keys to the active memtable's ``deleted`` set. This is much faster than
-        adding them one by one."""
-        if keys:
-            layer = self._active
-            layer.deleted = add_sorted_keys(layer.deleted, keys)
-            layer.largest_delete = max(layer.largest_delete, len(keys))
-            self._invalidate_delete_plans(keys[0], keys[-1])
-
-    def _add_tombstones(self, batch: RangeDeleteBatch, main: int, sub: int) -> list[DeletedKey]:
-        layer, keys, suffixes = self._active, batch.keys, batch.suffixes
-        # Sub revisions number the changes of a transaction, so the events are in key order.
+        keys, entries = live
         tombstones = encode_tombstone_keys(main, sub, len(keys))
-        assert not keys or batch.newest_entry < tombstones[0], (batch.newest_entry.hex(), main, sub)
-        _update_dict(layer.newest, keys, [tombstones[i] + suffixes[i] for i in range(len(keys))])
-        _update_dict(layer.older, tombstones, batch.entries)
-        for key in batch.leased_keys:
-            layer.leased[key] = 0
-        layer.long_keys.update(batch.long_keys)
-        # Untyped for the same reason as in `_update_dict`.
-        deleted: Any = zip(tombstones, keys, batch.records, batch.revisions, strict=True)
-        return list(deleted)
+        if as_run:
+            self._get_open_run(keys[0], main, sub).extend(keys, entries)
+            self._waiting_changes += 2 * len(keys)  # as in a memtable
+        else:
+            self._active.delete(keys, entries, tombstones)
+        return tombstones
+
+    def _get_open_run(self, key: bytes, main: int, sub: int) -> TombstoneRun:
+        """Return the run that continues with this delete, which may be a new one."""
+        self._freeze_active()
+        run = self._frozen[-1] if self._frozen else None
+        if (
+            isinstance(run, TombstoneRun)
+            and (run.main, run.sub + len(run.keys)) == (main, sub)
+            and run.last_key < key
+            and len(run.keys) < KEYS_PER_RUN
+        ):
+            return run
+        new_run = TombstoneRun(main, sub)
+        self._frozen.append(new_run)
+        return new_run
 
     # Ranges
 
@@ -324,12 +312,13 @@ class LayeredIndex:
                 start, end, size, include_deleted=include_deleted, reverse=reverse
             )
         runs = [run for run, _ in disk_runs]
-        for layer in self._memtables():
-            if layer.added:
+        layers = self._layers()
+        for layer in layers:
+            if isinstance(layer, Memtable) and layer.added:
                 run = layer.added.keys(start, end, False, end is not None)
                 runs.append(list(run[-size:] if reverse else islice(run, size)))
         keys, next_key = _merge_sorted_runs(runs, size, reverse)
-        entries: list[KeyIndex | None] = []
+        entries: list[KeyIndex | None]
         if disk_runs and len(keys) == len(runs[0]) and keys == runs[0]:
             entries = disk_runs[0][1]  # type: ignore[assignment] # lists are invariant
         elif disk_runs:
@@ -337,84 +326,46 @@ class LayeredIndex:
                 chain.from_iterable(zip(*columns, strict=True) for columns in disk_runs)
             )
             entries = list(map(disk_entries.get, keys))
+        else:
+            entries = [None] * len(keys)
         # From bottom to top, because each layer overrides those below it.
-        for get in [layer.newest.get for layer in self._memtables() if layer.newest]:
-            entries = list(map(get, keys, entries) if entries else map(get, keys))
+        for layer in layers if keys else ():
+            if isinstance(layer, Memtable) and layer.newest:
+                entries = list(map(layer.newest.get, keys, entries))
+            elif isinstance(layer, TombstoneRun) and layer.overlaps(keys[0], keys[-1]):
+                entries = [layer.find_entry(key) or entries[i] for i, key in enumerate(keys)]
         assert all(entries), f"a key without an entry after {start!r}"
         return keys, entries, next_key  # type: ignore[return-value] # None was ruled out above
 
-    def range(self, key: bytes, end: bytes, limit: int = 0) -> list[RevKey]:
-        """Return the current revisions of the live keys in a range, in key order.
+    def iter_entry_batches(
+        self, key: bytes, end: bytes, bound: bytes, first_size: int = 0, *, reverse: bool = False
+    ) -> Iterator[list[KeyIndex]]:
+        """Iterate over the entries of a range as of just before `bound`, in key order.
 
-        Returns at most `limit` revisions. 0 or less means no limit.
+        They include some deleted keys, but not those that are known to be irrelevant. Each batch is
+        based on `KEYS_PER_PAGE` keys, and the first on `first_size` if that is smaller. Between
+        batches, keys can be put, deleted, and compacted up to that revision.
         """
         if not end:
-            rev = self.current_revision(key)
-            return [] if rev is None else [rev]
-        max_count = limit if limit > 0 else _NO_LIMIT
-        revs: list[RevKey] = []
-        start: bytes | None = key
-        upper = None if end == OPEN_RANGE_END else end
-        size = min(max_count, KEYS_PER_PAGE)
-        while start is not None and len(revs) < max_count:
-            _, entries, start = self._read_page(start, upper, size)
-            revs += live_revisions(entries)
-            size = KEYS_PER_PAGE  # some keys were deleted, and there may be many more
-        return revs[:max_count] if len(revs) > max_count else revs
-
-    def range_at(self, key: bytes, end: bytes, main: int, limit: int = 0) -> list[RevKey]:
-        """Like `range`, but return the revisions that the keys had at the main revision `main`."""
-        max_count = limit if limit > 0 else _NO_LIMIT
-        revs: list[RevKey] = []
-        for batch in self.iter_revision_batches(
-            key, end, rev_lower_bound(main + 1), min(max_count, KEYS_PER_PAGE)
-        ):
-            revs += batch
-            if len(revs) >= max_count:
-                break
-        return revs[:max_count] if len(revs) > max_count else revs
-
-    def range_descending(self, key: bytes, end: bytes, limit: int) -> list[RevKey]:
-        """Return the current revisions of the last live keys in a range, in descending key order.
-
-        Returns at most `limit` revisions. The range is read from its end, and only as far as
-        necessary.
-        """
-        assert limit > 0, limit
-        if not end:
-            return self.range(key, end)
-        revs: list[RevKey] = []
-        upper = None if end == OPEN_RANGE_END else end
-        size = min(limit, KEYS_PER_PAGE)
-        while len(revs) < limit:
-            _, entries, upper = self._read_page(key, upper, size, reverse=True)
-            revs += reversed(live_revisions(entries))
-            if upper is None:
-                break
-            size = KEYS_PER_PAGE
-        return revs[:limit]
-
-    def iter_revision_batches(
-        self, key: bytes, end: bytes, bound: bytes, size: int
-    ) -> Iterator[list[RevKey]]:
-        """Iterate over the revisions of a range as of just before `bound`, in key order.
-
-        Each batch is based on `size` entries. Between batches, keys can be put, deleted, and
-        compacted up to that revision.
-        """
-        assert size > 0, size
-        if not end:
-            entry = self._find_entry(key)
-            rev = None if entry is None else revision_as_of(entry, bound, self._find_previous_entry)
-            yield [] if rev is None else [rev]
+            entry = self.live_entry_before(key, bound)
+            yield [] if entry is None else [entry]
             return
         upper = None if end == OPEN_RANGE_END else end
-        start: bytes | None = key
-        while start is not None:
-            # The next batch starts at a key, not at a position, because keys can be added or
-            # removed in between.
-            _, entries, start = self._read_page(start, upper, size, include_deleted=True)
-            yield _revisions_as_of(entries, bound, self._find_previous_entry)
+        size = min(first_size or KEYS_PER_PAGE, KEYS_PER_PAGE)
+        while True:
+            needs_deleted = self.disk is not None and (
+                self._partial_flush_rev >= bound or self.disk.has_deletes_since(bound)
+            )
+            _, entries, position = self._read_page(
+                key, upper, size, include_deleted=needs_deleted, reverse=reverse
+            )
+            entries = _entries_as_of(entries, bound, self._find_previous_entry)
+            yield entries[::-1] if reverse else entries
+            if position is None:
+                return
+            # The next batch starts at a key, because keys can be added or removed in between.
+            key, upper = (key, position) if reverse else (position, upper)
+            size = KEYS_PER_PAGE
 
     def keys_after(self, key: bytes | None, size: int) -> list[bytes]:
         """Return some keys after `key` (None: the first ones), based on `size` entries.
@@ -453,56 +404,15 @@ class LayeredIndex:
                 return
             entry = self._find_previous_entry(rev)
 
-    def estimate_keys_to_scan(self, key: bytes, end: bytes) -> int:
-        """Return roughly how many keys must be read to go through a range.
-
-        This is at least the number of live keys. Of the deleted ones, only a limited number is
-        counted.
-        """
-        if not end:
-            return 1
-        upper = None if end == OPEN_RANGE_END else end
-        deleted = 0 if self.disk is None else self.disk.count_deleted(key, upper)
-        for layer in self._memtables():
-            if layer.deleted:
-                deleted += len(layer.deleted.keys(key, upper, False, upper is not None))
-        return self.count(key, end) + deleted
-
-    def count_keys_and_long_key_bytes(self, key: bytes, end: bytes) -> tuple[int, int]:
-        """Return the number of live keys in a range, and the total length of the long ones."""
-        count, size = self.count(key, end), 0
-        upper = None if end == OPEN_RANGE_END else end
-        for layer in self._memtables():
-            if count and (layer.long_keys or layer is self._long_keys):
-                for keys, sign in (layer.added, 1), (layer.deleted, -1):
-                    for candidate in keys.keys(key, upper, False, upper is not None):
-                        if len(candidate) >= LMDB_MAX_KEY_BYTES:
-                            size += sign * len(candidate)
-        return count, size
-
     def count(self, key: bytes, end: bytes) -> int:
         """Return the number of live keys in a range."""
         if not end:
             return 0 if self.current_revision(key) is None else 1
         upper = None if end == OPEN_RANGE_END else end
-        # The arguments for BTrees: the lowest and highest key, and whether to exclude them.
-        bounds = (key, upper, False, upper is not None)
         count = 0 if self.disk is None else self.disk.count(key, upper)
-        for layer in self._memtables():
-            if layer.added:
-                count += len(layer.added.keys(*bounds))
-            if layer.deleted:
-                count -= len(layer.deleted.keys(*bounds))
+        for layer in self._layers():
+            count += layer.count_change(key, upper)
         return count
-
-    def count_at(self, key: bytes, end: bytes, main: int) -> int:
-        """Return the number of keys in a range that were live at revision `main`.
-
-        This reads all of them.
-        """
-        return sum(
-            map(len, self.iter_revision_batches(key, end, rev_lower_bound(main + 1), KEYS_PER_PAGE))
-        )
 
     # Building the index from records at startup
 
@@ -510,24 +420,20 @@ class LayeredIndex:
         """Take over the content of another index. Chunked reads can continue."""
         self.disk, self._partial_flush_rev = other.disk, other._partial_flush_rev
         self._active, self._frozen, self._long_keys = other._active, other._frozen, other._long_keys
-        self._delete_plans.clear()
+        self._waiting_changes = other._waiting_changes
 
-    def replay_records(self, records: Iterable[KeyValuePair], *, verify: bool = False) -> int:
+    def replay_records(self, records: Iterable[KeyValuePair], *, verify: bool = False) -> None:
         """Add records that the index does not contain yet, in revision order.
 
-        Returns the size of the largest record in bytes. If the first record of a key is not its
-        first revision, a compaction has deleted the earlier ones. With `verify`, raises
-        IndexMismatchError if a record contradicts the index.
+        If the first record of a key is not its first revision, a compaction has deleted the earlier
+        ones. With `verify`, raises IndexMismatchError if a record contradicts the index.
         """
-        self._delete_plans.clear()
-        max_size = 0
         for item in records:
             rev, record = RevKey(item[0]), item[1]
-            if len(record) > max_size:
-                max_size = len(record)
             key = decode_key(record)
             if rev <= self._partial_flush_rev and (self._find_entry(key) or b"") >= rev:
                 continue
+            self._active.last_rev = rev
             if len(rev) > REV_KEY_LEN:
                 self._replay_delete(key, rev)
                 continue
@@ -543,7 +449,6 @@ class LayeredIndex:
                     )
                 newest = self._active.newest
                 newest[key] = with_create_rev_and_version(newest[key], create_rev, version)
-        return max_size
 
     def _add_new_key(self, key: bytes, entry: KeyIndex, lease: int) -> None:
         """Add a key without any known older revisions."""
@@ -562,7 +467,7 @@ class LayeredIndex:
         """
         entry = self._find_entry(key)
         if entry is not None and not is_deleted_entry(entry):
-            self.delete_keys((key,), main_revision(rev), int.from_bytes(rev[9:REV_KEY_LEN], "big"))
+            self._active.delete([key], [entry], [rev])
             return
         layer = self._active
         if key not in layer.newest:
@@ -581,25 +486,27 @@ class LayeredIndex:
 
     # Writing to the file
 
-    def freeze_memtable(self) -> Memtable:
-        """Start writing all new changes to the file.
+    def _freeze_active(self) -> None:
+        if self._active:
+            self._waiting_changes += len(self._active)
+            self._frozen.append(self._active)
+            self._active = Memtable()
 
-        They remain readable until `finish_flush` is called.
+    def begin_flush(self) -> list[IndexLayer]:
+        """Return all layers that must be written to the file, in this order.
+
+        Each remains readable until `finish_flush` is called for it.
         """
-        assert not self._frozen, "the index is being written already"
-        self._frozen, self._active = self._active, Memtable()
-        return self._frozen
+        self._freeze_active()
+        self._waiting_changes = 0
+        return list(self._frozen)
 
-    def finish_flush(self, disk: DiskIndex) -> Memtable:
-        """Use the new state of the file after a write.
-
-        Returns the layer that was written, which is no longer needed.
-        """
-        frozen = self._frozen
-        self._retain_long_keys({key: frozen.newest[key] for key in frozen.long_keys})
+    def finish_flush(self, written: Memtable, disk: DiskIndex) -> None:
+        """Use the new state of the file, to which the oldest layer was written."""
+        layer = self._frozen.pop(0)
+        assert layer.last_rev == written.last_rev, (layer.last_rev, written.last_rev)
+        self._retain_long_keys({key: written.newest[key] for key in written.long_keys})
         self.disk = disk
-        self._frozen = Memtable()
-        return frozen
 
     def _retain_long_keys(self, entries: dict[bytes, KeyIndex]) -> None:
         """Keep the entries of keys that are too long for the file."""
@@ -631,9 +538,12 @@ class LayeredIndex:
             layer.deleted.remove(key)
 
 
-def _update_dict(table: Any, keys: Sequence[bytes], values: Sequence[bytes]) -> None:
-    rows: Any = zip(keys, values, strict=True)  # mypyc would unpack a typed one
-    table.update(rows)
+def _filter_live_keys(keys: list[bytes], entries: list[KeyIndex]) -> LiveKeys:
+    """Omit the keys whose entry is empty, or that of a delete."""
+    are_live = [bool(entry) and not is_deleted_entry(entry) for entry in entries]
+    if all(are_live):
+        return keys, entries
+    return list(compress(keys, are_live)), list(compress(entries, are_live))
 
 
 def _merge_sorted_runs(
@@ -659,12 +569,12 @@ def _merge_sorted_runs(
     return list(dict.fromkeys(sorted(chain.from_iterable(runs)))), next_key
 
 
-def _revisions_as_of(
+def _entries_as_of(
     entries: list[KeyIndex], bound: bytes, find_previous: PreviousEntryLookup
-) -> list[RevKey]:
-    """Apply `revision_as_of` to many keys, and omit those that did not exist."""
+) -> list[KeyIndex]:
+    """Apply `entry_as_of` to many keys. A key that had not been written yet counts as deleted, so
+    that the number of entries shows how much work was done."""
     # Most keys have not been written since.
-    if entries and max(entries) < bound:
-        return live_revisions(entries)
-    revs = [revision_as_of(entry, bound, find_previous) for entry in entries]
-    return [rev for rev in revs if rev is not None]
+    if not entries or max(entries) < bound:
+        return entries
+    return [entry_as_of(entry, bound, find_previous) or _MISSING_ENTRY for entry in entries]

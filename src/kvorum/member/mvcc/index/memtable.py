@@ -1,23 +1,61 @@
-"""An in-memory layer of the index, with the changes between two flushes.
+"""The in-memory layers of the index, with changes that are not in its file yet.
 
-Its entries take precedence over those below it, in an older memtable or in the file.
+The entries of a layer take precedence over those below it, in older layers or in the file.
 """
 
 from __future__ import annotations
 
+from array import array
+from bisect import bisect_left
+from itertools import accumulate, pairwise
+
 from kvorum.common.types import RevKey
-from kvorum.member.mvcc.index.key_index import KeyIndex
-from kvorum.member.mvcc.index.sorted_set import TreeSet
+from kvorum.member.backend import LMDB_MAX_KEY_BYTES
+from kvorum.member.mvcc.index.key_index import KeyIndex, entry_after_delete, has_lease
+from kvorum.member.mvcc.index.sorted_set import TreeSet, add_sorted_keys
+from kvorum.member.mvcc.revision import REV_KEY_LEN, encode_tombstone_key, encode_tombstone_keys
 
 
-class Memtable:
-    """The puts and deletes between two flushes.
+class IndexLayer:
+    """Consecutive changes, of which the last has the revision ``last_rev``."""
+
+    def __init__(self) -> None:
+        self.last_rev = RevKey(b"")
+
+    def find_entry(self, key: bytes) -> KeyIndex | None:
+        """Return the newest entry of a key, or None if this layer did not change it."""
+        raise NotImplementedError
+
+    def find_previous_entry(self, rev: RevKey) -> KeyIndex | None:
+        """Return the entry that a key had before a revision, if that is in this layer."""
+        raise NotImplementedError
+
+    def find_lease(self, key: bytes) -> int | None:
+        """Return the lease of a key (0: none), or None if this layer did not change it."""
+        raise NotImplementedError
+
+    def count_change(self, start: bytes, end: bytes | None) -> int:
+        """Return by how much this layer changes the number of live keys in a range."""
+        raise NotImplementedError
+
+    def __len__(self) -> int:
+        """The number of changes in memory. Most writes count twice: see `Memtable`."""
+        raise NotImplementedError
+
+    def to_memtable(self) -> Memtable:
+        """Return the changes in the form in which they are written to the file."""
+        raise NotImplementedError
+
+
+class Memtable(IndexLayer):
+    """Puts and deletes in any order.
 
     The live keys of a range are those below the layer, plus those in ``added``, minus those in
     ``deleted``. This allows counting them without reading any.
     """
 
     def __init__(self) -> None:
+        super().__init__()
         self.newest: dict[bytes, KeyIndex] = {}
         """The newest revision of each key that was written."""
         self.older: dict[RevKey, KeyIndex] = {}
@@ -37,9 +75,121 @@ class Memtable:
         more."""
         self.long_keys: set[bytes] = set()
         """The keys that are too long for the file."""
-        self.largest_delete = 0
-        """The most keys that one operation has deleted."""
 
     def __len__(self) -> int:
-        """The number of changes in memory."""
         return len(self.newest) + len(self.older)
+
+    def delete(self, keys: list[bytes], entries: list[KeyIndex], tombstones: list[RevKey]) -> None:
+        """Delete live keys, given in ascending order with their current entries."""
+        for i, key in enumerate(keys):
+            self.newest[key] = entry_after_delete(entries[i], tombstones[i])
+            self.older[tombstones[i]] = entries[i]
+            if has_lease(entries[i]):
+                self.leased[key] = 0
+            if len(key) >= LMDB_MAX_KEY_BYTES or not key:
+                self.long_keys.add(key)
+        self.deleted = add_sorted_keys(self.deleted, keys)
+        self.last_rev = tombstones[-1]
+
+    def find_entry(self, key: bytes) -> KeyIndex | None:
+        return self.newest.get(key)
+
+    def find_previous_entry(self, rev: RevKey) -> KeyIndex | None:
+        return self.older.get(rev)
+
+    def find_lease(self, key: bytes) -> int | None:
+        return self.leased.get(key)
+
+    def count_change(self, start: bytes, end: bytes | None) -> int:
+        # The arguments for BTrees: the lowest and highest key, and whether to exclude them.
+        bounds = (start, end, False, end is not None)
+        added = len(self.added.keys(*bounds)) if self.added else 0
+        return added - len(self.deleted.keys(*bounds)) if self.deleted else added
+
+    def to_memtable(self) -> Memtable:
+        return self
+
+
+class PackedBytes:
+    """A list of byte strings in one buffer, which saves the 50 bytes that each object costs."""
+
+    def __init__(self) -> None:
+        self._data = bytearray()
+        self._offsets = array("Q", [0])
+
+    def extend(self, items: list[bytes]) -> None:
+        self._offsets.extend(accumulate(map(len, items), initial=self._offsets.pop()))
+        self._data += b"".join(items)
+
+    def __len__(self) -> int:
+        return len(self._offsets) - 1
+
+    def __getitem__(self, i: int) -> bytes:
+        return bytes(self._data[self._offsets[i] : self._offsets[i + 1]])
+
+    def unpack(self) -> list[bytes]:
+        data = bytes(self._data)
+        return [data[start:end] for start, end in pairwise(self._offsets)]
+
+
+class TombstoneRun(IndexLayer):
+    """Ascending keys that were deleted one after another, from the revision (``main``, ``sub``) on.
+
+    A delete cannot be written to the file before it is complete, and may have millions of keys.
+    Their tombstones follow from their positions, so this needs a fifth of a `Memtable`'s memory.
+    """
+
+    def __init__(self, main: int, sub: int) -> None:
+        super().__init__()
+        self.main = main
+        self.sub = sub
+        self.keys = PackedBytes()
+        self.first_key = self.last_key = b""
+        self._previous = PackedBytes()
+        self._first_rev = encode_tombstone_key(main, sub)
+
+    def extend(self, keys: list[bytes], entries: list[KeyIndex]) -> None:
+        """Delete live keys after the last one, given with their current entries."""
+        if not self.keys:
+            self.first_key = keys[0]
+        self.last_key = keys[-1]
+        self.keys.extend(keys)
+        self._previous.extend(entries)
+        self.last_rev = encode_tombstone_key(self.main, self.sub + len(self.keys) - 1)
+
+    def __len__(self) -> int:
+        return 2 * len(self.keys)
+
+    def overlaps(self, first: bytes, last: bytes) -> bool:
+        """Whether any of the keys from ``first`` to ``last``, inclusive, may be in the run."""
+        return self.first_key <= last and first <= self.last_key
+
+    def find_entry(self, key: bytes) -> KeyIndex | None:
+        if not self.overlaps(key, key):
+            return None
+        i = self._count_below(key)
+        if self.keys[i] != key:
+            return None
+        return entry_after_delete(self._previous[i], encode_tombstone_key(self.main, self.sub + i))
+
+    def find_previous_entry(self, rev: RevKey) -> KeyIndex | None:
+        if not self._first_rev <= rev <= self.last_rev:
+            return None
+        return self._previous[int.from_bytes(rev[9:REV_KEY_LEN], "big") - self.sub]
+
+    def find_lease(self, key: bytes) -> int | None:
+        return None if self.find_entry(key) is None else 0
+
+    def count_change(self, start: bytes, end: bytes | None) -> int:
+        return min(0, self._count_below(start) - self._count_below(end))
+
+    def _count_below(self, key: bytes | None) -> int:
+        if key is None or key > self.last_key:
+            return len(self.keys)
+        return 0 if key <= self.first_key else bisect_left(self.keys, key)
+
+    def to_memtable(self) -> Memtable:
+        memtable = Memtable()
+        tombstones = encode_tombstone_keys(self.main, self.sub, len(self.keys))
+        memtable.delete(self.keys.unpack(), self._previous.unpack(), tombstones)
+        return memtable

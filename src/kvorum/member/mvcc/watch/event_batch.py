@@ -29,7 +29,8 @@ class EncodedWatchResponse:
     """A response with events, but without the watch_id, which is different for each watcher.
 
     ``header`` is the encoded header field. ``events`` contains the encoded events, and ``size`` is
-    their size in bytes. ``first_rev`` is the revision of the first event.
+    their size in bytes. An item may consist of several events, whose total is ``event_count``.
+    ``first_rev`` is the revision of the first event.
 
     A response without events is a placeholder for those from ``first_rev`` on, which were too large
     to be encoded now. If ``is_too_large`` is set, they can never be.
@@ -38,6 +39,7 @@ class EncodedWatchResponse:
     def __init__(self, header: bytes, events: list[bytes], first_rev: int) -> None:
         self.header = header
         self.events = events
+        self.event_count = len(events)
         self.size = sum(len(event) for event in events)
         self.first_rev = first_rev
         self.is_too_large = False

@@ -26,8 +26,9 @@ from kvorum.common.metrics.definitions import MvccMetrics
 from kvorum.common.metrics.types import MetricRegistry
 from kvorum.common.types import Revision
 from kvorum.member.backend import CorruptRecordError
-from kvorum.member.mvcc.store_reader import KeyChange
+from kvorum.member.mvcc.store_reader import BulkDelete, KeyChange
 from kvorum.member.mvcc.watch.event_batch import EncodedWatchResponse, EventBatch, PrevKvLookup
+from kvorum.member.mvcc.watch.large_revision import LargeRevision
 from kvorum.member.mvcc.watch.progress_scheduler import ProgressNotifyScheduler
 from kvorum.member.mvcc.watch.response_encoding import encode_cancel_body, split_into_fragments
 from kvorum.member.mvcc.watch.stream import WatchStream
@@ -48,7 +49,11 @@ from kvorum.member.mvcc.watch.unsynced_watchers import (
     measure_in_slices,
     read_history_slice,
 )
-from kvorum.member.mvcc.watch.watcher_group import IdenticalWatcherBucket, WatcherGroup
+from kvorum.member.mvcc.watch.watcher_group import (
+    IdenticalWatcherBucket,
+    WatchedRange,
+    WatcherGroup,
+)
 
 __all__ = [
     "KeyChange",
@@ -120,6 +125,7 @@ class WatchHub:
         self._synced = WatcherGroup()
         self._future = WatchersByRevision()
         self._unsynced = UnsyncedWatchers()
+        self._large: LargeRevision | None = None
         self._ready: deque[WatchStream] = deque()
         self._closing: deque[WatchStream] = deque()
         self._progress = ProgressNotifyScheduler(self.limits.progress_interval, self._rng)
@@ -138,10 +144,10 @@ class WatchHub:
 
     # Changes
 
-    def notify(self, changes: Sequence[KeyChange]) -> None:
+    def notify(self, changes: Sequence[KeyChange], bulk_deletes: Sequence[BulkDelete] = ()) -> None:
         """Send the changes of completed transactions, in order.
 
-        Each transaction must be complete.
+        The watchers that ``bulk_deletes`` may affect read all these transactions from history.
         """
         if not changes:
             return
@@ -151,6 +157,8 @@ class WatchHub:
         assert last <= self._store.rev, (last, self._store.rev)
         # Set this first, because `_assign_to_group` uses it.
         self.rev = last
+        for bulk in bulk_deletes:
+            self._postpone(self._synced.find_overlapping(bulk.first_key, bulk.last_key), first)
         if self._synced.size:
             self._notify_synced(changes, last)
         if self._future.size:
@@ -190,10 +198,14 @@ class WatchHub:
                 self._synced.remove(watcher)
                 self._block_watcher(watcher, rev)
         # These read the batch from history: in later steps, or once a previous value is repaired.
-        for watcher in postponed:
+        self._postpone(postponed, batch.revision_at(0))
+
+    def _postpone(self, watchers: list[Watcher], rev: int) -> None:
+        """Make synced watchers read history from ``rev`` on."""
+        for watcher in watchers:
             if watcher.state is WatcherSyncState.SYNCED:
                 self._synced.remove(watcher)
-                watcher.next_rev = batch.revision_at(0)
+                watcher.next_rev = rev
                 self._assign_to_group(watcher)
 
     def _make_event_batch(
@@ -281,7 +293,7 @@ class WatchHub:
             else:
                 watcher.send(response.encode(watcher.id_field))
             self.sent_total += 1
-            self.event_total += len(response.events)
+            self.event_total += response.event_count
         return None
 
     def _cancel_at(self, watcher: Watcher, rev: int, reason: str) -> None:
@@ -407,6 +419,7 @@ class WatchHub:
         Watchers that were synced must read the history in between.
         """
         last, self.rev = self.rev, self._store.rev
+        self._large = None
         for watcher in self._synced.watchers():
             self._synced.remove(watcher)
             # This was not updated while the watcher was synced.
@@ -446,6 +459,7 @@ class WatchHub:
         self._sync_unsynced()
         if not self._unsynced.size:
             self._lost_records.clear()  # a later watcher may find them repaired
+            self._large = None
         self._sync_scheduled = bool(self._unsynced.size or self._ready or self._closing)
         return self._sync_scheduled
 
@@ -516,6 +530,9 @@ class WatchHub:
         """
         unsynced, limits = self._unsynced, self.limits
         first = Revision(unsynced.choose_start_revision(self.rev, limits.slice_changes))
+        large = self._large
+        if large is not None and (first == large.rev or first in large.queued_revs):
+            return self._continue_large_revision(large)
         try:
             history = self._store.history(first, self.rev)
             changes, last = read_history_slice(history, self.rev, limits)
@@ -525,6 +542,13 @@ class WatchHub:
             affected = unsynced.find_in_range(first, lost, limit=limits.slice_watchers)
             self._cancel_if_lost(error, affected, lost)
             return 1.0
+        if last < first:
+            if self._large is None:
+                waiting = unsynced.find_in_range(first, first, limit=unsynced.size)
+                self._large = LargeRevision(first, waiting, limits)
+            else:
+                self._large.queued_revs.add(first)
+            return float(limits.step_slices)
         watchers = unsynced.find_in_range(first, last, limit=limits.slice_watchers)
         # As in etcd, old events have the current revision in their header. It shows how far the
         # client is behind, not which revision it has reached. Only progress notifications show the
@@ -552,6 +576,59 @@ class WatchHub:
                 watched.pending = []
         return max(1.0, measure_in_slices(changes, limits), matches / limits.slice_matches)
 
+    def _continue_large_revision(self, large: LargeRevision) -> float:
+        """Encode another slice of a large revision, or send the result. Return the cost."""
+        unsynced, rev = self._unsynced, large.rev
+        if rev < self._store.compact_rev or not unsynced.find_in_range(rev, rev, limit=1):
+            self._large = None
+        elif not large.is_complete:
+            self._encode_next_slice(large)
+        else:
+            waiting = unsynced.find_in_range(rev, rev, limit=unsynced.size)
+            ready = [watcher for watcher in waiting if watcher.bucket in large.responses]
+            if not ready:
+                self._large = None  # the others get a new pass
+            for watcher in ready[: self.limits.slice_watchers]:
+                if self._step_bytes_left > 0 and watcher.state is WatcherSyncState.UNSYNCED:
+                    assert watcher.bucket is not None
+                    response = large.responses[watcher.bucket]
+                    response.header = response.header or self._encode_header(self.rev)
+                    has_events = bool(response.events) or response.is_too_large
+                    self._send_history(watcher, [response] if has_events else [], rev)
+        return 1.0
+
+    def _encode_next_slice(self, large: LargeRevision) -> None:
+        """After a CorruptRecordError, this can be repeated."""
+        unsynced, rev = self._unsynced, large.rev
+        matched: list[WatchedRange] = []
+        parts: list[tuple[IdenticalWatcherBucket, EncodedWatchResponse]] = []
+        bucket: IdenticalWatcherBucket | None = None
+        try:
+            changes = large.read_slice(self._store.history(rev, rev, large.position))
+            batch = self._make_event_batch(
+                changes, rev, self._get_prev_kv_from_history, self._encode_header
+            )
+            matched = unsynced.group.match_changes(changes)
+            for watched in matched:
+                for bucket in watched.buckets:
+                    if bucket in large.responses and not large.responses[bucket].is_too_large:
+                        for part in batch.get_responses(bucket.flags, watched.pending):
+                            parts.append((bucket, part))
+        except CorruptRecordError as error:
+            waiting = unsynced.find_in_range(rev, rev, limit=unsynced.size)
+            affected = [w for w in waiting if bucket is None or w.bucket is bucket]
+            self._cancel_if_lost(error, affected, rev)
+            if bucket is not None:
+                del large.responses[bucket]
+            return
+        finally:
+            for watched in matched:
+                watched.pending = []
+        for bucket, part in parts:
+            large.add(bucket, part)
+        large.is_complete = not changes
+        large.position = changes[-1][0] if changes else b""
+
     def _cancel_if_lost(self, error: CorruptRecordError, watchers: list[Watcher], rev: int) -> None:
         """End these watches if the record that they need is lost. Otherwise, raise ``error``."""
         if self._lost_records.isdisjoint(error.revisions):
@@ -575,6 +652,12 @@ class WatchHub:
         positions = watcher.bucket.watched_range.pending
         positions = positions[bisect_left(positions, watcher.next_rev, key=batch.revision_at) :]
         responses = batch.get_responses(watcher.flags, positions) if positions else []
+        self._send_history(watcher, responses, batch.last_rev)
+
+    def _send_history(
+        self, watcher: Watcher, responses: list[EncodedWatchResponse], last_rev: int
+    ) -> None:
+        """Send an unsynced watcher all its events up to ``last_rev``."""
         unsent = self._send_responses(watcher, responses)
         if watcher.state is not WatcherSyncState.UNSYNCED:  # the send has closed its stream
             return
@@ -583,11 +666,11 @@ class WatchHub:
         if unsent is not None:
             self._unsynced.remove(watcher)
             self._block_watcher(watcher, unsent.first_rev)
-        elif batch.last_rev < self.rev:
-            self._unsynced.advance(watcher, batch.last_rev + 1)
+        elif last_rev < self.rev:
+            self._unsynced.advance(watcher, last_rev + 1)
         else:
             self._unsynced.remove(watcher)
-            watcher.next_rev = batch.last_rev + 1
+            watcher.next_rev = last_rev + 1
             self._assign_to_group(watcher)
 
     # Progress

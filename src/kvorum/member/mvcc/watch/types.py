@@ -81,8 +81,9 @@ class WatchStore(Protocol):
         Less than 1 if there was no compaction.
         """
 
-    def history(self, first: Revision, last: Revision) -> Iterator[KeyChange]:
+    def history(self, first: Revision, last: Revision, after: bytes = b"") -> Iterator[KeyChange]:
         """Iterate over the changes of the revisions first..last (inclusive), in revision order.
+        ``after`` continues an iteration after that change.
 
         The last element of each change can be None even if the key existed before. The iteration
         must finish before anything else happens to the store.
@@ -110,7 +111,7 @@ class WatchLimits(NamedTuple):
     This is etcd's --max-request-bytes (1.5 MiB) plus its overhead of 512 KiB.
     """
     revision_bytes: int = 64 << 20
-    """The maximum size of one revision's events with their previous values. A watch that needs more
+    """The maximum size of one revision's events, which are one response. A watch that needs more
     ends as if the revision was compacted, after which clients read the current state."""
     step_bytes: int = 32 << 20
     """How many bytes one batch of changes, or one step of catching up, encodes and sends. This
@@ -125,7 +126,8 @@ class WatchLimits(NamedTuple):
     slice_bytes: int = 1 << 20
     """How many bytes a slice has. What does not fit into a client's backlog has to be read again.
 
-    The revision that reaches this limit or `slice_changes` is still read completely.
+    The revision that reaches this limit or `slice_changes` is still read completely, unless it
+    has more than `step_slices` slices. Then it is a `LargeRevision`.
     """
     slice_watchers: int = 512
     """How many watchers one slice serves, as in etcd."""

@@ -110,6 +110,7 @@ def read_history_slice(
     """Read the first changes of ``history``, up to the limits, but only complete revisions.
 
     Returns them with the last revision that they cover, which is ``last`` if everything was read.
+    It stops before a revision that is too large for one step, even if that is the first.
     """
     changes: list[KeyChange] = []
     budget, final_rev = limits.slice_bytes, b""
@@ -121,4 +122,8 @@ def read_history_slice(
         budget -= len(change[2])
         if budget <= 0 or len(changes) >= limits.slice_changes:
             final_rev = change[0][:8]
+            steps = limits.step_slices
+            if budget <= -steps * limits.slice_bytes or len(changes) > steps * limits.slice_changes:
+                earlier = [other for other in changes if other[0] < final_rev]
+                return earlier, Revision(int.from_bytes(final_rev, "big") - 1)
     return changes, last

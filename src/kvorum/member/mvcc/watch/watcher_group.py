@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 from kvorum.member.mvcc.store_reader import KeyChange
 from kvorum.member.mvcc.watch.interval_tree import IntervalMap
-from kvorum.member.mvcc.watch.types import Watcher
+from kvorum.member.mvcc.watch.types import OPEN_END, Watcher
 
 
 class WatchedRange:
@@ -109,6 +109,14 @@ class WatcherGroup:
         """Return all watchers, starting with those of single keys, in the order in which their
         keys and ranges were first watched."""
         ranges = (*self._keys.values(), *self._ranges.values())
+        return [w for watched in ranges for bucket in watched.buckets for w in bucket.watchers]
+
+    def find_overlapping(self, first: bytes, last: bytes) -> list[Watcher]:
+        """Return the watchers of any key from ``first`` to ``last``, inclusive."""
+        ranges = [watched for key, watched in self._keys.items() if first <= key <= last]
+        for (key, end), watched in self._ranges.items():
+            if key <= last and (end == OPEN_END or first < end):
+                ranges.append(watched)
         return [w for watched in ranges for bucket in watched.buckets for w in bucket.watchers]
 
     def match_changes(self, changes: Sequence[KeyChange]) -> list[WatchedRange]:

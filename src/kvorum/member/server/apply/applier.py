@@ -27,7 +27,7 @@ from kvorum.member.server.apply.v2request import apply_v2_request
 from kvorum.member.server.consensus.applied_feed import REJECTED_PREFIX, AppliedBatch
 from kvorum.member.server.consensus.proposer import OVER_QUOTA, Proposal, Proposer
 from kvorum.member.server.kv.request_types import KvRequest
-from kvorum.member.server.kv.txn import DeferredResponse
+from kvorum.member.server.kv.txn import DeferredResponse, WriteSteps
 
 AuthorizeCallback = Callable[[str, Any, Principal], None]
 """Called with a request's kind, the request, and the principal who made it. Raises an `EtcdError`
@@ -53,6 +53,7 @@ class Applier:
         self.authorize: AuthorizeCallback | None = None
         """Checks whether a principal may make a request. None while authentication is disabled, so
         that requests are not slowed down."""
+        self._open_steps: WriteSteps | None = None
         self._machine = machine
         self._handlers = machine.build_handlers()
         self._cluster = cluster
@@ -60,6 +61,12 @@ class Applier:
         self._proposer = proposer
         # Authentication may already be enabled in the backend.
         self.refresh_auth_state()
+
+    @property
+    def has_open_entry(self) -> bool:
+        """Whether the next entry is partly applied. The next call of `apply` must start with it.
+        Until it is complete, the backend may be unable to commit."""
+        return self._open_steps is not None
 
     def refresh_auth_state(self) -> None:
         """Start or stop authorizing requests, from the next entry on, after authentication was
@@ -71,6 +78,7 @@ class Applier:
         """Continue from the database of a leader's snapshot, which has replaced the state. It
         contains the results of all entries up to ``index``."""
         assert index > self.index, (index, self.index)
+        assert not self.has_open_entry, "an entry is partly applied"
         self.index, self.term, self.conf_state = index, term, conf_state
         self.conf_changed = True
         self._machine.load_alarms()
@@ -83,21 +91,17 @@ class Applier:
         deadline: float = inf,
     ) -> AppliedBatch:
         """Apply a batch of entries, and return their effects. ``apply_to_raft`` applies a
-        membership change to Raft. The batch ends early at ``deadline`` (perf_counter), before an
-        entry that needs a corrupt record (`AppliedBatch.blocked_by`), or after a request whose
-        response is `DeferredResponse`.
+        membership change to Raft. The batch ends early at ``deadline`` (perf_counter), even in the
+        middle of an entry, or before an entry that needs a corrupt record
+        (`AppliedBatch.blocked_by`).
 
         If this raises an exception, the state may be partially updated, and the member must stop.
         """
         started_at = perf_counter()
-        # Local names for speed: this loop runs for every request in the cluster.
-        handlers = self._handlers
-        machine = self._machine
-        store = self._store
-        batch = machine.batch = AppliedBatch()
-        requests, counts = batch.requests, batch.counts
-        revision = store.rev
-        for entry in entries:
+        batch = self._machine.batch = AppliedBatch()
+        revision = self._store.rev
+        # A commit may be waiting for the open entry. It gets its turn before the next one opens.
+        for entry in entries[:1] if self.has_open_entry else entries:
             assert entry.index == self.index + 1, (entry.index, self.index)
             local = entry.local
             # The member that proposed or received an entry has already decoded it.
@@ -106,39 +110,14 @@ class Applier:
             else:
                 proposal = self._decode_or_apply_entry(entry, apply_to_raft)
             if proposal is not None:
+                # A compaction waits for unfinished responses only if their batch was published.
+                must_wait = proposal.kind == "compaction" and _has_deferred_response(batch)
+                if must_wait or not self._apply_request(proposal, batch, deadline):
+                    entry.local = proposal
+                    break
                 # Raft keeps the entry in memory for slow followers. They need its bytes, not the
                 # decoded request.
                 entry.local = None
-                kind = proposal.kind
-                # If the client is connected to another member, this one can skip the reads of a
-                # transaction.
-                machine.needs_response = proposal.id != 0
-                machine.call = proposal.pinned_call
-                try:
-                    if self.authorize is not None:
-                        self.authorize(kind, proposal.request, proposal.caller.principal)
-                    if kind == "delete_range" and not machine.prepare_delete_range(
-                        proposal.request, deadline
-                    ):
-                        entry.local = proposal
-                        break
-                    proposal.outcome = handlers[kind](proposal.request)
-                except EtcdError as error:
-                    # A rejection is an outcome like any other: every member rejects the same entry
-                    # for the same reason.
-                    proposal.outcome = self._error_to_outcome(error)
-                    kind = _get_failure_metric_label(kind, error)
-                except CorruptRecordError as corruption:
-                    # Only this member sees the corruption, so it must not decide the outcome.
-                    # Handlers read what they depend on before they write, so the entry can be
-                    # retried.
-                    if store.in_write_txn:
-                        raise
-                    entry.local, batch.blocked_by = proposal, corruption
-                    break
-                proposal.revision = store.rev
-                requests.append(proposal)
-                counts[kind] = counts.get(kind, 0) + 1
             self.index = entry.index
             self.term = entry.term
             # A simple put is always fast. Others may copy megabytes, or scan all keys.
@@ -146,25 +125,72 @@ class Applier:
                 isinstance(proposal.request, KvRequest) and proposal.request.is_simple_put()
             ):
                 continue
-            # Compactions wait for an unfinished response only once its batch has been published.
-            if isinstance(proposal.outcome, DeferredResponse) or perf_counter() >= deadline:
+            if perf_counter() >= deadline:
                 break
         self._end_batch(revision)
         batch.seconds = perf_counter() - started_at
         return batch
 
+    def _apply_request(self, proposal: Proposal, batch: AppliedBatch, deadline: float) -> bool:
+        """Apply a request, or continue with it. Return whether it is complete."""
+        kind = proposal.kind
+        result: Any = self._open_steps
+        self._open_steps = None
+        try:
+            if result is None:
+                # If the client is connected to another member, this one can skip the reads of a
+                # transaction.
+                self._machine.needs_response = proposal.id != 0
+                if self.authorize is not None:
+                    self.authorize(kind, proposal.request, proposal.caller.principal)
+                result = self._handlers[kind](proposal.request)
+            if not (isinstance(result, bytes) or isinstance(result, DeferredResponse)):  # noqa: SIM101
+                result = self._run_steps(result, deadline)
+                if result is None:
+                    return False
+            proposal.outcome = result
+        except EtcdError as error:
+            # A rejection is an outcome like any other: every member rejects the same entry for the
+            # same reason.
+            proposal.outcome = self._error_to_outcome(error)
+            kind = _get_failure_metric_label(kind, error)
+        except CorruptRecordError as corruption:
+            # Only this member sees the corruption, so it must not decide the outcome. Handlers read
+            # what they depend on before they write, so the entry can be retried.
+            if self._store.in_write_txn:
+                raise
+            batch.blocked_by = corruption
+            return False
+        assert not self._store.in_write_txn, "an entry has left its transaction open"
+        proposal.revision = self._store.rev
+        batch.requests.append(proposal)
+        batch.counts[kind] = batch.counts.get(kind, 0) + 1
+        return True
+
+    def _run_steps(self, steps: WriteSteps, deadline: float) -> bytes | DeferredResponse | None:
+        """Return the result of the steps, or None if they must be continued later."""
+        while True:
+            try:
+                step = next(steps)
+            except StopIteration as stop:
+                result: bytes | DeferredResponse = stop.value
+                return result
+            if isinstance(step, CorruptRecordError):
+                raise step
+            if perf_counter() >= deadline:
+                self._open_steps = steps
+                return None
+
     def _end_batch(self, revision: int) -> None:
         """Complete the batch that began at ``revision``."""
         store, batch = self._store, self._machine.batch
         requests = batch.requests
-        self._machine.call = None
         # Each request creates at most one new revision. This is checked once for the whole batch,
         # because a check per put would reduce the throughput.
         assert 0 <= store.rev - revision <= len(requests), (revision, store.rev, len(requests))
-        assert not store.in_write_txn, "an entry has left its transaction open"
         batch.finalize(self.index, self.term, store.rev)
         if store.changes:
-            batch.changes = store.take_changes()
+            batch.changes, batch.bulk_deletes = store.take_changes()
 
     def skip_applied_entry(
         self, entry: Entry, apply_to_raft: Callable[[ConfChange], ConfState]
@@ -228,6 +254,10 @@ class Applier:
             proposal.outcome = b"" if result.error is None else type(result.error)
             proposal.revision = self._store.rev
             batch.requests.append(proposal)
+
+
+def _has_deferred_response(batch: AppliedBatch) -> bool:
+    return any(isinstance(request.outcome, DeferredResponse) for request in batch.requests)
 
 
 def _get_failure_metric_label(kind: str, error: EtcdError) -> str:

@@ -45,6 +45,7 @@ class AppliedRequestResponder:
         latency = self.latency
         # Read the clock only once per batch.
         latency.start_batch()
+        self.long_reads.start_batch()
         for request in batch.requests:
             outcome = request.outcome
             try:
@@ -70,8 +71,8 @@ class AppliedRequestResponder:
                 )
 
     def _send_error_or_deferred_response(self, caller: Caller, outcome: ProposalOutcome) -> None:
-        """Send an outcome that is not an encoded response: an error, or a response that takes a
-        long time to read."""
+        """Send an outcome that is not an encoded response: an error, or a response that must
+        still be read."""
         if isinstance(outcome, DeferredResponse) and isinstance(caller, LatencyRecordingCaller):
             self.long_reads.submit_deferred_response(caller.caller, outcome, on_done=caller.on_done)
         elif isinstance(outcome, DeferredResponse):

@@ -10,13 +10,11 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass
-from time import perf_counter
 from typing import Any, Final
 
 from kvorum.common import errors
 from kvorum.common.log import get_logger
 from kvorum.common.types import LeaseID, MemberID, Principal
-from kvorum.http2.server.call import ServerCall
 from kvorum.member.alarm import AlarmStore, get_alarm_name
 from kvorum.member.lease.lessor import Lessor
 from kvorum.member.membership import RaftCluster
@@ -26,9 +24,11 @@ from kvorum.member.server.consensus.applied_feed import AppliedBatch
 from kvorum.member.server.consensus.proposer import CONF_CHANGE
 from kvorum.member.server.kv.permissions import PermissionChecker
 from kvorum.member.server.kv.quota import LEASE_COST_BYTES, BackendQuota, compute_quota_cost
+from kvorum.member.server.kv.range_requests import KEYS_PER_STEP
 from kvorum.member.server.kv.request_types import DeleteOp, KvRequest, PutOp
 from kvorum.member.server.kv.txn import (
     DeferredResponse,
+    WriteSteps,
     check_put_preconditions,
     execute_delete,
     execute_put,
@@ -37,8 +37,9 @@ from kvorum.member.server.kv.txn import (
 from kvorum.pb import etcdserverpb as pb
 from kvorum.pb.wire_encoding import encode_delimited, encode_int64_field
 
-EntryHandler = Callable[[Any], bytes | DeferredResponse]
-"""Applies a request, and returns the body of the response, without the header.
+EntryHandler = Callable[[Any], bytes | DeferredResponse | WriteSteps]
+"""Applies a request, and returns the body of the response, without the header. If it may take long,
+it returns the steps that do so.
 
 If it raises an `EtcdError`, that is the response, and nothing was changed. The only exception is
 `errors.NoSpace` without an active NOSPACE alarm, which means that the request was fully applied.
@@ -77,8 +78,6 @@ class StateMachine:
         self.needs_response = True
         """Whether a client of this member is waiting for the response to the next request. If not,
         a transaction can skip its reads."""
-        self.call: ServerCall | None = None
-        """That client's call, if it has a memory budget. It affects only the response."""
         self._has_lease = self.lessor.has_lease
         self.load_alarms()
 
@@ -165,36 +164,20 @@ class StateMachine:
         assert isinstance(put, PutOp)
         check_put_preconditions(self.store, put, self._has_lease)
         if put.reads_previous():
-            old_revision = self.store.rev
-            txn = self.store.begin_write()
-            body = execute_put(txn, put, self.call)
-            new_revision = txn.end()
-            assert new_revision == old_revision + 1, (old_revision, new_revision)
+            body = execute_put(self.store, put)
         else:
             self.store.put(put.key, put.value, put.lease)
         if not within_quota:
             raise errors.NoSpace
         return body
 
-    def prepare_delete_range(self, request: KvRequest, deadline: float) -> bool:
-        """Prepare a range deletion, and return False if it is not ready by ``deadline``
-        (perf_counter). Between calls, the member responds to its peers, so that they need not wait.
-        """
-        delete = request.steps[0]
-        assert isinstance(delete, DeleteOp)
-        if delete.range_end and not self.corrupt:
-            while not self.store.index.prepare_delete(delete.key, delete.range_end):
-                if perf_counter() >= deadline:
-                    return False
-        return True
-
-    def _apply_delete_range(self, request: KvRequest) -> bytes | DeferredResponse:
+    def _apply_delete_range(self, request: KvRequest) -> WriteSteps:
         self._raise_if_corrupt()
         delete = request.steps[0]
         assert isinstance(delete, DeleteOp)
-        return execute_delete(self.store, delete, self.call)
+        return execute_delete(self.store, delete)
 
-    def _apply_txn(self, request: KvRequest) -> bytes | DeferredResponse:
+    def _apply_txn(self, request: KvRequest) -> WriteSteps:
         self._raise_if_corrupt()
         within_quota = True
         # A transaction without puts costs nothing, because it may delete keys to free space.
@@ -203,16 +186,10 @@ class StateMachine:
             if cost and self.no_space:
                 raise errors.NoSpace
             within_quota = self.quota.allows(cost)
-        body = execute_write_txn(
-            self.store,
-            request,
-            self._has_lease,
-            needs_response=self.needs_response,
-            call=self.call,
+        steps = execute_write_txn(
+            self.store, request, self._has_lease, needs_response=self.needs_response
         )
-        if not within_quota:
-            raise errors.NoSpace
-        return body
+        return steps if within_quota else _fail_after(steps)
 
     def _apply_compaction(self, request: pb.CompactionRequest) -> bytes:
         self._raise_if_corrupt()
@@ -235,17 +212,18 @@ class StateMachine:
             raise errors.NoSpace
         return encode_int64_field(2, request.ID) + encode_int64_field(3, ttl)
 
-    def _apply_lease_revoke(self, request: pb.LeaseRevokeRequest) -> bytes:
+    def _apply_lease_revoke(self, request: pb.LeaseRevokeRequest) -> WriteSteps:
         self._raise_if_corrupt()
-        keys = self.lessor.revoke(LeaseID(request.ID))
-        assert not self.lessor.has_lease(LeaseID(request.ID)), request.ID
-        if keys:
-            # In the same backend transaction as the lease. Otherwise, a crash between the two would
-            # leave keys that no lease ever deletes.
-            txn = self.store.begin_write()
-            deleted = txn.delete_keys(keys)
-            assert deleted == len(keys), (deleted, len(keys))  # the lessor forgets deleted keys
-            txn.end()
+        lease = LeaseID(request.ID)
+        if not self.lessor.has_lease(lease):
+            raise errors.LeaseNotFound
+        # The lease and its keys are deleted in the same commit. Otherwise, a crash between the two
+        # would leave keys that no lease ever deletes.
+        write = self.store.begin_write()
+        yield from write.delete_keys(self.lessor.iter_key_batches(lease, KEYS_PER_STEP))
+        remaining = self.lessor.revoke(lease)
+        assert not remaining, remaining[0]  # the lessor forgets deleted keys
+        write.end()
         return b""
 
     def _apply_lease_checkpoint(self, request: pb.LeaseCheckpointRequest) -> bytes:
@@ -305,6 +283,12 @@ class StateMachine:
         target = self.cluster.downgrade_target
         assert request.enabled or not target, (request.enabled, target)
         return b""
+
+
+def _fail_after(steps: WriteSteps) -> WriteSteps:
+    """Apply a request that exceeds the quota."""
+    yield from steps
+    raise errors.NoSpace
 
 
 def _apply_noop(request: Any) -> bytes:

@@ -15,7 +15,7 @@ from kvorum.common.errors import ErrorReporter
 from kvorum.common.types import Index, Revision, Term
 from kvorum.member.backend import CorruptRecordError
 from kvorum.member.membership.conf_change_codec import MemberChangeResult
-from kvorum.member.mvcc.store_reader import KeyChange
+from kvorum.member.mvcc.store_reader import BulkDelete, KeyChange
 from kvorum.member.server.consensus.proposer import Proposal
 
 REJECTED_PREFIX: Final = "refused "
@@ -36,7 +36,8 @@ class AppliedBatch:
     ``requests`` contains the proposals in log order, each with its caller and its outcome.
     ``counts`` has the number of requests of each kind; refused requests are counted separately,
     under the kind with the prefix `REJECTED_PREFIX`. ``changes`` are the changes to keys, for
-    watchers.
+    watchers. Of a large delete, only the first keys are among them, and the rest is in
+    ``bulk_deletes``.
 
     ``has_non_kv_changes`` is true if the batch contains more than requests on keys: requests about
     leases, compactions, users or alarms, or one of the following. ``member_changes`` are the
@@ -55,6 +56,7 @@ class AppliedBatch:
         self.requests: list[Proposal] = []
         self.counts: dict[str, int] = {}
         self.changes: list[KeyChange] = []
+        self.bulk_deletes: list[BulkDelete] = []
         self.member_changes: list[MemberChangeResult] = []
         self.new_terms: list[Term] = []
         self.version_changed = False

@@ -106,6 +106,10 @@ class LogApplier(Protocol):
     def index(self) -> Index: ...
     @property
     def conf_state(self) -> ConfState: ...
+    @property
+    def has_open_entry(self) -> bool:
+        """Whether the entry after ``index`` is partly applied."""
+
     def validate_entry(self, entry: Entry) -> Proposal | None:
         """See `message_filter.EntryValidator`."""
 
@@ -506,6 +510,7 @@ class RaftNode:
         next start finds either the old state or the new one, complete."""
         # Raft already uses the snapshot's configuration, so older changes must not be applied now.
         assert not self._batch or self._batch[-1].index < snapshot.metadata.index, self._batch[-1]
+        self.finish_open_entry()
         self._batch = []
         self._observer.on_snapshot_received(snapshot)
         record = self._wal.encode_snapshot(SnapshotRecord.from_metadata(snapshot.metadata))
@@ -596,12 +601,13 @@ class RaftNode:
             if self._unapplied_bytes:
                 self._adjust_unapplied_bytes(-self._unapplied_bytes)
             return False
-        if self.apply_paused or self.blocked_by is not None:
+        # An open entry must continue, because memory is only freed by the commit after it.
+        if (self.apply_paused and not applier.has_open_entry) or self.blocked_by is not None:
             return False
         if perf_counter() >= self._apply_deadline:
             self.wake()  # clients are served before the rest is applied
             return False
-        if failpoint.active:
+        if failpoint.active and not applier.has_open_entry:
             if self._is_apply_delayed_by_failpoint(batch[0]):
                 return False
             batch = batch[:1]
@@ -625,6 +631,14 @@ class RaftNode:
             self.blocked_by = effects.blocked_by
             self._observer.on_apply_blocked(effects.blocked_by)
         return True
+
+    def finish_open_entry(self) -> None:
+        """Apply the rest of a partly applied entry without a pause, before the database is closed
+        or replaced. Raft is not told, because it hands over no further entries of this batch."""
+        if self._applier.has_open_entry:
+            effects = self._applier.apply(self._batch[:1], self._node.apply_conf_change, inf)
+            if effects.blocked_by is None:
+                self._observer.on_applied(effects)
 
     def resume_applying(self) -> None:
         """Retry the entry that was waiting for corrupt records to be repaired."""

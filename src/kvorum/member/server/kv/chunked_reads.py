@@ -1,4 +1,6 @@
-"""Builds large responses in small steps, while other requests are served.
+"""Builds responses in small steps, while other requests are served.
+
+Most are complete after a few steps, which are taken at once. Only the others join a queue.
 
 A response shows a snapshot of the store. Concurrent writes do not affect it, because they add new
 revisions and never change old ones. Only compactions delete revisions, and they wait for reads that
@@ -18,7 +20,7 @@ from functools import partial
 from io import BytesIO
 from math import inf
 from time import perf_counter
-from typing import Any, Final, Protocol
+from typing import Any, Final, Protocol, cast
 
 from kvorum.common import errors
 from kvorum.common.errors import Code, EtcdError, status_for_exception
@@ -43,6 +45,10 @@ from kvorum.member.server.kv.txn import DeferredResponse
 TIME_SLICE_SECONDS: Final = 0.0005
 """Seconds that all large responses together may take in one event loop iteration. A single step
 may take longer."""
+INLINE_SECONDS: Final = 0.005
+"""Seconds for which a read runs at once, before it joins the queue. The responses to a batch of
+writes share this time, except those that take less than `_TRIVIAL_SECONDS`."""
+_TRIVIAL_SECONDS: Final = 0.0002
 MAX_CONCURRENT_READS: Final = 8
 """Number of large responses that are built at the same time. Each keeps in memory what it has read
 so far, so a client may have only one in progress, while its others wait."""
@@ -86,7 +92,7 @@ class _PendingChunkedRead:
     ) -> None:
         self.caller = caller
         self.call = caller if isinstance(caller, ServerCall) else None
-        self.make_steps: ReadStepsFactory | None = make_steps
+        self.make_steps: ReadStepsFactory = make_steps
         self.on_done = on_done
         self.is_snapshot_fixed = snapshot is not None
         """Whether the response must use its current snapshot. This is true for the results of a
@@ -148,11 +154,11 @@ class _PendingChunkedRead:
         self.caller.fail(code, message)
         self.on_done(b"")
 
-    def close(self) -> None:
-        """Free the memory, and let compactions continue."""
+    def reset(self) -> None:
+        """Discard the progress: free the memory, and let compactions continue."""
         if self.reads is not None:
             self.reads.discard(self)
-        self.read_steps = self.send_steps = self.make_steps = None
+        self.reads = self.read_steps = self.send_steps = None
         self.adjust_memory_usage(-self.memory)
 
 
@@ -182,6 +188,7 @@ class ChunkedReadScheduler:
         self._paused: dict[_PendingChunkedRead, None] = {}
         """Responses that wait for their client, or for memory."""
         self._timer: asyncio.TimerHandle | None = None
+        self._batch_seconds_left = INLINE_SECONDS
 
     def submit_read(
         self,
@@ -190,10 +197,32 @@ class ChunkedReadScheduler:
         *,
         on_done: ResponseCallback = _ignore_response,
     ) -> None:
-        """Queue a read. When it starts, ``make_steps`` is called with a snapshot of the store. If
+        """Serve a read. When it starts, ``make_steps`` is called with a snapshot of the store. If
         that call or a step raises an `EtcdError`, the caller receives it. ``on_done`` is called
         when the response has been read, or has failed."""
-        self._enqueue(_PendingChunkedRead(caller, make_steps, None, on_done))
+        self._run_inline(_PendingChunkedRead(caller, make_steps, None, on_done), INLINE_SECONDS)
+
+    def _run_inline(self, response: _PendingChunkedRead, seconds: float) -> float:
+        """Run a response for up to ``seconds``, and queue the rest. Return how long that took."""
+        now = started_at = perf_counter()
+        while now - started_at < seconds and not self._must_wait_for_memory(response):
+            if self._run_step(response):
+                self._release_unless_waiting(response)
+                return perf_counter() - started_at
+            now = perf_counter()
+        self._enqueue(response)
+        # Any number of reads can wait for their turn, so they must not hold memory.
+        if not response.is_snapshot_fixed and all(r is not response for _, r in self._active):
+            response.reset()
+        return now - started_at
+
+    def _release_unless_waiting(self, response: _PendingChunkedRead) -> None:
+        if response not in self._repairing and response not in self._paused:
+            response.reset()
+
+    def start_batch(self) -> None:
+        """Call this before the responses to a batch of writes are submitted."""
+        self._batch_seconds_left = INLINE_SECONDS
 
     def _enqueue(self, response: _PendingChunkedRead) -> None:
         client = identify_client(response.caller)
@@ -211,20 +240,21 @@ class ChunkedReadScheduler:
         caller: ReadResponseReceiver,
         deferred: DeferredResponse,
         *,
-        was_applied: bool = True,
         on_done: ResponseCallback = _ignore_response,
     ) -> None:
-        """Reply to a transaction or a write whose response has parts that must still be read."""
+        """Reply to a write whose response has parts that must still be read."""
         response = _PendingChunkedRead(
             caller, lambda snapshot: deferred.steps, deferred.snapshot, on_done
         )
-        response.was_applied = was_applied
+        response.was_applied = True
         # Pin the snapshot in the event loop iteration in which it was taken. Otherwise, a
         # compaction could delete revisions that the response has yet to read.
         self._pin_against_compaction(response)
         response.read_steps = deferred.steps
         response.adjust_memory_usage(deferred.memory)
-        self._enqueue(response)
+        seconds = self._run_inline(response, self._batch_seconds_left)
+        if seconds > _TRIVIAL_SECONDS:
+            self._batch_seconds_left -= seconds
 
     def stop(self) -> None:
         """Abandon all responses, because the store is about to be closed."""
@@ -286,7 +316,7 @@ class ChunkedReadScheduler:
         if is_repaired:
             self._enqueue(response)
             return
-        response.close()
+        response.reset()
         error = errors.AppliedButResponseCorrupt if response.was_applied else errors.CorruptRecord
         response.fail(error.code, error.message)
 
@@ -314,8 +344,7 @@ class ChunkedReadScheduler:
             if self._must_wait_for_memory(response) or not self._run_step(response):
                 self._active.append((client, response))
             else:
-                if response not in self._repairing and response not in self._paused:
-                    response.close()
+                self._release_unless_waiting(response)
                 self._activate_queued_reads()
             if perf_counter() >= deadline:
                 break
@@ -399,7 +428,6 @@ class ChunkedReadScheduler:
         if response.is_snapshot_fixed:
             # The state that the response should contain is lost. If it is a write, it was applied.
             raise errors.Timeout
-        assert response.make_steps is not None
         response.snapshot = self._store.snapshot()
         response.size, response.send_steps = 0, None
         response.adjust_memory_usage(-response.memory)
@@ -439,6 +467,9 @@ def _send_response_in_steps(
             response.raise_over_budget(call)
         while not call.can_write(unloaded_bytes):
             yield True
+    if not unloaded_bytes and size <= MAX_JOIN_BYTES:
+        _reply(response, b"".join(cast(list[bytes], parts)))
+        return
     buffer = BytesIO()
     # Reserve it all now, so that no other call takes the memory while the records are read.
     response.reserve_memory(unloaded_bytes)
@@ -447,8 +478,11 @@ def _send_response_in_steps(
         buffer.write(data)
 
     yield from _write_response_parts(response, parts, append_to_buffer, paced_by=None)
+    _reply(response, buffer.getvalue())
+
+
+def _reply(response: _PendingChunkedRead, message: bytes) -> None:
     response.adjust_memory_usage(-response.memory)  # from now on, the connection counts it
-    message = buffer.getvalue()
     response.caller.reply(message)
     response.on_done(message)
 

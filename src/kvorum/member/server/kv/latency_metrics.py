@@ -78,21 +78,20 @@ class ReadLatencyRecorder:
         self._reads_until_sample = 0
         self._sampled_seconds = 0.0
 
-    def start_range_timer(self, range_end: bytes) -> float:
-        """Start measuring a range up to ``range_end``. Return a value for `record_success` or
-        `record_failure`."""
+    def start_range_timer(self, *, is_get: bool) -> float:
+        """Start measuring a range. Return a value for `record_success` or `record_failure`."""
         # Reads of a single key take almost equally long. Reading the clock would be a noticeable
         # part of each.
-        if not range_end and self._reads_until_sample > 0:
+        if is_get and self._reads_until_sample > 0:
             self._reads_until_sample -= 1
             return 0.0
         return perf_counter()
 
-    def record_success(self, started_at: float, range_end: bytes, wait_seconds: float) -> float:
+    def record_success(self, started_at: float, wait_seconds: float, *, is_get: bool) -> float:
         """Record a range that got its response. Return the seconds since the request arrived."""
         if started_at:
             seconds = perf_counter() - started_at
-            if not range_end:
+            if is_get:
                 # The next `READS_PER_SAMPLE` - 1 reads of a single key are counted with this
                 # duration.
                 self._sampled_seconds = seconds

@@ -1,27 +1,32 @@
 """Executes Range requests: turns the KeyValue records of the store into the bytes of a
 RangeResponse.
 
-Ranges in the order of the keys, which are nearly all, are read and copied without decoding the
-records. Ranges that are filtered or sorted by another field go through `execute_range_in_steps`. It
-uses only the revisions in the index as long as possible, and decodes only the records whose content
-it needs.
+A get of one key has its own short path. Every other range is a generator that reads a snapshot in
+steps. It selects and sorts keys by their index entries, and copies records without decoding them,
+unless they are sorted by value.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
+from collections.abc import Callable, Generator
 from functools import partial
 from heapq import merge
-from itertools import chain, islice
-from operator import attrgetter, itemgetter
+from itertools import islice
+from operator import itemgetter
 from typing import Any, Final
 
-from kvorum.common.types import Revision, RevKey
-from kvorum.member.backend import CorruptRecordError, split_into_chunks
+from kvorum.common.types import RevKey
+from kvorum.member.backend import CorruptRecordError
+from kvorum.member.mvcc.index.key_index import (
+    KeyIndex,
+    entry_create_rev,
+    entry_version,
+    live_entries,
+    live_revisions,
+)
 from kvorum.member.mvcc.kv_codec import strip_value
-from kvorum.member.mvcc.revision import rev_lower_bound
-from kvorum.member.mvcc.store import Store
-from kvorum.member.mvcc.store_reader import StoreSnapshot
+from kvorum.member.mvcc.revision import REV_KEY_LEN, main_revision
+from kvorum.member.mvcc.store_reader import StoreReader, StoreSnapshot
 from kvorum.pb import etcdserverpb as pb
 from kvorum.pb import mvccpb
 from kvorum.pb.varint import encode_varint
@@ -30,46 +35,48 @@ from kvorum.pb.wire_encoding import encode_int64_field
 NO_RANGE_END: Final = b""
 MORE_FIELD: Final = b"\x18\x01"
 """The field ``more`` of a RangeResponse, set to true."""
+_COUNT_OF_ONE: Final = encode_int64_field(4, 1)
+_GET_SORT_VALUE: Final = itemgetter(0)
 _NO_LIMIT: Final = (1 << 63) - 1
 KEYS_PER_STEP: Final = 1000
 """Number of keys that are read without a pause. This takes one or two milliseconds."""
-BYTES_PER_STEP: Final = 1 << 20
-"""Size of the records that one step of a long range reads, in bytes. This takes a millisecond or
-two. A put has to wait for several steps."""
-MIN_SCAN_KEYS: Final = 100
-"""Even a short page scans this many keys per step, because many of them may be deleted."""
-# A revision in the index starts with its main revision, in 8 bytes.
-_MAIN_REVISION_BYTES: Final = 8
-# Sorts after every revision.
-_MAX_REV_KEY: Final = b"\xff"
-_GET_CREATE_REVISION: Final = attrgetter("create_revision")
+STREAM_CHUNK_BYTES: Final = 4 << 20
+"""A chunk of a RangeStream ends at this size, even if it should have had more pairs."""
 # Stored separately, because the protobuf library takes half a microsecond to look one up.
 _BY_KEY: Final = int(pb.RangeRequest.KEY)
 _BY_VALUE: Final = int(pb.RangeRequest.VALUE)
 _DESCENDING: Final = int(pb.RangeRequest.DESCEND)
-_SORT_KEYS: Final[dict[int, Callable[[mvccpb.KeyValue], Any]]] = {
-    pb.RangeRequest.VERSION: attrgetter("version"),
-    pb.RangeRequest.CREATE: _GET_CREATE_REVISION,
-    pb.RangeRequest.VALUE: attrgetter("value"),
+_SORT_FIELDS: Final[dict[int, Callable[[KeyIndex], int]]] = {
+    pb.RangeRequest.VERSION: entry_version,
+    pb.RangeRequest.CREATE: entry_create_rev,
+    pb.RangeRequest.MOD: main_revision,
 }
+_KVS_TAG: Final = b"\x12"
 
-RecordLoader = Callable[[Sequence[bytes]], list[bytes]]
-"""Returns the records of some revisions, in the same order."""
+RecordFormatter = Callable[[bytes], bytes] | None
+"""Turns a record into what the client requested. None leaves it as it is."""
 KEY_MEMORY_BYTES: Final = 64
 """Memory used by one key's revision in a list, in bytes."""
 _TUPLE_MEMORY_BYTES: Final = 96  # one sort tuple, including its number or the overhead of its value
 
 
 class EvictableResponseChunk:
-    """A part of a response that consists of records. Its ``data`` can be dropped to save memory,
-    and read again when it is sent."""
+    """A part of a response that consists of ``records``. Its ``data`` can be dropped to save
+    memory, and read again when it is sent."""
 
-    def __init__(self, revs: list[RevKey], load: RecordLoader, prefix: bytes) -> None:
-        self._load = load
-        self._prefix = prefix
-        self._count = len(revs)
+    def __init__(
+        self,
+        store: StoreReader,
+        revs: list[RevKey],
+        records: list[bytes],
+        tag: bytes,
+        formatter: RecordFormatter,
+    ) -> None:
+        self._store = store
+        self._tag = tag
+        self._formatter = formatter
         self._revs = b"".join(revs)  # responses contain no tombstones, so all have the same length
-        self.data = encode_kvs(load(revs), prefix)
+        self.data = self._encode(records)
         self._size = len(self.data)
 
     def __len__(self) -> int:
@@ -86,13 +93,14 @@ class EvictableResponseChunk:
     def reload(self) -> bytes:
         """Read the records from the store again, and return them encoded. Raises
         `CorruptRecordError`."""
-        revs, size = self._revs, len(self._revs) // self._count
-        data = encode_kvs(
-            self._load([revs[offset : offset + size] for offset in range(0, len(revs), size)]),
-            self._prefix,
-        )
+        revs = [self._revs[i : i + REV_KEY_LEN] for i in range(0, len(self._revs), REV_KEY_LEN)]
+        data = self._encode(self._store.reader.get_revisions(revs, _NO_LIMIT))
         assert len(data) == self._size, (len(data), self._size)
         return data
+
+    def _encode(self, records: list[bytes]) -> bytes:
+        formatter = self._formatter
+        return encode_kvs(list(map(formatter, records)) if formatter else records, self._tag)
 
 
 ResponseParts = list[bytes | EvictableResponseChunk]
@@ -102,11 +110,6 @@ ReadSteps = Generator[ReadStep, None, ResponseParts]
 ``yield``), other requests may read and write. A step yields the `EvictableResponseChunk` that it
 has read, which the caller may drop, or else the number of bytes by which its memory has grown or
 shrunk. If it yields a `CorruptRecordError`, the next step must wait for the repair."""
-
-
-def join_response_parts(parts: ResponseParts) -> bytes:
-    """Join the parts into a complete response. Raises `CorruptRecordError`."""
-    return b"".join([part if isinstance(part, bytes) else part.reload() for part in parts])
 
 
 def retry_after_repair(read: Callable[[], Any]) -> Generator[CorruptRecordError, None, Any]:
@@ -135,290 +138,185 @@ def has_revision_filters(request: pb.RangeRequest) -> bool:
     )
 
 
-def execute_range(store: Store, request: pb.RangeRequest, header: bytes = b"") -> bytes:
-    """Execute a range at once. Return ``header``, followed by fields 2 to 4 of the RangeResponse.
-
-    Raises:
-        errors.FutureRev, errors.Compacted: the requested revision does not exist yet, or no longer
-            exists.
-        ReadTooLargeError: the range is too large to read at once, and must be read in steps
-            (`execute_range_in_steps`).
-    """
-    key, end, rev = request.key, request.range_end, request.revision
-    # The index knows the count, so no record is read.
-    if request.count_only:
-        result = store.count(key, end, rev)
-        return header + encode_int64_field(4, result.count)
-    keys_only, has_filters = request.keys_only, has_revision_filters(request)
-    if not (end or keys_only or has_filters):
-        # A single key has no order or limit, and reading each field takes 1% of such a request.
-        result = store.range_kvs(key, end, limit=0, rev=rev)
-        return encode_kvs(result.kvs, before=header, after=encode_int64_field(4, result.count))
-    # Fetch one key more than the limit, to find out whether there are more.
-    limit = request.limit
-    fetch_limit = limit + 1 if 0 < limit < _NO_LIMIT else 0
-    if has_filters or not has_default_order(request):
-        if not (fetch_limit and _is_constant_time_range(request, store.rev)):
-            return header + _execute_range_without_yielding(store, request)
-        result = store.range_descending(key, end, fetch_limit)
-    else:
-        result = store.range_kvs(key, end, limit=fetch_limit, rev=rev)
-    kvs = list(map(strip_value, result.kvs)) if keys_only else result.kvs
-    more = b""
-    if 0 < limit < len(kvs):
-        kvs = kvs[:limit]
-        more = MORE_FIELD
-        # The revision of an open transaction is not complete yet.
-        if has_default_order(request) and not store.in_write_txn:
-            store.snapshot(rev).cache_count_after(kvs[-1], end, result.count - limit)
-    return encode_kvs(kvs, before=header, after=more + encode_int64_field(4, result.count))
+def is_simple_get(request: pb.RangeRequest) -> bool:
+    """Whether a request is for `execute_get`. A single key has no order or limit."""
+    return not (
+        request.range_end
+        or request.keys_only
+        or request.count_only
+        or has_revision_filters(request)
+    )
 
 
-def read_first_kvs(store: Store, request: pb.RangeRequest) -> tuple[list[bytes], bool]:
-    """Return the first key-value pairs of a range, up to its limit, and whether there are more.
-    Unlike `execute_range`, this does not count the keys of the range, which at an older revision
-    would require iterating over all of them.
+def execute_get(store: StoreReader, request: pb.RangeRequest, header: bytes) -> bytes:
+    """Return ``header``, followed by fields 2 to 4 of the RangeResponse.
 
     Raises:
         errors.FutureRev, errors.Compacted: the requested revision does not exist yet, or no longer
             exists.
     """
+    record = store.get(request.key, request.revision)
+    return header if record is None else encode_kvs([record], before=header, after=_COUNT_OF_ONE)
+
+
+def read_first_kvs(snapshot: StoreSnapshot, request: pb.RangeRequest) -> tuple[list[bytes], bool]:
+    """Return the first key-value pairs of a range, up to its limit and as many as can be read in
+    one step, and whether there are more. This does not count the keys of the range."""
     revs: list[RevKey] = []
     limit = request.limit
-    for batch in store.iter_revision_batches(
-        request.key, request.range_end, request.revision, limit + 1
-    ):
-        revs += batch
+    for entries in snapshot.iter_entry_batches(request.key, request.range_end, limit + 1):
+        revs += live_revisions(entries)
         if len(revs) > limit:
             break
-    return _apply_keys_only(request, store.read_records(revs[:limit])), len(revs) > limit
+    kvs = snapshot.store.reader.get_revisions(revs[:limit], STREAM_CHUNK_BYTES, cached=True)
+    return list(map(strip_value, kvs)) if request.keys_only else kvs, len(revs) > len(kvs)
 
 
-def is_large_range(store: Store, request: pb.RangeRequest) -> bool:
-    """Whether reading a range at once would keep other clients waiting, because it has too many
-    keys."""
-    if not request.range_end:
-        return False
-    if _is_constant_time_range(request, store.rev) and (
-        request.count_only or request.limit <= KEYS_PER_STEP
-    ):
-        return False
-    return store.index.estimate_keys_to_scan(request.key, request.range_end) > KEYS_PER_STEP
-
-
-def _is_constant_time_range(request: pb.RangeRequest, current_rev: Revision) -> bool:
-    """Whether a range takes the same time no matter how many keys it contains. This is true if it
-    only counts the current keys, or takes a few of them from one end."""
-    # At an older revision, the history of each key must be searched.
-    return (request.revision <= 0 or request.revision == current_rev) and (
-        request.count_only
-        or (
-            request.limit > 0
-            and request.sort_target == _BY_KEY
-            and not has_revision_filters(request)
-        )
-    )
-
-
-def _execute_range_without_yielding(store: Store, request: pb.RangeRequest) -> bytes:
-    """Execute a range with `_iter_range_steps` without a pause, for ranges that are known to be
-    short."""
-    slices = store.iter_revision_batches(request.key, request.range_end, request.revision)
-    steps = _iter_range_steps(request, slices, store.read_records, _NO_LIMIT)
-    while True:
-        try:
-            step = next(steps)
-        except StopIteration as stop:
-            return join_response_parts(stop.value)
-        if isinstance(step, CorruptRecordError):
-            raise step
-
-
-def execute_range_in_steps(
-    snapshot: StoreSnapshot, request: pb.RangeRequest, load: RecordLoader, max_record_size: int
-) -> ReadSteps:
-    """Execute any range on a snapshot, in steps of a millisecond or two. ``max_record_size`` is the
-    size of the largest record in the store, in bytes."""
-    batch_size = compute_records_per_step(max_record_size)
-    is_page = request.limit > 0 and has_default_order(request) and not has_revision_filters(request)
-    if is_page and not request.count_only:
-        return _iter_page_steps(snapshot, request, load, batch_size)
-    slices = snapshot.iter_revision_batches(request.key, request.range_end, KEYS_PER_STEP)
-    return _iter_range_steps(request, slices, load, batch_size)
-
-
-def _iter_page_steps(
-    snapshot: StoreSnapshot, request: pb.RangeRequest, load: RecordLoader, batch_size: int
-) -> ReadSteps:
-    """Read the first keys of a range. The rest is only scanned if its count is unknown."""
-    key, end, limit = request.key, request.range_end, request.limit
-    known_count = snapshot.get_known_count(key, end)
-    page: list[RevKey] = []
-    count = 0
-    step_keys = (
-        KEYS_PER_STEP if known_count is None else min(max(limit, MIN_SCAN_KEYS), KEYS_PER_STEP)
-    )
-    for revs in snapshot.iter_revision_batches(key, end, step_keys):
-        count += len(revs)
-        taken = revs[: limit - len(page)]
-        page += taken
-        yield len(taken) * KEY_MEMORY_BYTES
-        if known_count is not None and len(page) == limit:
-            count = known_count
-            break
+def read_range(snapshot: StoreSnapshot, request: pb.RangeRequest) -> ReadSteps:
+    """Execute any range, and return fields 2 to 4 of the RangeResponse. The caller has chosen the
+    snapshot for the request's revision."""
+    limit = request.limit if request.limit > 0 else _NO_LIMIT
+    revs: list[RevKey] = []
+    if request.count_only:
+        count = yield from _select_by_key(snapshot, request, 0, revs)
+        return [encode_int64_field(4, count)]
+    if request.sort_target == _BY_KEY and not has_revision_filters(request):
+        count = yield from _select_by_key(snapshot, request, limit, revs)
+        has_more = count > limit
+        if has_more and has_default_order(request):
+            store = snapshot.store
+            last: bytes = yield from retry_after_repair(partial(store.read_record, revs[-1]))
+            snapshot.cache_count_after(last, request.range_end, count - limit)
+    else:
+        count = yield from _select_sorted(snapshot, request, limit, revs)
+        has_more = len(revs) > limit
+        if has_more:
+            revs.pop()
+            yield -KEY_MEMORY_BYTES
     parts = yield from read_records_in_steps(
-        split_into_chunks(iter(page), batch_size),
-        lambda revs: _apply_keys_only(request, load(revs)),
+        snapshot.store, revs, _KVS_TAG, _get_formatter(request)
     )
-    if count > limit:
-        last: list[bytes] = yield from retry_after_repair(partial(load, page[-1:]))
-        snapshot.cache_count_after(last[0], end, count - limit)
-        parts.append(MORE_FIELD)
-    parts.append(encode_int64_field(4, count))
-    yield -len(page) * KEY_MEMORY_BYTES
+    parts.append((MORE_FIELD if has_more else b"") + encode_int64_field(4, count))
     return parts
 
 
-def compute_records_per_step(max_record_size: int) -> int:
-    """Return how many records may be read in one step if each of them could have
-    ``max_record_size`` bytes."""
-    return max(1, min(KEYS_PER_STEP, BYTES_PER_STEP // (max_record_size or 1)))
+def read_all_kvs(snapshot: StoreSnapshot, key: bytes, end: bytes, tag: bytes) -> ReadSteps:
+    """Return all key-value pairs of a range as a repeated field with this ``tag``."""
+    revs: list[RevKey] = []
+    yield from _select_by_key(snapshot, pb.RangeRequest(key=key, range_end=end), _NO_LIMIT, revs)
+    return (yield from read_records_in_steps(snapshot.store, revs, tag))
 
 
-def _iter_range_steps(
-    request: pb.RangeRequest, slices: Iterator[list[RevKey]], load: RecordLoader, batch_size: int
-) -> ReadSteps:
-    """Execute a range in steps. ``batch_size`` is the number of records read in one step.
+def _select_by_key(
+    snapshot: StoreSnapshot, request: pb.RangeRequest, limit: int, revs: list[RevKey]
+) -> Generator[ReadStep, None, int]:
+    """Add the revisions of the first keys to ``revs``, and return the number of keys in the range.
+    The rest is only scanned if that is unknown."""
+    key, end = request.key, request.range_end
+    known_count = None if limit == _NO_LIMIT else snapshot.get_known_count(key, end)
+    if known_count is not None and not (limit and known_count):
+        return known_count
+    count, reverse = 0, request.sort_order == _DESCENDING
+    for entries in snapshot.iter_entry_batches(key, end, limit, reverse=reverse):
+        live = live_revisions(entries)
+        count += len(live)
+        taken = live[: limit - len(revs)]
+        revs += taken
+        yield len(taken) * KEY_MEMORY_BYTES
+        if known_count is not None and len(revs) == min(limit, known_count):
+            return known_count
+    return count
 
-    First, the revisions of all keys are collected in sorted runs, one for each slice of the index.
-    Then the runs are merged, and only the records that belong in the response are read.
+
+def _select_sorted(
+    snapshot: StoreSnapshot, request: pb.RangeRequest, limit: int, revs: list[RevKey]
+) -> Generator[ReadStep, None, int]:
+    """Like `_select_by_key`, with filters and any order. It adds one more revision than ``limit``
+    if there is one.
+
+    Sorting everything at once would take too long for a step. So each batch of the index becomes a
+    sorted run of (sort value, revision), and the runs are merged.
     """
-    limit = request.limit if request.limit > 0 else _NO_LIMIT
+    has_filters, descending = has_revision_filters(request), request.sort_order == _DESCENDING
+    by_key = request.sort_target == _BY_KEY
+    keep = min(limit + 1, _NO_LIMIT)
     # If no order is given, etcd sorts after it has applied the limit, so only the first keys count,
     # whatever the sort target is.
-    unordered = request.sort_order == pb.RangeRequest.NONE and not has_revision_filters(request)
-    remaining = limit + 1 if unordered else _NO_LIMIT
+    remaining = keep if not (request.sort_order or has_filters) else _NO_LIMIT
+    runs: list[list[tuple[Any, RevKey]]] = []
     count = 0
-    runs: list[list[Any]] = []
-    memory = 0
-    by_value = request.sort_target == _BY_VALUE
-    for revs in slices:
+    for entries in snapshot.iter_entry_batches(
+        request.key, request.range_end, reverse=by_key and descending
+    ):
+        live = live_entries(entries)
         # The count includes the whole range, regardless of the limit and the filters.
-        count += len(revs)
-        if remaining > 0 and not request.count_only:
-            run: list[Any] = []
-            charged = 0
-            for batch in split_into_chunks(iter(revs[:remaining]), batch_size):
-                items: list[Any] = yield from retry_after_repair(
-                    partial(_build_sort_items, request, batch, load)
-                )
-                run += items
-                size = _estimate_sort_memory(items, request.sort_target)
-                if by_value and len(run) > 2 * limit:  # the values of a slice can be gigabytes
-                    run = _sort_and_limit_run(request, run)
-                    size = _estimate_sort_memory(run, request.sort_target) - charged
-                charged += size
-                yield size
-            # Each run is sorted separately, because sorting everything at the end would take too
-            # long for one step.
-            runs.append(_sort_and_limit_run(request, run))
-            size = _estimate_sort_memory(runs[-1], request.sort_target)
-            memory += size
-            remaining -= len(revs)
-            yield size - charged
-        else:
-            yield None
-    ordered = _merge_sorted_runs(request, runs)
-    batches = split_into_chunks(islice(ordered, limit), batch_size)
-    parts = yield from read_records_in_steps(
-        batches, lambda revs: _apply_keys_only(request, load(revs))
-    )
-    # The result includes one more than the limit, see `_sort_and_limit_run`.
-    if next(ordered, None) is not None:
-        parts.append(MORE_FIELD)
-    parts.append(encode_int64_field(4, count))
-    yield -memory
-    return parts
+        count += len(live)
+        live = _apply_revision_filters(request, live) if has_filters else live[:remaining]
+        remaining -= len(live)
+        run: list[tuple[Any, RevKey]] = []
+        run_memory = 0
+        while live:
+            items: list[tuple[Any, RevKey]] = yield from retry_after_repair(
+                partial(_build_sort_items, snapshot.store, request.sort_target, live)
+            )
+            live = live[len(items) :]
+            run = sorted(run + items, key=_GET_SORT_VALUE, reverse=descending)[:keep]
+            items = []  # the values that were not kept may be large
+            previous, run_memory = run_memory, _estimate_sort_memory(run)
+            yield run_memory - previous
+        runs.append(run)
+        yield None
+    # Pairs with equal sort values stay in the order of the runs.
+    ordered = islice(merge(*runs, key=_GET_SORT_VALUE, reverse=descending), min(keep, count))
+    while batch := list(islice(ordered, KEYS_PER_STEP)):
+        revs += [rev for _, rev in batch]
+        yield len(batch) * KEY_MEMORY_BYTES
+    while runs:  # freeing them all at once would take too long
+        yield -_estimate_sort_memory(runs.pop())
+    return count
 
 
-def _estimate_sort_memory(run: list[Any], target: int) -> int:
-    """Return the bytes that a result of `_build_sort_items` needs."""
-    if target == _BY_KEY:
-        return len(run) * KEY_MEMORY_BYTES
+def _estimate_sort_memory(run: list[tuple[Any, RevKey]]) -> int:
     size = len(run) * (KEY_MEMORY_BYTES + _TUPLE_MEMORY_BYTES)
-    if target == _BY_VALUE:
+    if run and isinstance(run[0][0], bytes):
         for value, _ in run:
             size += len(value)
     return size
 
 
 def _build_sort_items(
-    request: pb.RangeRequest, revs: list[RevKey], load: RecordLoader
-) -> list[Any]:
-    """Return what is needed to sort some key-value pairs: their revisions, or tuples of the value
-    to sort by and the revision."""
-    if has_revision_filters(request):
-        revs = _apply_revision_filters(request, revs, load)
-    target = request.sort_target
+    store: StoreReader, target: int, entries: list[KeyIndex]
+) -> list[tuple[Any, RevKey]]:
+    """Return the sort values and revisions of the first keys. Keys are already in their order, so
+    they all get the same sort value."""
+    revs = live_revisions(entries)
     if target == _BY_KEY:
-        return revs
-    # The revision itself says when the pair was modified, so no record is read.
-    if target == pb.RangeRequest.MOD:
-        return [(rev[:_MAIN_REVISION_BYTES], rev) for rev in revs]
-    keys = map(_SORT_KEYS[target], map(mvccpb.KeyValue.FromString, load(revs)))
-    return list(zip(keys, revs, strict=True))
+        return [(0, rev) for rev in revs]
+    if target == _BY_VALUE:
+        records = store.read_records(revs)
+        return [(mvccpb.KeyValue.FromString(kv).value, revs[i]) for i, kv in enumerate(records)]
+    get_field = _SORT_FIELDS[target]
+    return [(get_field(entry), revs[i]) for i, entry in enumerate(entries)]
 
 
-def _sort_and_limit_run(request: pb.RangeRequest, run: list[Any]) -> list[Any]:
-    """Sort the result of `_build_sort_items` for one run of keys. Keep no more than the request can
-    return."""
-    if request.sort_target == _BY_KEY:
-        return run
-    run.sort(key=itemgetter(0), reverse=request.sort_order == _DESCENDING)
-    return run[: request.limit + 1] if request.limit > 0 else run
+def _apply_revision_filters(request: pb.RangeRequest, entries: list[KeyIndex]) -> list[KeyIndex]:
+    """Return the entries that pass the request's four filters. A bound of 0 means no limit."""
+    min_mod, max_mod = request.min_mod_revision, request.max_mod_revision or _NO_LIMIT
+    min_create, max_create = request.min_create_revision, request.max_create_revision or _NO_LIMIT
+    return [
+        entry
+        for entry in entries
+        if min_mod <= main_revision(entry) <= max_mod
+        and min_create <= entry_create_rev(entry) <= max_create
+    ]
 
 
-def _merge_sorted_runs(request: pb.RangeRequest, runs: list[list[Any]]) -> Iterator[RevKey]:
-    """Return the revisions of all runs, in the requested order. Key-value pairs with equal sort
-    values stay in the order of their keys."""
-    descending = request.sort_order == _DESCENDING
-    if request.sort_target != _BY_KEY:
-        return map(itemgetter(1), merge(*runs, key=itemgetter(0), reverse=descending))
-    if descending:
-        return chain.from_iterable(map(reversed, reversed(runs)))
-    return chain.from_iterable(runs)
-
-
-def _apply_revision_filters(
-    request: pb.RangeRequest, revs: list[RevKey], load: RecordLoader
-) -> list[RevKey]:
-    """Return the revisions of the key-value pairs that pass the request's four filters. A bound of
-    0 means no limit."""
-    # Revisions are compared as bytes, which sort in the same order as the numbers.
-    low = rev_lower_bound(max(request.min_mod_revision, 0))
-    high = (
-        rev_lower_bound(max(request.max_mod_revision + 1, 0))
-        if request.max_mod_revision
-        else _MAX_REV_KEY
-    )
-    revs = [rev for rev in revs if low <= rev < high]
-    # Only the record contains the create revision.
-    if not (request.min_create_revision or request.max_create_revision):
-        return revs
-    first, last = request.min_create_revision, request.max_create_revision or _NO_LIMIT
-    created = map(_GET_CREATE_REVISION, map(mvccpb.KeyValue.FromString, load(revs)))
-    return [rev for rev, main in zip(revs, created, strict=True) if first <= main <= last]
-
-
-def _apply_keys_only(request: pb.RangeRequest, kvs: list[bytes]) -> list[bytes]:
-    """Return the records in the form that the client requested: without values for
-    ``keys_only``."""
+def _get_formatter(request: pb.RangeRequest) -> RecordFormatter:
     if not request.keys_only:
-        return kvs
+        return None
     # For such a range, etcd reads the whole pairs and removes only the value at the end. So this
     # response includes the lease, unlike other responses without values.
-    by_value = request.sort_target == _BY_VALUE
-    return list(map(_strip_value_keep_lease if by_value else strip_value, kvs))
+    return _strip_value_keep_lease if request.sort_target == _BY_VALUE else strip_value
 
 
 def _strip_value_keep_lease(kv: bytes) -> bytes:
@@ -428,32 +326,36 @@ def _strip_value_keep_lease(kv: bytes) -> bytes:
 
 
 def read_records_in_steps(
-    batches: Iterable[list[RevKey]], load: RecordLoader, prefix: bytes = b"\x12"
+    store: StoreReader, revs: list[RevKey], tag: bytes, formatter: RecordFormatter = None
 ) -> ReadSteps:
-    """Load records and encode them as `encode_kvs` does, one batch per step.
+    """Read records, and encode them as `encode_kvs` does. This empties ``revs``, and releases
+    `KEY_MEMORY_BYTES` for each.
 
-    The last batch is read first. The parts of a response are freed from first to last, and the C
+    The last records are read first. The parts of a response are freed from first to last, and the C
     library can only return memory at the end of the heap. If the last part were at the end, the
     memory of all parts would be returned at once with that part, which takes 30 ms for 300 MB.
     """
-    pending: list[list[RevKey]] = []
-    for revs in batches:
-        if revs:
-            pending.append(revs)
-        yield None
+    # Pages are read again and again, but a larger read would displace everything else.
+    cached = len(revs) <= KEYS_PER_STEP
     parts: ResponseParts = []
-    while pending:
-        part: EvictableResponseChunk = yield from retry_after_repair(
-            partial(EvictableResponseChunk, pending.pop(), load, prefix)
+    while revs:
+        last_first = revs[: -KEYS_PER_STEP - 1 : -1]
+        records: list[bytes] = yield from retry_after_repair(
+            partial(store.read_records, last_first, cached=cached)
         )
+        count = len(records)
+        part = EvictableResponseChunk(store, revs[-count:], records[::-1], tag, formatter)
+        del revs[-count:]
+        records = []
         yield part
         parts.append(part.data or part)
+        yield -count * KEY_MEMORY_BYTES
     parts.reverse()
     return parts
 
 
 def encode_kvs(
-    kvs: list[bytes], tag: bytes = b"\x12", *, before: bytes = b"", after: bytes = b""
+    kvs: list[bytes], tag: bytes = _KVS_TAG, *, before: bytes = b"", after: bytes = b""
 ) -> bytes:
     """Encode records as a repeated protobuf field with this ``tag``. Other fields can be added
     ``before`` and ``after`` it, which saves copying the result again."""

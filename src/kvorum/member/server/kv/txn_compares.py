@@ -1,34 +1,51 @@
-"""Evaluates the compares of transactions.
+"""Evaluates the compares of transactions, and measures what a transaction has to read.
 
-All compares of a transaction are evaluated at once, so other requests have to wait. The time they
-take must not depend on the size of the stored keys and values. So records are examined in place,
-without copying them, and only as much of a value is read as the client has sent to compare it with.
+Revisions and versions are in the index, so only compares of values and leases read records.
 """
 
 from __future__ import annotations
 
 import operator
-from collections.abc import Callable
+from collections.abc import Callable, Generator
+from functools import partial
 from itertools import repeat
 from typing import Any, Final
 
-from kvorum.common.types import RevKey
+from kvorum.member.mvcc.index.key_index import (
+    KeyIndex,
+    entry_create_rev,
+    entry_revision,
+    entry_version,
+    live_entries,
+)
+from kvorum.member.mvcc.kv_codec import decode_lease_id
 from kvorum.member.mvcc.revision import main_revision
-from kvorum.member.mvcc.store import Store
-from kvorum.member.server.kv.range_requests import KEYS_PER_STEP
-from kvorum.member.server.kv.request_types import Compare
+from kvorum.member.mvcc.store_reader import StoreSnapshot
+from kvorum.member.server.kv.range_requests import ReadStep, retry_after_repair
+from kvorum.member.server.kv.request_limits import TxnReadsTooMuchError
+from kvorum.member.server.kv.request_types import Compare, KvRequest, PutOp, TxnIf
 from kvorum.pb import etcdserverpb as pb
 from kvorum.pb import mvccpb
 
-# For each target, the field of KeyValue to compare.
-_TARGET_FIELDS: Final[dict[int, str]] = {
-    pb.Compare.VERSION: "version",
-    pb.Compare.CREATE: "create_revision",
-    pb.Compare.MOD: "mod_revision",
-    pb.Compare.VALUE: "value",
-    pb.Compare.LEASE: "lease",
+SCANNED_KEY_BYTES: Final = 64
+"""What a key in a compared range counts toward ``--max-txn-read-bytes``, besides its record."""
+
+
+def _decode_value(record: bytes) -> bytes:
+    return mvccpb.KeyValue.FromString(record).value
+
+
+_VALUE: Final = int(pb.Compare.VALUE)
+_ENTRY_FIELDS: Final[dict[int, Callable[[KeyIndex], int]]] = {
+    pb.Compare.VERSION: entry_version,
+    pb.Compare.CREATE: entry_create_rev,
+    pb.Compare.MOD: main_revision,
 }
-_COMPARE_OPERATORS: Final[dict[int, Callable[[Any, Any], bool]]] = {
+_RECORD_FIELDS: Final[dict[int, Callable[[bytes], Any]]] = {
+    pb.Compare.VALUE: _decode_value,
+    pb.Compare.LEASE: decode_lease_id,
+}
+_OPERATORS: Final[dict[int, Callable[[Any, Any], bool]]] = {
     pb.Compare.EQUAL: operator.eq,
     pb.Compare.NOT_EQUAL: operator.ne,
     pb.Compare.GREATER: operator.gt,
@@ -36,60 +53,110 @@ _COMPARE_OPERATORS: Final[dict[int, Callable[[Any, Any], bool]]] = {
 }
 
 
-class CompareEvaluator:
-    """Evaluates the compares of one transaction. Records that were read for one of them are reused
-    for the others."""
+def needs_steps(compare: Compare) -> bool:
+    """Whether the work for a compare depends on what is stored."""
+    target = compare.target
+    return target in _RECORD_FIELDS or (bool(compare.range_end) and target in _ENTRY_FIELDS)
 
-    def __init__(self, store: Store) -> None:
-        self._store = store
-        self._cache: dict[int, dict[RevKey, mvccpb.KeyValue]] = {}
-        """The key-value pairs read so far, by revision, grouped by how many bytes of the value were
-        read."""
 
-    def evaluate(self, compare: Compare) -> bool:
-        """Whether a compare succeeds."""
-        # As in etcd, an unknown target compares as equal, and an unknown result always succeeds.
-        op = _COMPARE_OPERATORS.get(compare.result, _always_true)
-        field = _TARGET_FIELDS.get(compare.target)
-        if field is None:
-            return op(0, 0)
-        expected: object = compare.value if field == "value" else compare.number
-        if compare.range_end:
-            # The compare of a range succeeds if it succeeds for every key.
-            has_keys = False
-            for revs in self._store.iter_revision_batches(
-                compare.key, compare.range_end, size=KEYS_PER_STEP
-            ):
-                if not all(
-                    map(op, self._read_field_values(revs, field, expected), repeat(expected))
-                ):
-                    return False
-                has_keys = has_keys or bool(revs)
-            if has_keys:
-                return True
-        else:
-            rev = self._store.index.current_revision(compare.key)
-            if rev is not None:
-                return op(self._read_field_values([rev], field, expected)[0], expected)
+def evaluate_at_once(snapshot: StoreSnapshot, compare: Compare) -> bool:
+    """Whether a compare succeeds for which `needs_steps` is false."""
+    # As in etcd, an unknown target compares as equal, and an unknown result always succeeds.
+    op = _OPERATORS.get(compare.result, _always_true)
+    get_field = _ENTRY_FIELDS.get(compare.target)
+    if get_field is None:
+        return op(0, 0)
+    entry = snapshot.find_entry(compare.key)
+    return op(0 if entry is None else get_field(entry), compare.number)
+
+
+def has_stored_input(request: KvRequest) -> bool:
+    """Whether a request reads an amount of data that does not follow from its own size, not
+    counting its response."""
+    for step in request.steps:
+        if isinstance(step, PutOp) and step.ignore_value:
+            return True
+        if isinstance(step, TxnIf):
+            for compare in step.compares:
+                if needs_steps(compare):
+                    return True
+    return False
+
+
+class MeteredReader:
+    """Reads the input of one transaction in steps, like `range_requests.ReadSteps`.
+
+    ``read_bytes`` is the cost so far. Once it exceeds ``max_bytes``, the methods raise
+    `TxnReadsTooMuchError`. 0 means no limit.
+    """
+
+    def __init__(self, snapshot: StoreSnapshot, max_bytes: int) -> None:
+        self.read_bytes = 0
+        self._snapshot = snapshot
+        self._max_bytes = max_bytes
+
+    def evaluate(
+        self, compare: Compare, *, reads_all: bool = False
+    ) -> Generator[ReadStep, None, bool]:
+        """Return whether a compare succeeds for which `needs_steps` is true. A range succeeds if
+        each of its keys does. With ``reads_all``, it continues after one has failed."""
+        op = _OPERATORS.get(compare.result, _always_true)
+        expected: object = compare.value if compare.target == _VALUE else compare.number
         # As in etcd, an empty range is treated like a missing key. The numbers of a missing key are
         # 0, and it has no value, so it is not even equal to an empty one.
-        return field != "value" and op(0, expected)
+        result_if_empty = compare.target != _VALUE and op(0, expected)
+        count = self._snapshot.get_known_count(compare.key, compare.range_end)
+        if count == 0:
+            return result_if_empty
+        get_field = _ENTRY_FIELDS.get(compare.target)
+        if count is not None and get_field is not None and compare.number <= 0:
+            return op(1, expected)  # these fields are positive in every key that exists
+        has_keys, result = False, True
+        for entries in self._snapshot.iter_entry_batches(compare.key, compare.range_end):
+            self._charge(len(entries) * SCANNED_KEY_BYTES)
+            live = live_entries(entries)
+            has_keys = has_keys or bool(live)
+            while live and (result or reads_all):
+                fields: list[Any]
+                if get_field is None:
+                    records: list[bytes] = yield from self._read_records(live)
+                    fields = list(map(_RECORD_FIELDS[compare.target], records))
+                else:
+                    fields = list(map(get_field, live))
+                result = result and all(map(op, fields, repeat(expected)))
+                live, fields, records = live[len(fields) :], [], []
+                yield None
+            if not (result or reads_all):
+                break
+            yield None
+        return result if has_keys else result_if_empty
 
-    def _read_field_values(self, revs: list[RevKey], field: str, expected: Any) -> list[Any]:
-        """Return the compared field of some key-value pairs."""
-        if field == "mod_revision":
-            # The revision itself says when a pair was modified, so no record is read.
-            return [main_revision(rev) for rev in revs]
-        # One byte more than the client's value is enough to decide the result. Rounding up to a
-        # power of two lets compares with values of similar length share what was read.
-        max_value_bytes = 1 << len(expected).bit_length() if field == "value" else 0
-        cache = self._cache.setdefault(max_value_bytes, {})
-        missing = [rev for rev in revs if rev not in cache]
-        if missing:
-            cache.update(
-                zip(missing, self._store.read_truncated_kvs(missing, max_value_bytes), strict=True)
-            )
-        return [getattr(cache[rev], field) for rev in revs]
+    def read_all_input(self, request: KvRequest) -> Generator[ReadStep, None, None]:
+        """Read the most that a write could need when it is applied. Which branches it takes, and
+        which key fails a compare, may be different by then."""
+        for step in request.steps:
+            if isinstance(step, TxnIf):
+                for compare in step.compares:
+                    if needs_steps(compare):
+                        yield from self.evaluate(compare, reads_all=True)
+                        yield None
+            elif isinstance(step, PutOp) and step.ignore_value:
+                entry = self._snapshot.find_entry(step.key)
+                if entry is not None:
+                    yield from self._read_records([entry])
+                yield None
+
+    def _read_records(self, entries: list[KeyIndex]) -> Generator[ReadStep, None, list[bytes]]:
+        revs = [entry_revision(entry) for entry in entries]
+        read = partial(self._snapshot.store.read_records, revs)
+        records: list[bytes] = yield from retry_after_repair(read)
+        self._charge(sum(map(len, records)))
+        return records
+
+    def _charge(self, size: int) -> None:
+        self.read_bytes += size
+        if 0 < self._max_bytes < self.read_bytes:
+            raise TxnReadsTooMuchError
 
 
 def _always_true(actual: Any, expected: Any) -> bool:

@@ -7,18 +7,6 @@ from typing import Final
 
 from kvorum.common import errors
 from kvorum.common.key_ranges import KeyRangeSet
-from kvorum.member.mvcc.store_reader import StoreReader
-from kvorum.member.server.kv.request_limits import (
-    MAX_COMPARED_KEYS,
-    MAX_DELETED_KEYS,
-    MAX_PROCESSED_BYTES,
-    MIN_RANGE_COST_KEYS,
-    ComparedValuesTooLargeError,
-    DeletedKeysTooLargeError,
-    IgnoreValueTooLargeError,
-    TooManyComparedKeysError,
-    TooManyDeletedKeysError,
-)
 from kvorum.member.server.kv.request_types import (
     DeleteOp,
     EmptyOp,
@@ -109,44 +97,6 @@ def _writes_only_distinct_puts(steps: list[Step]) -> bool:
         if isinstance(step, PutOp):
             keys.add(step.key)
     return True
-
-
-def check_cost_limits(request: KvRequest, store: StoreReader) -> int:
-    """Return how many keys a request compares or deletes. Raise one of the errors in
-    `request_limits` if it would keep all other clients waiting for too long, because writes cannot
-    be interrupted."""
-    index = store.index
-    compared = compared_bytes = deleted = deleted_bytes = tombstones = rewritten_bytes = 0
-    for step in request.steps:
-        # Each of these checks ends the loop early, because the loop itself can take long.
-        if isinstance(step, DeleteOp):
-            keys = index.estimate_keys_to_scan(step.key, step.range_end)
-            deleted += keys
-            if step.range_end and keys and deleted <= 2 * MAX_DELETED_KEYS:
-                live, long_bytes = index.count_keys_and_long_key_bytes(step.key, step.range_end)
-                deleted_bytes += long_bytes
-                # The tombstones of one range do not count, so that a range can be deleted in parts.
-                tombstones = max(tombstones, min(keys - live, MAX_DELETED_KEYS))
-            if deleted - tombstones > MAX_DELETED_KEYS:
-                raise TooManyDeletedKeysError
-            if deleted_bytes > MAX_PROCESSED_BYTES:
-                raise DeletedKeysTooLargeError
-        elif isinstance(step, PutOp) and step.ignore_value:
-            rewritten_bytes += store.get_record_size(step.key)
-            if rewritten_bytes > MAX_PROCESSED_BYTES:
-                raise IgnoreValueTooLargeError
-        elif isinstance(step, TxnIf):
-            # Both branches are counted, because it is not known yet which one will be taken.
-            for compare in step.compares:
-                keys = index.estimate_keys_to_scan(compare.key, compare.range_end)
-                compared += max(keys, MIN_RANGE_COST_KEYS) if compare.range_end else 1
-                # No more than this is read of each stored value.
-                compared_bytes += keys * len(compare.value)
-                if compared > MAX_COMPARED_KEYS:
-                    raise TooManyComparedKeysError
-                if compared_bytes > MAX_PROCESSED_BYTES:
-                    raise ComparedValuesTooLargeError
-    return compared + deleted + deleted_bytes // 1024  # a KiB takes about as long as a key
 
 
 class _BranchWriteSet:

@@ -32,7 +32,7 @@ class InstrumentedWatchHub:
         before = self._get_sent_counts()
         started_at = perf_counter()
         try:
-            self._hub.notify(batch.changes)
+            self._hub.notify(batch.changes, batch.bulk_deletes)
         except Exception:
             self._hub.abort_all_streams()
             raise

@@ -80,6 +80,8 @@ class ChecksumCheckpointTracker:
 
     def on_applied(self, batch: AppliedBatch) -> None:
         self._records_checksum += sum(map(crc32c, map(_get_record, batch.changes)))
+        for bulk in batch.bulk_deletes:
+            self._records_checksum += bulk.checksum
         self._add_checkpoint(batch.index, batch.revision)
 
     def reload_state(self) -> None:

@@ -138,7 +138,7 @@ class ActivityReporter:
         # Each revision has at least one change. A request can therefore only have changed many keys
         # if there are many more changes than revisions. Most batches need no further work.
         revisions, self._revision = batch.revision - self._revision, batch.revision
-        if len(batch.changes) - revisions >= BULK_CHANGE_MIN_KEYS - 1:
+        if len(batch.changes) - revisions >= BULK_CHANGE_MIN_KEYS - 1 or batch.bulk_deletes:
             self._record_bulk_changes(batch)
         if batch.has_non_kv_changes:
             for change in batch.member_changes:
@@ -182,7 +182,10 @@ class ActivityReporter:
             end = bisect_left(
                 changes, rev_lower_bound(request.revision + 1), start, key=itemgetter(0)
             )
-            if end - start >= BULK_CHANGE_MIN_KEYS:
+            # A request without changes has the revision of the one before it.
+            bulks = [b for b in batch.bulk_deletes if b.main == request.revision and end > start]
+            count = end - start + sum([bulk.count for bulk in bulks])
+            if count >= BULK_CHANGE_MIN_KEYS:
                 # A range is deleted in key order, so the last change has the key that is furthest
                 # from the first.
                 sample = [
@@ -192,9 +195,10 @@ class ActivityReporter:
                 deleted = sum(is_tombstone(change[0]) for change in sample)
                 # Comparing whole keys could take long. Their prefixes are in the same order.
                 keys = [change[1][:MAX_PREFIX_BYTES] for change in sample]
+                keys += [bulk.last_key[:MAX_PREFIX_BYTES] for bulk in bulks]
                 verb = "deleted" if deleted == len(sample) else "changed" if deleted else "wrote"
                 prefix = _find_common_prefix(min(keys), max(keys))
-                self._add_bulk_change(request, end - start, verb, prefix)
+                self._add_bulk_change(request, count, verb, prefix)
             start = end
 
     def _add_bulk_change(self, request: Proposal, count: int, verb: str, prefix: bytes) -> None:

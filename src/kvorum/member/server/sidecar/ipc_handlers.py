@@ -21,6 +21,7 @@ from kvorum.config import ServerConfig
 from kvorum.member.ipc.connection import MessageHandler
 from kvorum.member.ipc.key_truncation import MAX_LABEL_CHARS, MAX_PREFIX_BYTES
 from kvorum.member.ipc.peer_sidecar_requests import describe_request_error
+from kvorum.member.mvcc.index.file_manager import MAX_UNFLUSHED_CHANGES
 from kvorum.member.peer.handshake import CLUSTER_ID_HEADER
 from kvorum.member.peer.http_client import HttpClient
 from kvorum.member.server.cluster.peer_hashes import PeerHashClient
@@ -64,6 +65,7 @@ class SidecarIpcHandlers:
         return {
             "status": self.get_status,
             "commit": self.components.state.backend.wait_until_committed,
+            "index": self.wait_for_index_file,
             "compacted": lambda: int(self.components.maintenance.compactions.deleted_revision),
             "process": lambda: (os.getpid(), os.getppid(), sys.argv),
             "wait_until_up_to_date": self.wait_until_up_to_date,
@@ -76,6 +78,13 @@ class SidecarIpcHandlers:
             "log": _forward_log_line,
             "backup metrics": self.set_backup_metrics,
         }
+
+    async def wait_for_index_file(self) -> None:
+        """Wait until a large delete is in the index file. The sidecar has to load whatever the file
+        lacks, which would take it seconds and hundreds of megabytes."""
+        store = self.components.state.store
+        while store.index.frozen_changes > 2 * MAX_UNFLUSHED_CHANGES:
+            await store.index_manager.flush()
 
     def clear_stale_readers(self) -> None:
         """Free the pages that the sidecar was reading when it ended."""

@@ -1,0 +1,197 @@
+"""Counts what requests really cost, in bytes read, index entries and steps."""
+
+from __future__ import annotations
+
+from collections.abc import Generator, Iterator
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from kvorum.common.types import LeaseID
+from kvorum.member.mvcc.index.layered_index import KEYS_PER_PAGE
+from kvorum.member.mvcc.store import Store
+from kvorum.member.mvcc.store_reader import BYTES_PER_STEP
+from kvorum.member.server.kv.range_requests import read_range
+from kvorum.member.server.kv.request_limits import TxnReadsTooMuchError
+from kvorum.member.server.kv.request_parser import from_message
+from kvorum.member.server.kv.txn import OPS_PER_STEP, execute_read_txn, execute_write_txn
+from kvorum.member.server.kv.txn_compares import SCANNED_KEY_BYTES, MeteredReader
+from kvorum.pb import etcdserverpb as pb
+from tests.harness.store_steps import delete_range, run_steps
+from tests.unit.member.server.caller_and_store_fixtures import open_store_fixture
+from tests.unit.member.server.test_txn import delete_op, make_compare, make_txn, put_op, range_op
+
+pytestmark = pytest.mark.interpreted_only  # compiled code does not call the counting wrappers
+
+LARGE_BYTES = BYTES_PER_STEP // 2
+MAX_STEP_BYTES = BYTES_PER_STEP + 2 * LARGE_BYTES
+
+
+@dataclass
+class Cost:
+    steps: int = 0
+    read_bytes: int = 0
+    scanned_keys: int = 0
+
+
+class CostMeter:
+    """Counts the records that a store loads, and the index entries that it goes through."""
+
+    def __init__(self, store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
+        self.store = store
+        self._cost = Cost()
+        for name in ("_load_record", "get_revision"):
+            monkeypatch.setattr(
+                store.backend, name, self._count_bytes(getattr(store.backend, name))
+            )
+        read_page = store.index._read_page
+
+        def count_keys(*args: Any, **kwargs: Any) -> Any:
+            page = read_page(*args, **kwargs)
+            self._cost.scanned_keys += len(page[0])
+            return page
+
+        monkeypatch.setattr(store.index, "_read_page", count_keys)
+
+    def _count_bytes(self, load: Any) -> Any:
+        def load_and_count(*args: Any) -> Any:
+            record = load(*args)
+            self._cost.read_bytes += len(record or b"")
+            return record
+
+        return load_and_count
+
+    def measure(self, steps: Generator[Any, None, Any]) -> Cost:
+        """Run the steps, and check that each of them is short."""
+        self.store.backend.record_cache.clear()
+        cost = self._cost = Cost()
+        is_done = False
+        while not is_done:
+            read_bytes, scanned_keys = cost.read_bytes, cost.scanned_keys
+            is_done = next(steps, "done") == "done"
+            cost.steps += 1
+            assert cost.read_bytes - read_bytes <= MAX_STEP_BYTES
+            assert cost.scanned_keys - scanned_keys <= 2 * KEYS_PER_PAGE
+        self._cost = Cost()
+        return cost
+
+    def measure_range(self, **fields: Any) -> Cost:
+        request = pb.RangeRequest(key=b"k", range_end=b"l", **fields)
+        return self.measure(read_range(self.store.snapshot(), request))
+
+    def measure_write(self, request: pb.TxnRequest) -> Cost:
+        return self.measure(execute_write_txn(self.store, from_message(request), bool))
+
+    def put_keys(self, count: int, size: int = 0) -> None:
+        for number in range(count):
+            self.store.put(b"k%06d" % number, bytes(size), LeaseID(0))
+
+    def flush(self) -> None:
+        self.store.backend.commit_now()
+        self.store.index_manager.flush_blocking()
+
+
+@pytest.fixture
+def meter(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[CostMeter]:
+    with open_store_fixture(tmp_path) as state:
+        yield CostMeter(state.store, monkeypatch)
+
+
+@pytest.mark.parametrize("limit", [0, 500])
+def test_large_value_elsewhere_does_not_change_cost_of_list(meter: CostMeter, limit: int) -> None:
+    meter.put_keys(3000, 300)
+    before = meter.measure_range(limit=limit)
+    meter.store.put(b"other", bytes(1 << 20), LeaseID(0))
+    assert meter.measure_range(limit=limit) == before
+    assert before.steps < 20
+
+
+@pytest.mark.parametrize("fields", [{}, {"keys_only": True}])
+def test_list_of_large_values_reads_each_once(meter: CostMeter, fields: dict[str, Any]) -> None:
+    meter.put_keys(20, LARGE_BYTES)
+    assert meter.measure_range(**fields).read_bytes // LARGE_BYTES == 20
+
+
+@pytest.mark.parametrize("target", ["VERSION", "CREATE", "MOD"])
+def test_revisions_are_sorted_and_compared_without_records(meter: CostMeter, target: str) -> None:
+    meter.put_keys(20, LARGE_BYTES)
+    cost = meter.measure_range(sort_target=target, sort_order=1, min_create_revision=3, limit=1)
+    assert cost.read_bytes // LARGE_BYTES == 1
+    compares = [make_compare(target, "LESS", 100, b"k000001", end) for end in (b"", b"l")]
+    request = pb.TxnRequest(compare=compares, success=[put_op(b"k000001", ignore_lease=True)])
+    assert meter.measure_write(request).read_bytes == 0
+
+
+@pytest.mark.parametrize("is_flushed", [False, True])
+def test_deleted_keys_cost_nothing_in_empty_range(meter: CostMeter, is_flushed: bool) -> None:
+    meter.put_keys(12_000)
+    meter.measure_write(make_txn(delete_op(b"k", b"l")))
+    if is_flushed:
+        meter.flush()
+    compares = [make_compare(target, "EQUAL", 0, b"k", b"l") for target in ("VERSION", "LEASE")]
+    request = pb.TxnRequest(compare=compares, success=[delete_op(b"k", b"l"), put_op(b"done")])
+    run_steps(MeteredReader(meter.store.snapshot(), 1).read_all_input(from_message(request)))
+    assert meter.measure_write(request).scanned_keys == 0
+    assert meter.store.get(b"done")
+
+
+def test_deleted_keys_in_index_file_are_not_scanned(meter: CostMeter) -> None:
+    meter.put_keys(5000)
+    write = meter.store.begin_write()
+    delete_range(write, b"k", b"k004999")
+    write.end()
+    meter.flush()
+    assert meter.measure_range().scanned_keys == 1
+
+
+def test_limit_counts_bytes_that_compares_read(meter: CostMeter) -> None:
+    """A value is read completely, however short the one is that it is compared with."""
+    meter.put_keys(20, LARGE_BYTES)
+    compare = make_compare("VALUE", "NOT_EQUAL", b"x", b"k", b"l")
+    request = from_message(pb.TxnRequest(compare=[compare] * 3))
+    reader = MeteredReader(meter.store.snapshot(), 0)
+    cost = meter.measure(reader.read_all_input(request))
+    assert reader.read_bytes == cost.read_bytes + cost.scanned_keys * SCANNED_KEY_BYTES
+    assert cost.read_bytes // LARGE_BYTES == 60
+    store = meter.store
+    run_steps(execute_read_txn(store, store.snapshot(), request, reader.read_bytes))
+    with pytest.raises(TxnReadsTooMuchError, match="--max-txn-read-bytes"):
+        run_steps(execute_read_txn(store, store.snapshot(), request, reader.read_bytes - 1))
+
+
+@pytest.mark.parametrize(
+    "expensive",
+    [
+        make_txn(*(put_op(b"k%06d" % number, ignore_value=True) for number in range(9))),
+        pb.TxnRequest(compare=[make_compare("LEASE", "EQUAL", 0, b"k000000")] * 9),
+        pb.TxnRequest(compare=[make_compare("VALUE", "EQUAL", b"fails at once", b"k", b"l")]),
+    ],
+)
+def test_limit_covers_what_write_might_read_later(
+    meter: CostMeter, expensive: pb.TxnRequest
+) -> None:
+    """Neither a branch that is not taken now, nor a compare that fails early, hides the cost."""
+    meter.put_keys(20, LARGE_BYTES)
+    request = from_message(make_txn(orelse=[pb.RequestOp(request_txn=expensive)]))
+    with pytest.raises(TxnReadsTooMuchError):
+        meter.measure(
+            MeteredReader(meter.store.snapshot(), 8 * LARGE_BYTES).read_all_input(request)
+        )
+    meter.measure_write(expensive)  # applying has no limit, only short steps
+
+
+def test_write_reads_nothing_for_its_response(meter: CostMeter) -> None:
+    meter.put_keys(3, LARGE_BYTES)
+    ops = (range_op(b"k", b"l"), put_op(b"k000000", prev_kv=True), delete_op(b"k000001", b"", True))
+    assert meter.measure_write(make_txn(*ops)) == Cost(steps=1)
+
+
+def test_large_writes_take_many_steps(meter: CostMeter) -> None:
+    puts = [put_op(b"k%06d" % number) for number in range(20 * OPS_PER_STEP)]
+    assert meter.measure_write(make_txn(*puts)).steps >= 20
+    assert meter.measure_write(make_txn(delete_op(b"k", b"l"))).scanned_keys == len(puts)
+    for number in range(20):
+        meter.store.put(b"k%d" % number + bytes(LARGE_BYTES), b"", LeaseID(0))
+    assert meter.measure_write(make_txn(delete_op(b"k", b"l"))).steps >= 10
