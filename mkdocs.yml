@@ -15,6 +15,7 @@ nav:
       - when-to-use.md
       - guarantees.md
       - differences.md
+      - limits.md
       - performance.md
       - how-kvorum-is-tested.md
   - Guide:

@@ -47,8 +47,26 @@ class KeyRangeSet:
 
     def update(self, other: KeyRangeSet) -> None:
         """Add all keys of another set."""
-        for start, end in zip(other._starts, other._ends, strict=True):
-            self.add(start, end)
+        # Inserting the ranges one by one would move all later ones each time.
+        starts: list[bytes] = []
+        ends: list[bytes] = []
+        copied = 0
+        for i, start in enumerate(other._starts):
+            end = other._ends[i]
+            low = max(copied, bisect_left(self._ends, start))
+            high = max(copied, bisect_right(self._starts, end))
+            starts += self._starts[copied:low]
+            ends += self._ends[copied:low]
+            if low < high:
+                start, end = min(start, self._starts[low]), max(end, self._ends[high - 1])
+            if ends and start <= ends[-1]:
+                ends[-1] = max(ends[-1], end)
+            else:
+                starts.append(start)
+                ends.append(end)
+            copied = high
+        if starts:
+            self._starts, self._ends = starts + self._starts[copied:], ends + self._ends[copied:]
         if other._unbounded_start is not None:
             self.add(other._unbounded_start, None)
 

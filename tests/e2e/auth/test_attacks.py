@@ -516,12 +516,11 @@ async def test_limits_do_not_reveal_forbidden_keys(tmp_path: Path) -> None:
     """Unauthorized callers get an auth error even if their request exceeds a limit. Otherwise, they
     could locate keys by varying the range and watching for the limit error."""
     async with run_member_with_auth(tmp_path) as env:
-        await env.root.call(TXN, success=[txn_op("put", key=b"zz%d" % n) for n in range(100)])
-        compares = {"compare": [{"key": b"zz", "range_end": b"z{"}] * 101}
-        long_value = {"key": b"zz", "range_end": b"z{", "target": "VALUE", "value": bytes(400_000)}
-        writes = {"success": [txn_op("put", key=b"zz")]}
-        for fields in compares, compares | writes, {"compare": [long_value]}:
-            assert "at most" in (await env.root.expect_error(TXN, **fields))[1]
+        await env.root.put(b"zz", bytes(1 << 20))
+        compare = {"key": b"zz", "range_end": b"z{", "target": "VALUE", "result": "NOT_EQUAL"}
+        compares = {"compare": [compare] * 100}
+        for fields in compares, compares | {"success": [txn_op("put", key=b"zz")]}:
+            assert "--max-txn-read-bytes" in (await env.root.expect_error(TXN, **fields))[1]
             assert await env.anonymous.expect_error(TXN, **fields) == to_grpc_status(
                 errors.UserEmpty
             )

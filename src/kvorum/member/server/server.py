@@ -14,6 +14,7 @@ from typing import Final
 from kvorum.common import errors
 from kvorum.common.metrics.definitions import MemberMetricGroups
 from kvorum.common.request_error_log import make_counting_error_reporter
+from kvorum.common.scheduler import FairScheduler
 from kvorum.common.types import MemberID
 from kvorum.config import ServerConfig
 from kvorum.config.disk_and_cert_status import DiskAndCertStatus
@@ -88,6 +89,8 @@ class Server:
         self._published = asyncio.Event()
         self.failure: asyncio.Future[BaseException] = loop.create_future()
         self.tasks = TaskManager(loop)
+        self.scheduler = FairScheduler(loop)
+        """Runs the work for clients that takes many steps."""
         self.budget = MemoryBudget(config.memory_budget)
         """The memory that all listeners share."""
         bind_memory_budget_metrics(telemetry.memory, self.budget)
@@ -106,6 +109,7 @@ class Server:
             config=config,
             telemetry=telemetry,
             loop=loop,
+            scheduler=self.scheduler,
             boot_state=boot_state,
             events=self.events,
             on_ready=self._published.set,

@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from kvorum.common.log import get_logger
 from kvorum.common.metrics.definitions import AutopilotMetrics, MemberMetricGroups
+from kvorum.common.scheduler import FairScheduler
 from kvorum.config import ServerConfig, parse_compaction_retention
 from kvorum.member.alarm import AlarmStore
 from kvorum.member.auth import AuthStore
@@ -150,6 +151,7 @@ class ServerDependencies(NamedTuple):
     config: ServerConfig
     telemetry: MemberMetricGroups
     loop: asyncio.AbstractEventLoop
+    scheduler: FairScheduler
     boot_state: BootState
     events: ServerEventDispatcher
     on_ready: Callable[[], None]
@@ -250,7 +252,9 @@ def make_member_state(
             wake=wake_watches,
             now=deps.loop.time(),
         ),
-        chunked_reads=ChunkedReadScheduler(store, header, deps.loop, repairer.call_when_repaired),
+        chunked_reads=ChunkedReadScheduler(
+            store, header, deps.scheduler, repairer.call_when_repaired
+        ),
         record_repairer=repairer,
         digest=digest,
     )

@@ -10,11 +10,13 @@ from math import inf
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, cast
+from unittest.mock import Mock
 
 import pytest
 from google.protobuf.message import Message
 
 from kvorum.common.metrics.definitions import MemberMetricGroups
+from kvorum.common.scheduler import FairScheduler
 from kvorum.common.types import ANONYMOUS, LeaseID, MemberID
 from kvorum.config import make_config
 from kvorum.http2.server import GrpcMethod
@@ -22,6 +24,7 @@ from kvorum.member.api.rpc.kv import KVService
 from kvorum.member.api.rpc.unary import make_unary_method
 from kvorum.member.backend import Backend
 from kvorum.member.mvcc.store import Store
+from kvorum.member.server.kv.chunked_reads import ChunkedReadScheduler
 from kvorum.member.server.kv.response_header import ResponseHeaderEncoder
 from kvorum.member.server.server import Server
 from kvorum.pb import etcdserverpb as pb
@@ -42,7 +45,7 @@ class ReadCountingStore:
         self.read_count = 0
 
     def __getattr__(self, name: str) -> Any:
-        self.read_count += name in ("range_kvs", "iter_revision_batches", "count")
+        self.read_count += name == "snapshot"
         return getattr(self.store, name)
 
 
@@ -55,17 +58,20 @@ class FakeReadQueuingMember:
         for number in range(KEY_COUNT):
             self.store.put(b"%04d" % number, b"", LeaseID(0))
         self.waiting: list[Callable[[], None]] = []
+        header = ResponseHeaderEncoder(1, MemberID(2))
+        scheduler = FairScheduler(cast(Any, SimpleNamespace(call_soon=self.waiting.append)))
+        reads = ChunkedReadScheduler(cast(Store, self.store), header, scheduler, Mock())
         server = SimpleNamespace(
             state=SimpleNamespace(
                 store=self.store,
                 lessor=None,
-                header=ResponseHeaderEncoder(1, MemberID(2)),
+                header=header,
                 quota=SimpleNamespace(has_headroom=True),
-                chunked_reads=None,
+                chunked_reads=reads,
                 auth=SimpleNamespace(enabled=False),
             ),
             authn=SimpleNamespace(authenticator=SimpleNamespace(check_permission=lambda *_: None)),
-            reporter=SimpleNamespace(calls=None),
+            reporter=SimpleNamespace(calls=Mock()),
             consensus=SimpleNamespace(
                 proposer=None,
                 reads=SimpleNamespace(read=self._queue_read, wait_seconds=0.0),
@@ -75,7 +81,7 @@ class FakeReadQueuingMember:
                 slow_requests=SimpleNamespace(threshold=inf), no_space=None
             ),
             config=make_config(),
-            loop=SimpleNamespace(call_soon=self.waiting.append),
+            scheduler=scheduler,
         )
         kv = KVService(cast(Server, server))
         self.methods = {

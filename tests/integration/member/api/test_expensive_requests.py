@@ -5,23 +5,27 @@ from __future__ import annotations
 import asyncio
 import gc
 import tracemalloc
-from collections.abc import Awaitable, Sequence
+from collections.abc import Awaitable, Iterator, Sequence
+from itertools import islice
 from pathlib import Path
 
 import pytest
 
+from kvorum.common import errors
 from kvorum.embed import Member
+from kvorum.member.server.kv.request_parser import ITEMS_PER_STEP, from_message, parse_large_txn
+from kvorum.member.server.kv.validate import validate_in_steps
 from kvorum.pb import etcdserverpb as pb
 from tests.harness.async_runner import poll_until
-from tests.harness.embedded_member import async_test, run_embedded_member
+from tests.harness.embedded_member import async_test, run_embedded_member, to_grpc_status
 from tests.harness.grpc_client import (
     AUTH_ENABLE,
     AUTHENTICATE,
-    DELETE_RANGE,
     PUT,
     TXN,
     make_rpc_method,
 )
+from tests.harness.store_steps import run_steps
 
 USER_ADD, USER_GRANT = (
     make_rpc_method("Auth", name, f"Auth{name}") for name in ("UserAdd", "UserGrantRole")
@@ -38,27 +42,15 @@ async def measure_peak_pending_proposals(member: Member, calls: Sequence[Awaitab
     return peak
 
 
-@pytest.mark.slow
 @async_test
-async def test_pending_expensive_writes_are_limited_per_client(tmp_path: Path) -> None:
-    """These deletes are expensive because deleted keys stay in the index for a while, so each
-    request has to scan them again."""
-    async with run_embedded_member(tmp_path) as (member, client):
-        for start in range(0, 10_000, 100):
-            puts = [pb.PutRequest(key=b"k%d" % n) for n in range(start, start + 100)]
-            await client.call(TXN, success=[pb.RequestOp(request_put=put) for put in puts])
-        await client.call(DELETE_RANGE, key=b"k", range_end=b"l")
-        deletes = [client.call(DELETE_RANGE, key=b"k", range_end=b"l") for _ in range(100)]
-        assert 0 < await measure_peak_pending_proposals(member, deletes) <= 2
-
-
-@async_test
-async def test_pending_writes_that_read_large_values_are_limited_per_client(tmp_path: Path) -> None:
+async def test_pending_writes_that_compare_large_values_are_limited_per_client(
+    tmp_path: Path,
+) -> None:
     async with run_embedded_member(tmp_path) as (member, client):
         await client.call(PUT, key=b"large", value=bytes(1 << 20))
         put = pb.RequestOp(request_put=pb.PutRequest(key=b"small"))
-        get = pb.RequestOp(request_range=pb.RangeRequest(key=b"large"))
-        writes = [client.call(TXN, success=[put, get]) for _ in range(30)]
+        compare = pb.Compare(key=b"large", target=pb.Compare.VALUE, result=pb.Compare.NOT_EQUAL)
+        writes = [client.call(TXN, compare=[compare], success=[put]) for _ in range(30)]
         assert 0 < await measure_peak_pending_proposals(member, writes) <= 9
 
 
@@ -88,3 +80,38 @@ async def test_canceled_logins_are_freed_without_the_garbage_collector(tmp_path:
             tracemalloc.stop()
             gc.enable()
         assert retained_bytes < 2 << 20
+
+
+def make_nested_txn(ops: Iterator[pb.RequestOp], width: int, depth: int) -> pb.TxnRequest:
+    if depth == 1:
+        return pb.TxnRequest(success=islice(ops, width))
+    nested = (make_nested_txn(ops, width, depth - 1) for _ in range(width))
+    return pb.TxnRequest(success=[pb.RequestOp(request_txn=txn) for txn in nested])
+
+
+@pytest.mark.slow
+@async_test
+async def test_nested_txn_has_only_etcds_limits(tmp_path: Path) -> None:
+    keys = [b"%05d" % number for number in range(25**3)]
+    puts = [pb.RequestOp(request_put=pb.PutRequest(key=key)) for key in keys]
+    deletes = [pb.RequestOp(request_delete_range=pb.DeleteRangeRequest(key=key)) for key in keys]
+    async with run_embedded_member(tmp_path) as (member, client):
+        for ops, revision, count in ((puts, 2, len(keys)), (deletes, 3, 0)):
+            response = await client.call(TXN, success=make_nested_txn(iter(ops), 25, 3).success)
+            assert response.header.revision == revision
+            assert len(member.server.state.store.index) == count
+        for ops, width, error in (
+            ([*deletes[:-1], puts[0]], 25, errors.DuplicateKey),
+            (puts, 43, errors.TooManyOps),
+        ):
+            request = make_nested_txn(iter(ops), width, 3)
+            assert await client.expect_error(TXN, success=request.success) == to_grpc_status(error)
+
+
+def test_large_txn_is_parsed_and_validated_in_steps() -> None:
+    deletes = (pb.DeleteRangeRequest(key=b"%d" % number) for number in range(20**3))
+    message = make_nested_txn((pb.RequestOp(request_delete_range=op) for op in deletes), 20, 3)
+    assert max(parse_large_txn(message.SerializeToString(), 128)) < ITEMS_PER_STEP + 10
+    request = run_steps(parse_large_txn(message.SerializeToString(), 128))
+    assert list(map(type, request.steps)) == list(map(type, from_message(message).steps))
+    assert len(list(validate_in_steps(request, 128))) >= len(request.steps) // ITEMS_PER_STEP

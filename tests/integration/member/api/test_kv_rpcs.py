@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from kvorum.common import errors, failpoint
+from kvorum.common import errors, failpoint, scheduler
 from kvorum.common.errors import Code
 from kvorum.common.types import LeaseID
 from kvorum.http2.client.calls import StreamCall
@@ -56,7 +56,8 @@ async def test_response_header_has_member_id_and_revision(tmp_path: Path) -> Non
 async def test_large_range_does_not_block_other_clients(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(chunked_reads, "TIME_SLICE_SECONDS", 0.0)
+    monkeypatch.setattr(chunked_reads, "INLINE_SECONDS", 0.0)
+    monkeypatch.setattr(scheduler, "TIME_SLICE_SECONDS", 0.0)
     async with run_embedded_member(tmp_path) as (member, client):
         store = member.server.state.store
         for number in range(KEYS_PER_STEP + 1):

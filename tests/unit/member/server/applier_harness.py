@@ -7,9 +7,11 @@ import shutil
 from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 from kvorum.common import errors
 from kvorum.common.metrics.definitions import MemberMetricGroups
+from kvorum.common.scheduler import FairScheduler
 from kvorum.common.types import Index, MemberID, Revision, Term
 from kvorum.member.alarm import AlarmStore
 from kvorum.member.auth import AuthStore, SimpleTokenProvider
@@ -115,8 +117,8 @@ class ApplierHarness:
             self.header,
             latency=WriteLatencyRecorder(MemberMetricGroups().server, lambda: 0.0),
             long_reads=ChunkedReadScheduler(
-                self.state.store, self.header, None, lambda _, done: done(False)
-            ),  # type: ignore[arg-type]
+                self.state.store, self.header, FairScheduler(Mock()), lambda _, done: done(False)
+            ),
             reject_no_space=self._reject_with_nospace,
             report_error=self._fail_test,
         )

@@ -10,7 +10,8 @@ from typing import Any
 
 import pytest
 
-from kvorum.common import errors
+from kvorum.common import errors, scheduler
+from kvorum.common.scheduler import FairScheduler
 from kvorum.common.types import ANONYMOUS, LeaseID, MemberID
 from kvorum.member.backend import Backend
 from kvorum.member.mvcc.index import layered_index
@@ -66,7 +67,7 @@ class ChunkedReadHarness:
             self.store.put(b"%03d" % (number % KEY_COUNT), b"%d" % number, NO_LEASE)
         self.header = ResponseHeaderEncoder(1, MemberID(2))
         self.reads = ChunkedReadScheduler(
-            self.store, self.header, self.loop, lambda _, done: done(False)
+            self.store, self.header, FairScheduler(self.loop), lambda _, done: done(False)
         )
 
     def compute_expected_response(self, request: pb.RangeRequest) -> bytes:
@@ -115,7 +116,7 @@ def small_chunk_limits(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(range_requests, "KEYS_PER_STEP", 3)
     monkeypatch.setattr(layered_index, "KEYS_PER_PAGE", 3)
     monkeypatch.setattr(chunked_reads, "INLINE_SECONDS", 0.0)
-    monkeypatch.setattr(chunked_reads, "TIME_SLICE_SECONDS", 0.0)
+    monkeypatch.setattr(scheduler, "TIME_SLICE_SECONDS", 0.0)
 
 
 @pytest.mark.parametrize(

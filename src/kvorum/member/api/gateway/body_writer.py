@@ -7,9 +7,9 @@ from collections.abc import Callable, Iterator
 from typing import Final
 
 from kvorum.common.errors import ErrorReporter
+from kvorum.common.scheduler import FairScheduler
 from kvorum.http2.server.http_messages import ResponseWriter
 from kvorum.http2.server.memory_budget import ConnectionMemoryAccount
-from kvorum.member.api.time_slice_scheduler import FairScheduler
 
 MAX_BACKLOG_BYTES: Final = 64 * 1024
 """While more bytes than this wait for the client, no more JSON is created."""

@@ -40,7 +40,6 @@ from kvorum.member.api.gateway.responses import (
 )
 from kvorum.member.api.method_table import METHODS, MethodSpec, StreamingKind, rewrite_v3beta_path
 from kvorum.member.api.origin_checks import CookieOriginPolicy, SameOriginChecker
-from kvorum.member.api.time_slice_scheduler import FairScheduler
 from kvorum.member.server.kv.request_limits import get_max_txn_steps
 from kvorum.member.server.server import Server
 from kvorum.net.tls.san_verification import get_common_name
@@ -89,7 +88,7 @@ class JsonGateway:
             get_max_txn_steps(config.max_txn_ops),
         )
         self._loop = server.loop
-        self._scheduler = FairScheduler(server.loop)
+        self._scheduler = server.scheduler
         self._cookie_policy = CookieOriginPolicy(SameOriginChecker(config), config.cors)
         self._methods = methods
         self._traffic = InProcessTrafficCounter(report)

@@ -9,13 +9,13 @@ from google.protobuf.message import Message
 
 from kvorum.common.errors import EtcdError
 from kvorum.common.fair_queue import identify_client
+from kvorum.common.scheduler import FairScheduler
 from kvorum.http2.server.http_messages import RequestBodyStream
 from kvorum.http2.server.inprocess_call import InProcessCall
 from kvorum.member.api.gateway.incremental_decode import JsonMessageDecoder, RequestLimits
 from kvorum.member.api.gateway.jsonpb import JsonError, MessageTooLargeError
 from kvorum.member.api.gateway.responses import JsonLinesSink, WebSocketSink
 from kvorum.member.api.gateway.websocket import WebSocketReader
-from kvorum.member.api.time_slice_scheduler import FairScheduler
 
 _MAX_INLINE_MESSAGES: Final = 16
 """Number of messages to deliver in the event loop iteration in which the body arrived. Most bodies

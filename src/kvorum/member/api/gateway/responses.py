@@ -10,6 +10,7 @@ from google.protobuf.message import Message
 
 from kvorum.common.errors import Code, ErrorReporter, EtcdError
 from kvorum.common.fair_queue import identify_client
+from kvorum.common.scheduler import FairScheduler
 from kvorum.http2.server import HttpRequest, HttpResponse
 from kvorum.http2.server.http_messages import DeferredHttpResponse, Headers, ResponseWriter
 from kvorum.http2.server.inprocess_call import InProcessCall
@@ -26,7 +27,6 @@ from kvorum.member.api.gateway.websocket import (
     encode_close_frame,
     encode_text_frames,
 )
-from kvorum.member.api.time_slice_scheduler import FairScheduler
 
 _JSON_HEADER: Final = ("Content-Type", "application/json")
 _GRPC_METADATA_HEADER: Final = ("Grpc-Metadata-Content-Type", "application/grpc")

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from functools import partial
 from time import perf_counter
 from typing import Final
@@ -11,11 +11,11 @@ from kvorum.common import errors, failpoint
 from kvorum.common.errors import EtcdError
 from kvorum.common.fair_queue import identify_client
 from kvorum.common.request_error_log import log_request_error
+from kvorum.common.scheduler import Job
 from kvorum.common.types import Revision
 from kvorum.http2.server import ServerCall
 from kvorum.http2.server.memory_budget import GUARANTEED_BYTES
 from kvorum.member.api.rpc.unary import expect_single_request
-from kvorum.member.api.time_slice_scheduler import FairScheduler
 from kvorum.member.backend import CorruptRecordError
 from kvorum.member.ipc.sidecar_messages import LARGE_MESSAGE_BYTES
 from kvorum.member.mvcc.index.key_index import live_revisions
@@ -49,10 +49,12 @@ from kvorum.member.server.kv.request_limits import (
     RangeStreamFiltersUnsupportedError,
     RangeStreamSortUnsupportedError,
 )
+from kvorum.member.server.kv.request_parser import parse_large_txn
 from kvorum.member.server.kv.request_types import DeleteOp, KvRequest, PutOp, RangeOp
 from kvorum.member.server.kv.txn import execute_read_txn
 from kvorum.member.server.kv.txn_compares import MeteredReader, has_stored_input
 from kvorum.member.server.kv.validate import (
+    validate_in_steps,
     validate_range_request,
     validate_request,
 )
@@ -61,6 +63,8 @@ from kvorum.pb import etcdserverpb as pb
 from kvorum.pb.varint import encode_varint
 from kvorum.pb.wire_encoding import encode_delimited, encode_delimited_header, encode_int64_field
 
+TXN_STEP_MEMORY_BYTES: Final = 384
+"""The memory that a step or compare of a transaction needs until it has been applied."""
 FIRST_CHUNK_PAIRS: Final = 10
 """Number of pairs in the first chunk of a RangeStream. The size of later chunks grows towards
 ``--max-request-bytes``."""
@@ -86,6 +90,13 @@ def _fits_memory_budget(caller: Caller, size: int) -> bool:
 
 def _read_range_at_revision(request: pb.RangeRequest, snapshot: StoreSnapshot) -> ReadSteps:
     return read_range(snapshot.at_revision(request.revision), request)
+
+
+def _fail_call(call: ServerCall, context: str, error: Exception) -> None:
+    if isinstance(error, EtcdError):
+        send_error(call, error)
+    else:
+        abort_with_internal_error(call, context, error, log_request_error)
 
 
 def _retry_after_repair(
@@ -114,7 +125,7 @@ class KVService:
         self._slow_requests = server.maintenance.slow_requests
         self._slow_threshold = self._slow_requests.threshold
         self.read_latency = ReadLatencyRecorder(server.telemetry.server)
-        self.scheduler = FairScheduler(server.loop)
+        self.scheduler = server.scheduler
         self._chunked_reads = server.state.chunked_reads
         self._auth = server.state.auth
         self._authenticator = server.authn.authenticator
@@ -197,6 +208,7 @@ class KVService:
     def put(self, call: ServerCall, request: KvRequest, message: bytes) -> None:
         if not self._admit(call, request, "/etcdserverpb.KV/Put"):
             return
+        validate_request(request, self._max_txn_ops)
         if request.is_simple_put():
             self._proposer.propose("put", request, call)
         else:
@@ -207,19 +219,40 @@ class KVService:
         validate_request(request, self._max_txn_ops)
         self._authorize_and_execute("delete_range", request, call)
 
-    def txn(self, call: ServerCall, request: KvRequest, message: bytes) -> None:
-        if self._admit(call, request, "/etcdserverpb.KV/Txn"):
+    def txn(self, call: ServerCall, request: KvRequest | None, message: bytes) -> None:
+        if request is None:
+            steps = self._serve_large_txn(call, message)
+            fail = partial(_fail_call, call, "a large transaction")
+            self.scheduler.add(
+                identify_client(call), Job(lambda: not call.done and next(steps), fail)
+            )
+        elif self._admit(call, request, "/etcdserverpb.KV/Txn"):
+            validate_request(request, self._max_txn_ops)
             self._authorize_and_execute("txn", request, call)
 
+    def _serve_large_txn(self, call: ServerCall, message: bytes) -> Iterator[bool]:
+        """Yield whether there is more to do."""
+        parser = parse_large_txn(message, self._max_txn_ops)
+        try:
+            while True:
+                call.reserve_memory(next(parser) * TXN_STEP_MEMORY_BYTES)
+                yield True
+        except StopIteration as stop:
+            request: KvRequest = stop.value
+        for _ in validate_in_steps(request, self._max_txn_ops):
+            yield True
+        if self._admit(call, request, "/etcdserverpb.KV/Txn"):
+            self._authorize_and_execute("txn", request, call)
+        yield False
+
     def _admit(self, call: ServerCall, request: KvRequest, path: str) -> bool:
-        """Return whether a request fits into the quota, and raise an `EtcdError` if it is invalid.
-        As in etcd, a request that fails both checks gets the quota error."""
+        """Return whether a request fits into the quota. As in etcd, this is checked before the
+        request is validated."""
         if not (
             self._quota.has_headroom
             or self._no_space.admit_if_within_quota(call, compute_quota_cost(request))
         ):
             return False
-        validate_request(request, self._max_txn_ops)
         size = len(request.encoded)
         if size >= LARGE_MESSAGE_BYTES:
             self._sampler.record_large_message(call, path, _find_first_key(request), size)

@@ -47,7 +47,7 @@ _SMALL_TXN_STEPS: Final = 16
 RequestHandler = Callable[[ServerCall, Any, bytes], None]
 """Executes a request. It replies to the call, immediately or later, or raises an `EtcdError`. The
 bytes are the request as the client sent it. Puts, deletes and transactions arrive as a `KvRequest`,
-and all other requests as messages."""
+and all other requests as messages. A transaction that is too large to be parsed at once is None."""
 
 
 def check_field_count(
@@ -98,6 +98,8 @@ def make_unary_method(
             request: Any = _parse_small_kv_request(kv_kind, message) if kv_kind else None
             if request is None:
                 request = count_and_parse(call, message)
+        except errors.TooManyOps:
+            request = None
         except EtcdError as error:
             send_error(call, error)
             return

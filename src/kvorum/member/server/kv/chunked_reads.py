@@ -27,6 +27,7 @@ from kvorum.common.errors import Code, EtcdError, status_for_exception
 from kvorum.common.fair_queue import identify_client
 from kvorum.common.log import get_logger
 from kvorum.common.request_error_log import format_truncated_error
+from kvorum.common.scheduler import FairScheduler, Job
 from kvorum.http2.server import ServerCall
 from kvorum.http2.server.memory_budget import GUARANTEED_BYTES
 from kvorum.member.backend import CorruptRecordError
@@ -42,9 +43,6 @@ from kvorum.member.server.kv.range_requests import (
 from kvorum.member.server.kv.response_header import ResponseHeaderEncoder
 from kvorum.member.server.kv.txn import DeferredResponse
 
-TIME_SLICE_SECONDS: Final = 0.0005
-"""Seconds that all large responses together may take in one event loop iteration. A single step
-may take longer."""
 INLINE_SECONDS: Final = 0.005
 """Seconds for which a read runs at once, before it joins the queue. The responses to a batch of
 writes share this time, except those that take less than `_TRIVIAL_SECONDS`."""
@@ -173,18 +171,19 @@ class ChunkedReadScheduler:
         self,
         store: Store,
         header: ResponseHeaderEncoder,
-        loop: asyncio.AbstractEventLoop,
+        scheduler: FairScheduler,
         call_when_repaired: RepairRequester,
     ) -> None:
         self._store = store
         self._header = header
-        self._loop = loop
+        self._scheduler = scheduler
+        self._loop = scheduler.loop
         self.call_when_repaired = call_when_repaired
         """See `kvorum.member.server.repair.record_repair.RecordRepairer.call_when_repaired`."""
         self._repairing: set[_PendingChunkedRead] = set()
         self._waiting: dict[object, deque[_PendingChunkedRead]] = {}
         """Responses that have not been started, by client. Clients are served in this order."""
-        self._active: deque[tuple[object, _PendingChunkedRead]] = deque()
+        self._active: dict[object, _PendingChunkedRead] = {}
         self._paused: dict[_PendingChunkedRead, None] = {}
         """Responses that wait for their client, or for memory."""
         self._timer: asyncio.TimerHandle | None = None
@@ -212,7 +211,7 @@ class ChunkedReadScheduler:
             now = perf_counter()
         self._enqueue(response)
         # Any number of reads can wait for their turn, so they must not hold memory.
-        if not response.is_snapshot_fixed and all(r is not response for _, r in self._active):
+        if not response.is_snapshot_fixed and response not in self._active.values():
             response.reset()
         return now - started_at
 
@@ -228,12 +227,8 @@ class ChunkedReadScheduler:
         client = identify_client(response.caller)
         if response.call is not None:
             response.call.retain_request(may_refuse=False)
-        # If a time slice is already scheduled, it will include the new response.
-        idle = not self._active
         self._waiting.setdefault(client, deque()).append(response)
         self._activate_queued_reads()
-        if idle:
-            self._loop.call_soon(self._run_time_slice)
 
     def submit_deferred_response(
         self,
@@ -325,31 +320,33 @@ class ChunkedReadScheduler:
         progress."""
         if len(self._active) >= MAX_CONCURRENT_READS:
             return
-        busy = {client for client, _ in self._active}
         for client in list(self._waiting):
             if len(self._active) >= MAX_CONCURRENT_READS:
                 return
-            if client in busy:
+            if client in self._active:
                 continue
             responses = self._waiting.pop(client)
-            self._active.append((client, responses.popleft()))
+            response = self._active[client] = responses.popleft()
             if responses:
                 self._waiting[client] = responses  # after the other clients
+            # With its own place in the rotation, so that it does not delay the client's streams.
+            job = Job(partial(self._step_active, client), partial(_fail_unexpectedly, response))
+            self._scheduler.add(response, job)
 
-    def _run_time_slice(self) -> None:
-        """Step the active responses round robin until `TIME_SLICE_SECONDS` have passed."""
-        deadline = perf_counter() + TIME_SLICE_SECONDS
-        while self._active:
-            client, response = self._active.popleft()
-            if self._must_wait_for_memory(response) or not self._run_step(response):
-                self._active.append((client, response))
-            else:
+    def _step_active(self, client: object) -> bool:
+        """Take a step of a client's active response. Return whether it stays active."""
+        response = self._active.get(client)
+        if response is None:
+            return False  # `stop` was called
+        is_active = False
+        try:
+            is_active = self._must_wait_for_memory(response) or not self._run_step(response)
+        finally:
+            if not is_active:
+                self._active.pop(client, None)
                 self._release_unless_waiting(response)
                 self._activate_queued_reads()
-            if perf_counter() >= deadline:
-                break
-        if self._active:
-            self._loop.call_soon(self._run_time_slice)
+        return is_active
 
     def _must_wait_for_memory(self, response: _PendingChunkedRead) -> bool:
         """Whether to leave the remaining memory to a response that already uses more, so that at
@@ -363,7 +360,7 @@ class ChunkedReadScheduler:
         ):
             return False
         return not call.account.can_buffer(0) and any(
-            other.memory > response.memory for _, other in self._active
+            other.memory > response.memory for other in self._active.values()
         )
 
     def _run_step(self, response: _PendingChunkedRead) -> bool:
@@ -386,9 +383,7 @@ class ChunkedReadScheduler:
             response.fail(error.code, error.message)
             return True
         except Exception as error:
-            # A read changes nothing, so a bug need not stop the member.
-            lg.error("failed to serve a long read", error=format_truncated_error(error))
-            response.fail(*status_for_exception(error))
+            _fail_unexpectedly(response, error)
             return True
         if isinstance(step, CorruptRecordError):
             self._wait_for_repair(response, step)
@@ -439,6 +434,12 @@ class ChunkedReadScheduler:
         response.compact_rev = self._store.compact_rev
         response.reads = self._store.active_reads
         response.reads.add(response)
+
+
+def _fail_unexpectedly(response: _PendingChunkedRead, error: Exception) -> None:
+    # A read changes nothing, so a bug need not stop the member.
+    lg.error("failed to serve a long read", error=format_truncated_error(error))
+    response.fail(*status_for_exception(error))
 
 
 def _send_response_in_steps(

@@ -12,12 +12,12 @@ from typing import Final
 from kvorum.common import errors
 
 MAX_TOTAL_TXN_OPS: Final = 10_000
-"""Maximum number of operations in one transaction, including nested transactions. ``--max-txn-ops``
-limits only each single list, and all operations are executed without a pause."""
+"""Maximum number of operations, including nested ones, of a transaction that is parsed without a
+pause. A larger one is parsed in steps, which requires gRPC and the canonical encoding."""
 
 
 def get_max_txn_steps(max_txn_ops: int) -> int:
-    """Return the maximum number of steps that a transaction may consist of (`request_types`)."""
+    """Return the maximum number of steps that may be parsed without a pause (`request_types`)."""
     return max(MAX_TOTAL_TXN_OPS, 4 * max_txn_ops)
 
 

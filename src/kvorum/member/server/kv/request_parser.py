@@ -7,6 +7,7 @@ other request is decoded by the protobuf library first, and converted with `from
 from __future__ import annotations
 
 import sys
+from collections.abc import Generator
 from typing import Any, Final
 
 from kvorum.common import errors
@@ -38,6 +39,9 @@ MAX_UNCHECKED_DEPTH: Final = 30
 """Every protobuf parser accepts this many levels of transactions. For deeper ones,
 `kvorum.pb.lenient_decoder` decides whether etcd could read them."""
 
+ITEMS_PER_STEP: Final = 1000
+"""How many steps and compares of a large transaction are parsed or validated without a pause."""
+
 # The field numbers of TxnRequest and RequestOp.
 _COMPARE: Final = 1
 _SUCCESS: Final = 2
@@ -61,14 +65,32 @@ def parse_canonical(
             are parsed without a limit, because the member that proposed them has checked it.
     """
     reader = CanonicalReader(data)
-    steps: list[Step]
+    steps: list[Step] = []
     if kind == "txn":
-        steps = _read_txn(reader, max_steps, max_depth)
-    elif kind == "put":
-        steps = [PutOp(reader)]
+        _TxnParser(reader, steps, max_steps, max_steps, max_depth).read(NO_LIMIT)
     else:
-        steps = [DeleteOp(reader)]
+        steps.append(PutOp(reader) if kind == "put" else DeleteOp(reader))
     return KvRequest(data, steps) if reader.is_complete() else None
+
+
+def parse_large_txn(data: bytes, max_ops: int) -> Generator[int, None, KvRequest]:
+    """Parse a transaction of any size in steps. Each yields how many steps and compares it added.
+
+    Raises:
+        errors.TooManyOps: one of its lists is longer than ``max_ops``, or `parse_canonical` would
+            return None. The protobuf library could only parse it all at once.
+    """
+    reader = CanonicalReader(data)
+    steps: list[Step] = []
+    parser = _TxnParser(reader, steps, NO_LIMIT, max_ops, MAX_UNCHECKED_DEPTH)
+    is_done = False
+    while not is_done:
+        before = len(steps) + parser.compare_count
+        is_done = parser.read(before + ITEMS_PER_STEP)
+        yield len(steps) + parser.compare_count - before
+    if not reader.is_complete():
+        raise errors.TooManyOps
+    return KvRequest(data, steps)
 
 
 def from_message(message: Any, max_steps: int = NO_LIMIT) -> KvRequest:
@@ -114,37 +136,61 @@ class _OpenTxn:
         self.branch_ops = 0
 
 
-def _read_txn(reader: CanonicalReader, max_steps: int, max_depth: int) -> list[Step]:
-    txn = _OpenTxn(reader, None, max_steps)
-    steps: list[Step] = [txn.if_step]
-    compares_left = max_steps - len(txn.if_step.compares)
-    while True:
-        if reader.enter_message(txn.branch):
-            txn.branch_ops += 1
-            txn.if_step.longest_branch = max(txn.if_step.longest_branch, txn.branch_ops)
-            field = _enter_request(reader)
-            if field == _REQUEST_TXN:
-                txn = _OpenTxn(reader, txn, compares_left)
-                compares_left -= len(txn.if_step.compares)
-                steps.append(txn.if_step)
-                if txn.depth > max_depth:
-                    reader.reject()
+class _TxnParser:
+    """Adds the steps of a transaction to ``steps``. ``max_steps`` limits their number, and that of
+    the compares. ``max_ops`` limits each single list."""
+
+    def __init__(
+        self,
+        reader: CanonicalReader,
+        steps: list[Step],
+        max_steps: int,
+        max_ops: int,
+        max_depth: int,
+    ) -> None:
+        self._reader = reader
+        self._steps = steps
+        self._max_steps = max_steps
+        self._max_ops = max_ops
+        self._max_depth = max_depth
+        self._txn = _OpenTxn(reader, None, max_ops)
+        self.compare_count = len(self._txn.if_step.compares)
+        steps.append(self._txn.if_step)
+
+    def read(self, until: int) -> bool:
+        """Read until there are this many steps and compares. Return whether the end was reached."""
+        reader, steps, txn = self._reader, self._steps, self._txn
+        while len(steps) + self.compare_count < until:
+            if reader.enter_message(txn.branch):
+                txn.branch_ops += 1
+                txn.if_step.longest_branch = max(txn.if_step.longest_branch, txn.branch_ops)
+                if txn.branch_ops > self._max_ops:
+                    raise errors.TooManyOps
+                field = _enter_request(reader)
+                if field == _REQUEST_TXN:
+                    txn = _OpenTxn(reader, txn, self._max_ops)
+                    self.compare_count += len(txn.if_step.compares)
+                    steps.append(txn.if_step)
+                    if txn.depth > self._max_depth:
+                        reader.reject()
+                else:
+                    steps.append(_read_op(reader, field))
+                    reader.leave_message(txn.end)
+                if len(steps) > self._max_steps or self.compare_count > self._max_steps:
+                    raise errors.TooManyOps
+            elif txn.branch == _SUCCESS:
+                txn.branch, txn.branch_ops = _FAILURE, 0
+                txn.if_step.else_index = len(steps)
+                steps.append(txn.else_step)
             else:
-                steps.append(_read_op(reader, field))
+                txn.else_step.end_index = len(steps)
+                steps.append(_TXN_END)
+                if txn.parent is None:
+                    return True
+                txn = txn.parent
                 reader.leave_message(txn.end)
-            if len(steps) > max_steps:
-                raise errors.TooManyOps
-        elif txn.branch == _SUCCESS:
-            txn.branch, txn.branch_ops = _FAILURE, 0
-            txn.if_step.else_index = len(steps)
-            steps.append(txn.else_step)
-        else:
-            txn.else_step.end_index = len(steps)
-            steps.append(_TXN_END)
-            if txn.parent is None:
-                return steps
-            txn = txn.parent
-            reader.leave_message(txn.end)
+        self._txn = txn
+        return False
 
 
 def _enter_request(reader: CanonicalReader) -> int:

@@ -3,10 +3,12 @@ so that a request with several mistakes gets the same error."""
 
 from __future__ import annotations
 
+from collections.abc import Generator, Iterator
 from typing import Final
 
 from kvorum.common import errors
 from kvorum.common.key_ranges import KeyRangeSet
+from kvorum.member.server.kv.request_parser import ITEMS_PER_STEP
 from kvorum.member.server.kv.request_types import (
     DeleteOp,
     EmptyOp,
@@ -56,6 +58,20 @@ def validate_request(request: KvRequest, max_ops: int) -> None:
     transactions, the limit is reduced by the length of the longest list of the surrounding
     transaction.
     """
+    if _validate_each_step(request, max_ops):
+        for _ in _check_duplicate_keys(request.steps):
+            pass
+
+
+def validate_in_steps(request: KvRequest, max_ops: int) -> Iterator[None]:
+    """Like `validate_request`, for a large transaction."""
+    if _validate_each_step(request, max_ops):
+        yield from _check_duplicate_keys(request.steps)
+
+
+def _validate_each_step(request: KvRequest, max_ops: int) -> bool:
+    """Return whether the request must also be checked for duplicate keys. That comes last, as in
+    etcd: a request with two mistakes gets the other error."""
     outer_limits: list[int] = []  # the limits of the surrounding transactions
     limit = max_ops
     may_collide = False  # whether any branch has several operations, which could write the same key
@@ -83,9 +99,7 @@ def validate_request(request: KvRequest, max_ops: int) -> None:
             limit = outer_limits.pop()
         elif isinstance(step, EmptyOp):
             raise errors.KeyNotFound  # etcd's response to an empty operation
-    if may_collide and not _writes_only_distinct_puts(request.steps):
-        # Last, as in etcd: a request with two mistakes gets the other error.
-        _check_duplicate_keys(request.steps)
+    return may_collide and not _writes_only_distinct_puts(request.steps)
 
 
 def _writes_only_distinct_puts(steps: list[Step]) -> bool:
@@ -109,7 +123,7 @@ class _BranchWriteSet:
         """For each transaction in the branch: the keys that its first branch puts, those that its
         second branch puts, and the ranges that either of them deletes."""
 
-    def collect_puts_and_check_conflicts(self) -> set[bytes]:
+    def collect_puts_and_check_conflicts(self) -> Generator[None, None, set[bytes]]:
         """Return all keys that the branch puts, including nested ones, and collect everything that
         it deletes in ``deletes``. The order is the same as in etcd: the deletes of the branch
         itself, then nested transactions, then its puts.
@@ -124,6 +138,7 @@ class _BranchWriteSet:
             for key in else_puts - then_puts:
                 self._add_unique_put(key, seen)
             self.deletes.update(deletes)
+            yield
         for key in self.puts:
             self._add_unique_put(key, seen)
         return seen
@@ -136,7 +151,7 @@ class _BranchWriteSet:
         seen.add(key)
 
 
-def _check_duplicate_keys(steps: list[Step]) -> None:
+def _check_duplicate_keys(steps: list[Step]) -> Iterator[None]:
     """Check that a transaction does not put a key twice, or both put and delete it. A transaction
     has one revision, in which a key has one value. The two branches of a nested transaction may
     write the same keys, because only one of them is executed.
@@ -152,7 +167,9 @@ def _check_duplicate_keys(steps: list[Step]) -> None:
     stack: list[tuple[_BranchWriteSet, set[bytes], KeyRangeSet]] = []
     then_puts: set[bytes] = set()
     then_deletes = branch.deletes
-    for step in steps:
+    for position, step in enumerate(steps):
+        if position and not position % ITEMS_PER_STEP:
+            yield
         if isinstance(step, PutOp):
             branch.puts.append(step.key)
         elif isinstance(step, DeleteOp):
@@ -163,10 +180,14 @@ def _check_duplicate_keys(steps: list[Step]) -> None:
         elif isinstance(step, TxnElse):
             # The first branch is complete. Its keys are kept until the second one is complete as
             # well.
-            then_puts, then_deletes = branch.collect_puts_and_check_conflicts(), branch.deletes
+            then_puts = yield from branch.collect_puts_and_check_conflicts()
+            then_deletes = branch.deletes
             branch = _BranchWriteSet()
         elif isinstance(step, TxnEnd):
-            else_puts, deletes = branch.collect_puts_and_check_conflicts(), branch.deletes
+            else_puts = yield from branch.collect_puts_and_check_conflicts()
+            if len(stack) == 1:
+                break  # the outermost transaction has no siblings to conflict with
+            deletes = branch.deletes
             deletes.update(then_deletes)
             inner = then_puts, else_puts, deletes
             branch, then_puts, then_deletes = stack.pop()

@@ -8,12 +8,12 @@ from unittest.mock import Mock
 
 import pytest
 
+from kvorum.common import scheduler as scheduler_module
+from kvorum.common.scheduler import FairScheduler
 from kvorum.http2.server import HttpRequest
 from kvorum.http2.server.memory_budget import ConnectionMemoryAccount, MemoryBudget
-from kvorum.member.api import time_slice_scheduler
 from kvorum.member.api.gateway.body_writer import MAX_BACKLOG_BYTES, ResponseBodyWriter
 from kvorum.member.api.gateway.responses import JsonLinesSink
-from kvorum.member.api.time_slice_scheduler import FairScheduler
 from kvorum.pb import etcdserverpb as pb
 from tests.harness.async_runner import async_test
 
@@ -53,7 +53,7 @@ class FakeResponseStream:
 class BodyWriterHarness:
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         # Allow only one step per event loop iteration.
-        monkeypatch.setattr(time_slice_scheduler, "TIME_SLICE_SECONDS", 0.0)
+        monkeypatch.setattr(scheduler_module, "TIME_SLICE_SECONDS", 0.0)
         self.scheduler = FairScheduler(asyncio.get_running_loop())
         self.failures: list[BaseException] = []
         self.reader = FakeResponseStream()

@@ -11,10 +11,10 @@ from typing import Any
 
 import pytest
 
+from kvorum.common import scheduler as scheduler_module
 from kvorum.common.errors import Code
 from kvorum.embed import Member
 from kvorum.http2.server.inprocess_call import InProcessCall
-from kvorum.member.api import time_slice_scheduler
 from kvorum.member.api.gateway.request_stream import RequestStreamFeeder
 from kvorum.member.api.gateway.websocket import encode_close_frame
 from tests.harness.async_runner import poll_until
@@ -198,7 +198,7 @@ async def test_message_flood_does_not_starve_other_clients(
     """The time slice is set to zero, so the server does only one step of work for the flooding
     client in each event loop iteration. When that client disconnects, its remaining messages are
     dropped."""
-    monkeypatch.setattr(time_slice_scheduler, "TIME_SLICE_SECONDS", 0.0)
+    monkeypatch.setattr(scheduler_module, "TIME_SLICE_SECONDS", 0.0)
     steps = iterations = 0
     step = RequestStreamFeeder.step
 

@@ -1,13 +1,14 @@
-"""Divide the event loop's time among clients whose JSON or streams take long to process."""
+"""Divides the event loop's time among clients whose work takes long."""
 
 from __future__ import annotations
 
 import asyncio
 from collections import OrderedDict, deque
+from collections.abc import Callable
 from time import perf_counter
 from typing import Final, Protocol
 
-TIME_SLICE_SECONDS: Final = 0.002
+TIME_SLICE_SECONDS: Final = 0.001
 """Time budget for all jobs in one event loop iteration. A single step may exceed it."""
 
 
@@ -19,18 +20,32 @@ class TimeSlicedJob(Protocol):
         """Called with the exception that a step has raised. No more steps follow."""
 
 
+class Job:
+    """A `TimeSlicedJob` that consists of two functions."""
+
+    def __init__(self, step: Callable[[], bool], fail: Callable[[Exception], None]) -> None:
+        self._step = step
+        self._fail = fail
+
+    def step(self) -> bool:
+        return self._step()
+
+    def fail(self, error: Exception) -> None:
+        self._fail(error)
+
+
 class FairScheduler:
     """Serves clients in round-robin order, no matter how much each has sent. The jobs of one client
     run in the order in which they were added."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
-        self._loop = loop
+        self.loop = loop
         self._jobs: OrderedDict[object, deque[TimeSlicedJob]] = OrderedDict()
 
     def add(self, client: object, job: TimeSlicedJob) -> None:
         """Run the job in steps, starting in the next event loop iteration."""
         if not self._jobs:
-            self._loop.call_soon(self._run_time_slice)
+            self.loop.call_soon(self._run_time_slice)
         self._jobs.setdefault(client, deque()).append(job)
 
     def _run_time_slice(self) -> None:
@@ -46,7 +61,7 @@ class FairScheduler:
             if perf_counter() >= deadline:
                 break
         if self._jobs:
-            self._loop.call_soon(self._run_time_slice)
+            self.loop.call_soon(self._run_time_slice)
 
     def _run_step(self, job: TimeSlicedJob) -> bool:
         try:

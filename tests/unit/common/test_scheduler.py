@@ -7,8 +7,8 @@ import asyncio
 
 import pytest
 
-from kvorum.member.api import time_slice_scheduler as module
-from kvorum.member.api.time_slice_scheduler import FairScheduler
+from kvorum.common import scheduler as module
+from kvorum.common.scheduler import FairScheduler
 from tests.harness.async_runner import async_test
 
 
