@@ -140,7 +140,7 @@ def install_fakes(
             defaults["segment_size"] = encoder.SEGMENT_SIZE
         for namespace in namespaces:
             del namespace["open"]
-        for namespace, name, real in undo:
+        for namespace, name, real in reversed(undo):
             namespace[name] = real
 
 

@@ -3,10 +3,10 @@ and then triggers the side effects."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 
 from kvorum.common.types import LeaseID
-from kvorum.member.lease.lessor import Lessor
+from kvorum.member.lease.lessor import LeaseKeyLoader, Lessor
 
 
 def apply_lease_grant(lessor: Lessor, id: LeaseID, ttl: int, now: float) -> int:
@@ -46,5 +46,10 @@ class FakeLessor:
         for key in keys:
             self.detach(key)
 
-    def set_key_loader(self, load_keys: Callable[[int], Iterable[bytes]]) -> None:
-        self.lease_by_key = {key: lease for lease in self._leases for key in load_keys(lease)}
+    def set_key_loader(self, load_keys: LeaseKeyLoader) -> None:
+        self.lease_by_key = {}
+        for lease in self._leases:
+            position: bytes | None = b""
+            while position is not None:
+                keys, position = load_keys(lease, position)
+                self.lease_by_key.update(dict.fromkeys(keys, lease))

@@ -110,7 +110,7 @@ TESTS_BY_VULNERABILITY: Final[dict[str, tuple[str, ...]]] = {
         "http2/test_protocol_violations.py::test_frames_within_rate_limit_are_not_a_flood",
     ),
     "3.7.1: limits on peer requests, headers and nested transaction costs": (
-        "server/test_peer_routes.py::test_lease_endpoints_report_invalid_requests_and_timeouts",
+        "server/test_peer_routes.py::test_lease_endpoints_reject_invalid_requests",
         "http2/test_http_requests.py::test_slow_headers_time_out",
         "server/test_quota.py::test_txn_cost_is_that_of_costlier_branch_recursively",
         "peer/test_malicious_peers.py::test_incomplete_huge_message_times_out",

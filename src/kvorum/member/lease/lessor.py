@@ -14,7 +14,7 @@ members, so they do not use a clock. Their consequences on the primary follow in
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from heapq import merge
 from itertools import islice
 from operator import attrgetter
@@ -32,8 +32,9 @@ MAX_TTL_SECONDS: Final = 9_000_000_000
 
 NO_LEASE: Final = LeaseID(0)
 
-LeaseKeyLoader = Callable[[LeaseID], Iterable[bytes]]
-"""Returns the keys that were attached to a lease before the last restart, and still are."""
+LeaseKeyLoader = Callable[[int, bytes], tuple[list[bytes], bytes | None]]
+"""Returns some of the keys that were attached to a lease before the last restart, and still are.
+It takes a position, which is empty at first, and returns the next one, or None at the end."""
 
 
 class NotPrimaryError(Exception):
@@ -111,10 +112,9 @@ class Lease:
         self.is_ending = False  # its revocation has begun, so it cannot be renewed
         self.has_pending_checkpoint = False  # proposed by this primary, but not applied yet
         self.keys: set[bytes] | None = None  # created with the first key; many leases have none
-        self.key_bytes = 0
-        self.needs_key_load = False
-        """Whether the lease existed before the last restart, and its keys have not been needed
-        since."""
+        self.load_position: bytes | None = None
+        """Set if the lease existed before the last restart, and some of its keys have not been
+        loaded since: see `LeaseKeyLoader`."""
 
     def effective_ttl(self) -> int:
         """Return how many seconds the lease gets from a new primary."""
@@ -158,7 +158,7 @@ class Lessor:
         self._leases: dict[LeaseID, Lease] = {}
         self._lease_by_key: dict[bytes, Lease] = {}
         """The lease of each attached key. Invariant: the key is in the ``keys`` of that lease."""
-        self._key_loader: LeaseKeyLoader = lambda lease: ()
+        self._key_loader: LeaseKeyLoader = lambda lease, position: ([], None)
         self._expiries = LeaseDeadlineQueue()
         self._checkpoint_times = LeaseDeadlineQueue()
         """When the next checkpoint of each lease is due.
@@ -202,18 +202,23 @@ class Lessor:
         self._metrics.ttls.observe(ttl)
         return ttl
 
-    def revoke(self, id: LeaseID) -> list[bytes]:
-        """Delete a lease and its record, and return the keys that were attached to it.
-
-        The caller must delete the keys in this order, which is the same on all members. It must use
-        a single store transaction and the same backend batch. Otherwise, a crash could leave keys
-        that do not belong to any lease. Raises errors.LeaseNotFound if the lease does not exist.
-        """
-        lease = self._leases.pop(id, None)
+    def begin_revoke(self, id: LeaseID) -> None:
+        """Stop renewing a lease, because its keys are about to be deleted. Raises
+        errors.LeaseNotFound if it does not exist."""
+        lease = self._leases.get(id)
         if lease is None:
             raise errors.LeaseNotFound
         lease.is_ending = True
-        keys = sorted(self._load_keys(lease).keys or ())
+
+    def revoke(self, id: LeaseID) -> list[bytes]:
+        """Delete a lease and its record, and return the keys that were attached to it.
+
+        There are none if the caller has deleted them since `begin_revoke`. Raises
+        errors.LeaseNotFound if the lease does not exist.
+        """
+        self.begin_revoke(id)
+        keys = sorted(self.get_keys(id))
+        lease = self._leases.pop(id)
         for key in keys:
             attached = self._lease_by_key.pop(key)
             assert attached is lease, (key, attached.id, id)
@@ -296,29 +301,28 @@ class Lessor:
         return id in self._leases
 
     def get(self, id: LeaseID) -> Lease | None:
-        lease = self._leases.get(id)
-        return None if lease is None else self._load_keys(lease)
-
-    def get_without_keys(self, id: LeaseID) -> Lease | None:
-        """Like `get`, but the keys of the lease may be missing."""
+        """Return a lease, whose ``keys`` may be incomplete."""
         return self._leases.get(id)
 
-    def iter_key_batches(self, id: LeaseID, batch_size: int) -> Iterator[list[bytes]]:
-        """Iterate over the keys attached to a lease, sorted.
+    def get_keys(self, id: LeaseID) -> Collection[bytes]:
+        """Return all keys of a lease, or none if it does not exist."""
+        while self._load_more_keys(id):
+            pass
+        lease = self._leases.get(id)
+        return () if lease is None else lease.keys or ()
+
+    def iter_key_batches(
+        self, id: LeaseID, batch_size: int, must_wait: Callable[[], bool] = bool
+    ) -> Iterator[list[bytes]]:
+        """Iterate over the keys attached to a lease, sorted, as of a moment at which ``must_wait``
+        returns false.
 
         If the lease does not exist, there are none. As in `iter_id_batches`, this processes
         `batch_size` keys at a time, and some of the lists are empty.
         """
-        lease = self.get(id)
-        keys = list(lease.keys or ()) if lease is not None else []
-        return _sort_in_batches(keys, None, batch_size)
-
-    def can_attach(self, id: LeaseID, key: bytes, max_keys: int, max_bytes: int) -> bool:
-        """Whether the keys of a lease would be within these limits after ``key`` is attached."""
-        lease = self.get(id)
-        if lease is None or lease.keys is None or key in lease.keys:
-            return True
-        return len(lease.keys) < max_keys and lease.key_bytes + len(key) <= max_bytes
+        while self._load_more_keys(id) or must_wait():
+            yield []
+        yield from _sort_in_batches(list(self.get_keys(id)), None, batch_size)
 
     def time_to_live(self, id: LeaseID, now: float) -> TimeToLive | None:
         """Return the remaining time of a lease, or None if it does not exist.
@@ -356,46 +360,42 @@ class Lessor:
         lease = self._leases.get(id)
         if lease is None:
             raise errors.LeaseNotFound
-        if lease.needs_key_load:
-            self._load_keys(lease)
         previous = self._lease_by_key.get(key)
         # Like most puts, this one keeps the lease of its key.
         if previous is lease:
             return
         if previous is not None and previous.keys is not None:
             previous.keys.discard(key)
-            previous.key_bytes -= len(key)
         self._add_key(lease, key)
 
     def _add_key(self, lease: Lease, key: bytes) -> None:
         if lease.keys is None:
             lease.keys = set()
-        if key not in lease.keys:
-            lease.keys.add(key)
-            lease.key_bytes += len(key)
+        lease.keys.add(key)
         self._lease_by_key[key] = lease
 
-    def _load_keys(self, lease: Lease) -> Lease:
-        """Return the lease with all its keys.
+    def _load_more_keys(self, id: LeaseID) -> bool:
+        """Load some keys of a lease, and return whether more are left.
 
         They are not read at startup, because there may be millions.
         """
-        if lease.needs_key_load:
-            lease.needs_key_load = False
-            for key in self._key_loader(lease.id):
-                self._add_key(lease, key)
-        return lease
+        lease = self._leases.get(id)
+        if lease is None or lease.load_position is None:
+            return False
+        keys, lease.load_position = self._key_loader(id, lease.load_position)
+        for key in keys:
+            self._add_key(lease, key)
+        return lease.load_position is not None
 
     def detach(self, key: bytes) -> None:
         """Detach a key from its lease, if it has one."""
         lease = self._lease_by_key.pop(key, None)
         if lease is not None and lease.keys is not None:
             lease.keys.discard(key)
-            lease.key_bytes -= len(key)
 
     def detach_all(self, keys: Iterable[bytes]) -> None:
         """Detach many keys from their leases."""
-        # Usually no key has a lease. In this case, a hundred thousand keys need not be looked up.
+        # Usually no key has a lease. In this case, a million keys need not be looked up.
         if self._lease_by_key:
             for key in filter(self._lease_by_key.__contains__, keys):
                 self.detach(key)
@@ -552,7 +552,7 @@ class Lessor:
         self._key_loader = load_keys
         self._lease_by_key = {}
         for lease in self._leases.values():
-            lease.keys, lease.key_bytes, lease.needs_key_load = None, 0, True
+            lease.keys, lease.load_position = None, b""
 
 
 def _sort_in_batches(

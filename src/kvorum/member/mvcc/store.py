@@ -57,6 +57,10 @@ MAX_HASHES: Final = 10
 """How many hashes of compactions are saved, as in etcd."""
 
 
+LeaseKeyLoader = Callable[[int, bytes], tuple[list[bytes], bytes | None]]
+"""See `LayeredIndex.flushed_keys_for_lease`."""
+
+
 class LeaseAttacher(Protocol):
     """Manages which keys are attached to which lease. The lessor implements this."""
 
@@ -76,7 +80,7 @@ class LeaseAttacher(Protocol):
     def detach_all(self, keys: Iterable[bytes]) -> None:
         """Record that many keys were deleted."""
 
-    def set_key_loader(self, load_keys: Callable[[int], Iterable[bytes]]) -> None:
+    def set_key_loader(self, load_keys: LeaseKeyLoader) -> None:
         """Discard all attachments after the store was restored. ``load_keys`` returns the keys that
         the index file lists under a lease, and is called when they are needed."""
 
@@ -88,7 +92,7 @@ class NullLeaseAttacher:
 
     def detach(self, key: bytes) -> None: ...
     def detach_all(self, keys: Iterable[bytes]) -> None: ...
-    def set_key_loader(self, load_keys: Callable[[int], Iterable[bytes]]) -> None: ...
+    def set_key_loader(self, load_keys: LeaseKeyLoader) -> None: ...
 
 
 class OperationCounters:

@@ -524,6 +524,7 @@ def make_cluster_coordinator(
             apply_waiter=apply_waiter,
             forwarder=forwarder,
             fast_keep_alive=config.feature_gates.is_enabled("FastLeaseKeepAlive"),
+            is_mid_revision=lambda: state.store.in_write_txn,
             clock=loop.time,
             spawn=spawn,
         ),

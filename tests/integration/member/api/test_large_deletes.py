@@ -13,6 +13,7 @@ from unittest.mock import patch
 
 import pytest
 
+from kvorum.common.types import LeaseID
 from kvorum.embed import Member
 from kvorum.member.mvcc import store
 from kvorum.member.mvcc.index import layered_index
@@ -121,6 +122,36 @@ async def test_delete_is_completed_after_crash_or_stop(tmp_path: Path, kind: str
             assert member.server.state.lessor.has_lease(LEASE) == (kind != "lease")
             checksums.add(member.server.repair.checkpoints.latest.records_checksum)
     assert len(checksums) == 1
+
+
+@pytest.mark.parametrize("kind", DELETIONS)
+@async_test
+async def test_only_leases_that_are_not_ending_are_renewed(tmp_path: Path, kind: str) -> None:
+    async with run_embedded_member(tmp_path) as (member, client):
+        leases = member.server.coordinator.leases
+        await client.call(LEASE_GRANT, ID=6, TTL=60)
+        async with delete_half(member, client, kind) as deletion:
+            renewal = leases.renew(LeaseID(LEASE))
+            listing = pb.LeaseTimeToLiveResponse(ID=LEASE, TTL=1)
+            listed = asyncio.ensure_future(leases.add_attached_keys(listing))
+            assert await leases.renew(LeaseID(6)) == 60
+            assert renewal.done() == (kind != "lease")
+        await asyncio.gather(deletion, listed)
+        assert await renewal == (0 if kind == "lease" else 600)
+        assert (list(listing.keys), listing.TTL) == ([], -1 if kind == "lease" else 1)
+
+
+@async_test
+async def test_lease_from_before_restart_deletes_all_its_keys(tmp_path: Path) -> None:
+    async with run_embedded_member(tmp_path) as (member, client):
+        await client.call(LEASE_GRANT, ID=LEASE, TTL=600)
+        puts = [txn_op("put", key=b"k%03d" % number, lease=LEASE) for number in range(KEY_COUNT)]
+        await client.call(TXN, success=puts)
+        await member.server.state.store.index_manager.flush()
+    async with run_embedded_member(tmp_path) as (_, client):
+        await client.call(TXN, success=[puts[0], txn_op("put", key=b"k050")])
+        await client.call(LEASE_REVOKE, ID=LEASE)
+        assert [kv.key for kv in (await client.call(RANGE, **PREFIX)).kvs] == [b"k050"]
 
 
 @async_test

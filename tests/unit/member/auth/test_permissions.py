@@ -191,9 +191,9 @@ def test_lease_permission_is_cached_until_keys_or_roles_change(
     harness: PermissionHarness, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     lookups: list[LeaseID] = []
-    get_keys = harness.permissions.get_lease_keys
+    get_keys = harness.permissions._lessor.get_keys
     monkeypatch.setattr(
-        harness.permissions, "get_lease_keys", lambda id: lookups.append(id) or get_keys(id)
+        harness.permissions._lessor, "get_keys", lambda id: lookups.append(id) or get_keys(id)
     )
     attach = pb.PutRequest(key=b"c", lease=OWN_LEASE)
     assert harness.is_allowed("put", attach)

@@ -299,22 +299,23 @@ def test_restored_leases_load_keys_lazily(bucket: FakeLeaseBucket) -> None:
     grant_leases(bucket.make_lessor(), 5, 5, 5)
     stored, loaded = {1: [b"b", b"a"], 2: [b"c"]}, []
 
-    def load_keys(lease: int) -> list[bytes]:
+    def load_keys(lease: int, position: bytes) -> tuple[list[bytes], bytes | None]:
+        """Return one key at a time."""
         loaded.append(lease)
-        return stored.get(lease, [])
+        keys = stored.get(lease, [])[len(position) :]
+        return keys[:1], position + b"." if keys[1:] else None
 
     lessor = bucket.make_lessor()
     lessor.restore(bucket.values())
     lessor.set_key_loader(load_keys)
-    assert loaded == []
     lessor.attach(LeaseID(2), b"d")
-    lessor.detach(b"c")
-    assert lessor.revoke(LeaseID(2)) == [b"d"]
+    assert loaded == []
+    assert lessor.revoke(LeaseID(2)) == [b"c", b"d"]
     assert flatten_chunks(lessor.iter_key_batches(LeaseID(1), 1)) == [b"a", b"b"]
     lessor.attach(LeaseID(3), b"a")
     assert lessor.revoke(LeaseID(1)) == [b"b"]
     assert lessor.revoke(LeaseID(3)) == [b"a"]
-    assert loaded == [2, 1, 3]
+    assert loaded == [2, 1, 1, 3]
 
 
 def test_restore_raises_short_ttls_to_minimum(bucket: FakeLeaseBucket) -> None:

@@ -50,6 +50,7 @@ class PeerRoutesHarness(MembershipHarness):
             fast_keep_alive=True,
             clock=lambda: 0.0,
             spawn=self.loop.create_task,
+            is_mid_revision=bool,
         )
         handlers = PeerHttpHandlers(
             cluster=self.cluster,

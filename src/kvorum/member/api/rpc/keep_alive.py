@@ -69,9 +69,7 @@ class LeaseRenewer:
         if state.auth.enabled:
             principal = self.server.authn.authenticator.identify_caller(call)
             check_authenticated(principal)
-            # For root, the keys need not even be loaded.
-            if not state.auth.is_root(principal):
-                state.permissions.check_lease(lease, principal)
+            state.permissions.check_lease(lease, principal)
 
 
 class KeepAliveStream:

@@ -197,14 +197,19 @@ class DiskIndex:
             self._rank_cache[key] = rank
         return rank
 
-    def keys_for_lease(self, lease: int) -> list[bytes]:
-        """Return the keys that are attached to a lease."""
+    def keys_for_lease(
+        self, lease: int, position: bytes, size: int
+    ) -> tuple[list[bytes], bytes | None]:
+        """Return up to ``size`` keys that are attached to a lease, and where to continue (None: at
+        the end). ``position`` is empty at first."""
         prefix = _encode_lease_id(lease)
         end = get_prefix_range_end(prefix)
-        rows = self._tables[LEASE_TO_KEYS_TABLE].read_rows(
-            prefix, None if end == _MIN_KEY else end, _NO_LIMIT
+        row_keys, values = self._tables[LEASE_TO_KEYS_TABLE].read_rows(
+            position or prefix, None if end == _MIN_KEY else end, size
         )
-        return [decode_lmdb_item(*row)[0][len(prefix) :] for row in zip(*rows, strict=True)]
+        rows = zip(row_keys, values, strict=True)
+        keys = [decode_lmdb_item(*row)[0][len(prefix) :] for row in rows]
+        return keys, row_keys[-1] + b"\0" if len(keys) == size else None
 
     def get_lease_id(self, key: bytes) -> int:
         """Return the lease of a key, or 0 unless both tables of leases have it."""

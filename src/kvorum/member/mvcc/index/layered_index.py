@@ -92,13 +92,16 @@ class LayeredIndex:
         on_disk = 0 if self.disk is None else self.disk.live_count
         return on_disk + sum([layer.count_change(b"", None) for layer in self._layers()])
 
-    def flushed_keys_for_lease(self, lease: int) -> list[bytes]:
-        """Return the keys that the file lists under a lease, except those that have since been
-        detached or moved to another lease."""
+    def flushed_keys_for_lease(
+        self, lease: int, position: bytes
+    ) -> tuple[list[bytes], bytes | None]:
+        """Return a page of the keys that the file lists under a lease, except those that have since
+        been detached or moved to another lease. ``position`` is empty for the first page. Also
+        return that of the next page, or None."""
         if self.disk is None:
-            return []
-        keys = self.disk.keys_for_lease(lease)
-        return [key for key in keys if self._find_unflushed_lease(key) in (None, lease)]
+            return [], None
+        keys, next_position = self.disk.keys_for_lease(lease, position, KEYS_PER_PAGE)
+        return [k for k in keys if self._find_unflushed_lease(k) in (None, lease)], next_position
 
     def unflushed_leased_keys(self) -> list[tuple[bytes, int]]:
         """Return the keys that received a lease since the last write to the file started, with the

@@ -215,8 +215,7 @@ class StateMachine:
     def _apply_lease_revoke(self, request: pb.LeaseRevokeRequest) -> WriteSteps:
         self._raise_if_corrupt()
         lease = LeaseID(request.ID)
-        if not self.lessor.has_lease(lease):
-            raise errors.LeaseNotFound
+        self.lessor.begin_revoke(lease)
         # The lease and its keys are deleted in the same commit. Otherwise, a crash between the two
         # would leave keys that no lease ever deletes.
         write = self.store.begin_write()

@@ -99,6 +99,8 @@ class LeaseForwarder:
     apply_waiter: ApplyWaiter
     forwarder: LeaderForwarder
     fast_keep_alive: bool
+    is_mid_revision: Callable[[], bool]
+    """Whether a write is partly applied, so that only some of its keys are attached or detached."""
     clock: Callable[[], float]
     spawn: Callable[[TaskCoroutine], asyncio.Future[None]]
 
@@ -291,7 +293,7 @@ class LeaseForwarder:
         the next leader would use it, although the leases have their full time again."""
         request = pb.LeaseCheckpointRequest()
         for id in dict.fromkeys(leases):
-            lease = self.lessor.get_without_keys(id)
+            lease = self.lessor.get(id)
             if lease is not None and lease.has_checkpoint() and lease.is_renewable(self.clock()):
                 request.checkpoints.add(ID=id, remaining_TTL=0)
         if request.checkpoints:
@@ -356,12 +358,16 @@ class LeaseForwarder:
         iteration."""
         id = LeaseID(response.ID)
         lease = self.lessor.get(id)
-        is_large = lease is not None and len(lease.keys or ()) > KEYS_PER_STEP
+        is_large = lease is not None and (
+            lease.load_position is not None or len(lease.keys or ()) > KEYS_PER_STEP
+        )
         # A lease may have a million keys, and each listing that is in progress has a copy of them.
         async with self._key_listing_lock if is_large else nullcontext():
-            for keys in self.lessor.iter_key_batches(id, KEYS_PER_STEP):
+            for keys in self.lessor.iter_key_batches(id, KEYS_PER_STEP, self.is_mid_revision):
                 response.keys.extend(keys)
                 await asyncio.sleep(0)
+        if not (response.keys or self.lessor.has_lease(id)):
+            response.TTL, response.grantedTTL = -1, 0  # it was revoked in the meantime
 
     async def _forward_ttl_request(
         self, url: str, lease: LeaseID, keys: bool

@@ -7,7 +7,7 @@ writes.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable
+from collections.abc import Iterable
 from typing import Any, Final
 
 from kvorum.common import errors
@@ -87,7 +87,7 @@ class PermissionChecker:
             # again.
             writers.pop(lease, None)
         elif writers.get(lease) != writer:
-            if not all(key in permissions.write.keys for key in self.get_lease_keys(lease)):
+            if not all(key in permissions.write.keys for key in self._lessor.get_keys(lease)):
                 raise errors.PermissionDenied
             # Clearing the cache is simpler than finding the oldest entry, and costs one more check
             # per lease.
@@ -99,7 +99,11 @@ class PermissionChecker:
         """Raise an `EtcdError` unless the principal may write every key attached to a lease. This
         is required because revoking or renewing a lease determines when its keys are deleted."""
         # As in etcd, anyone may revoke a lease without keys.
-        if self._auth.enabled and self.get_lease_keys(lease) and not self._auth.is_root(principal):
+        if (
+            self._auth.enabled
+            and not self._auth.is_root(principal)
+            and self._lessor.get_keys(lease)
+        ):
             self.check_key_accesses(((True, b"", b"", lease),), principal)
 
     def check_keys_readable(self, keys: Iterable[bytes], principal: Principal) -> None:
@@ -107,9 +111,3 @@ class PermissionChecker:
         if self._auth.enabled and not self._auth.is_root(principal):
             for key in keys:
                 self.check_key_accesses(((False, key, b"", NO_LEASE),), principal)
-
-    def get_lease_keys(self, lease: LeaseID) -> Collection[bytes]:
-        """Return the keys that are currently attached to a lease, or none if the lease does not
-        exist."""
-        lease_state = self._lessor.get(lease)
-        return () if lease_state is None else lease_state.keys or ()

@@ -200,7 +200,7 @@ class SidecarIpcHandlers:
         """Return for each lease how many seconds are left, and whether a client has renewed it.
         None means that this is unknown, because only the leader knows it."""
         lessor, now = self.components.state.lessor, self.clock()
-        leases = (lessor.get_without_keys(LeaseID(id)) for id in ids)
+        leases = (lessor.get(LeaseID(id)) for id in ids)
         return [
             (lease.expiry - now, lease.renewed)
             if lessor.primary and lease is not None and isfinite(lease.expiry)

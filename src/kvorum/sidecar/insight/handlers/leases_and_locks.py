@@ -171,7 +171,12 @@ class _LeaseKeyIndex:
             self._unflushed[lease].append(key)
 
     def get_keys(self, lease: LeaseID) -> set[bytes]:
-        return {*self.store.index.flushed_keys_for_lease(lease), *self._unflushed.get(lease, ())}
+        keys = set(self._unflushed.get(lease, ()))
+        position: bytes | None = b""
+        while position is not None:
+            page, position = self.store.index.flushed_keys_for_lease(lease, position)
+            keys.update(page)
+        return keys
 
 
 def _build_lock_queues(
