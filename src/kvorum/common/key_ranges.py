@@ -70,6 +70,20 @@ class KeyRangeSet:
         if other._unbounded_start is not None:
             self.add(other._unbounded_start, None)
 
+    def discard(self, key: bytes) -> None:
+        """Remove one key from a range that has an upper limit."""
+        i = bisect_right(self._starts, key) - 1
+        if i >= 0 and key < self._ends[i]:
+            start, end = self._starts.pop(i), self._ends.pop(i)
+            self.add(start, key)
+            self.add(key + b"\0", end)
+
+    def skip(self, key: bytes) -> bytes:
+        """Return the end of the range with an upper limit that contains ``key``, or else
+        ``key``."""
+        i = bisect_right(self._starts, key) - 1
+        return self._ends[i] if i >= 0 and key < self._ends[i] else key
+
     def __contains__(self, key: bytes) -> bool:
         # Only the last range that starts at or before the key can contain it.
         index = bisect_right(self._starts, key)

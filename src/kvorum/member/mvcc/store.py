@@ -16,6 +16,7 @@ from typing import Final, Protocol
 from google_crc32c import value as crc32c
 
 from kvorum.common import errors, failpoint
+from kvorum.common.key_ranges import KeyRangeSet
 from kvorum.common.types import LeaseID, Revision
 from kvorum.member.backend import (
     Backend,
@@ -345,6 +346,7 @@ class WriteTxn:
         self._deleted = 0
         self._changes: list[KeyChange] = []
         self._bulk_deletes: list[BulkDelete] = []
+        self._emptied: KeyRangeSet | None = None  # see `LayeredIndex.iter_live_keys`
 
     @property
     def rev(self) -> Revision:
@@ -356,6 +358,8 @@ class WriteTxn:
         assert self.store.in_write_txn, "the transaction has ended"
         self._changes.append(self.store._put(self._main, self._sub, key, value, lease))
         self._sub += 1
+        if self._emptied is not None:
+            self._emptied.discard(key)
         return self._main
 
     def delete_key(self, key: bytes) -> int:
@@ -367,7 +371,9 @@ class WriteTxn:
     def delete_range(self, key: bytes, end: bytes) -> Generator[None, None, int]:
         """Delete the live keys of a range, in key order and in steps. Return their number."""
         self._deletes += 1
-        return self._delete_in_steps(self.store.index.iter_live_keys(key, end))
+        if self._emptied is None:
+            self._emptied = KeyRangeSet()
+        return self._delete_in_steps(self.store.index.iter_live_keys(key, end, self._emptied))
 
     def delete_keys(self, batches: Iterable[list[bytes]]) -> Generator[None, None, int]:
         """Delete keys that are given in ascending order, in steps. Return how many were live."""

@@ -118,10 +118,11 @@ class IndexModelChecker:
                 txn.put(key, b"", LeaseID(rng.choice([0, 0, 7])))
             else:
                 txn.delete_key(key)
-        if rng.random() < 0.15:
+        for _ in range(rng.choice([1, 3]) if rng.random() < 0.15 else 0):
             key, end = self.pick_range()
             for _ in txn.delete_range(key, end or b"\0"):
                 self.check_history(store.rev)  # between two steps
+            assert store.index.count(key, end or b"\0") == 0
             txn.put(rng.choice(self.keys), b"", NO_LEASE)
         before = store.rev
         changes = list(store.history(before + 1, txn.end()))

@@ -95,3 +95,18 @@ def test_only_response_that_is_too_large_by_itself_ends_its_watch(
     (response,) = clients[3].read()
     assert response.compact_revision == DELETE_REV + 1
     assert "--memory-budget-bytes" in response.cancel_reason
+
+
+def test_revision_is_read_once_for_watches_that_share_a_slow_stream(
+    adapter: RealStoreAdapter,
+) -> None:
+    harness = WatchHarness(adapter, LIMITS)
+    client = harness.new_client(capacity=1)
+    for number in range(5):
+        client.open_watch(b"k", b"l%d" % number)
+    delete_all(harness, adapter.store)
+    steps = []
+    for _ in range(5):
+        steps.append(harness.sync_until_idle())
+        assert format_all_events(client.read()) == EVENTS
+    assert steps[0] > 5 * max(steps[1:])

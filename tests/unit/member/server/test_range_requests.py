@@ -172,7 +172,7 @@ def test_reading_first_page_does_not_count_keys(
         (b"1", [b"1", b"2", b"3"], False),
     ):
         request.key = start
-        kvs, has_more = read_first_kvs(state.store.snapshot(5), request)
+        kvs, has_more = run_steps(read_first_kvs(state.store.snapshot(5), request))
         assert ([decode_key(kv) for kv in kvs], has_more) == (expected, more)
 
 

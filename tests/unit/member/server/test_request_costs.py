@@ -13,7 +13,7 @@ from kvorum.common.types import LeaseID
 from kvorum.member.mvcc.index.layered_index import KEYS_PER_PAGE
 from kvorum.member.mvcc.store import Store
 from kvorum.member.mvcc.store_reader import BYTES_PER_STEP
-from kvorum.member.server.kv.range_requests import read_range
+from kvorum.member.server.kv.range_requests import read_first_kvs, read_range
 from kvorum.member.server.kv.request_limits import TxnReadsTooMuchError
 from kvorum.member.server.kv.request_parser import from_message
 from kvorum.member.server.kv.txn import OPS_PER_STEP, execute_read_txn, execute_write_txn
@@ -186,6 +186,34 @@ def test_write_reads_nothing_for_its_response(meter: CostMeter) -> None:
     meter.put_keys(3, LARGE_BYTES)
     ops = (range_op(b"k", b"l"), put_op(b"k000000", prev_kv=True), delete_op(b"k000001", b"", True))
     assert meter.measure_write(make_txn(*ops)) == Cost(steps=1)
+
+
+def test_overlapping_deletes_scan_each_key_about_once(meter: CostMeter) -> None:
+    meter.put_keys(10_000)
+    ops = []
+    for number in range(20):
+        ops += [put_op(b"j%d" % number), delete_op(b"j", b"k%06d" % (9000 + number))]
+    assert meter.measure_write(make_txn(*ops)).scanned_keys < 9020 + 20 * KEYS_PER_PAGE
+    assert len(meter.store.index) == 10_000 - 9019
+
+
+def test_stream_chunk_skips_deleted_keys_in_steps(meter: CostMeter) -> None:
+    meter.put_keys(5000)
+    meter.measure_write(make_txn(delete_op(b"k", b"l")))
+    request = pb.RangeRequest(key=b"k", range_end=b"l", limit=1)
+    assert meter.measure(read_first_kvs(meter.store.snapshot(), request)).steps >= 5
+
+
+def test_prefix_is_found_not_empty_during_its_delete(meter: CostMeter) -> None:
+    meter.put_keys(5000)
+    store, write = meter.store, meter.store.begin_write()
+    delete_range(write, b"k", b"l")
+    request = from_message(pb.TxnRequest(compare=[make_compare("VERSION", "EQUAL", 0, b"k", b"l")]))
+    assert meter.measure(execute_read_txn(store, store.snapshot(), request, 1)).scanned_keys == 1
+    assert (
+        meter.measure(MeteredReader(store.snapshot(), 1).read_all_input(request)).scanned_keys == 0
+    )
+    write.end()
 
 
 def test_large_writes_take_many_steps(meter: CostMeter) -> None:

@@ -18,13 +18,11 @@ from kvorum.http2.server.memory_budget import GUARANTEED_BYTES
 from kvorum.member.api.rpc.unary import expect_single_request
 from kvorum.member.backend import CorruptRecordError
 from kvorum.member.ipc.sidecar_messages import LARGE_MESSAGE_BYTES
-from kvorum.member.mvcc.index.key_index import live_revisions
 from kvorum.member.mvcc.kv_codec import decode_key
 from kvorum.member.mvcc.store_reader import StoreSnapshot
 from kvorum.member.server.consensus.linearizable_reads import ReadHandler
 from kvorum.member.server.consensus.proposer import (
     Caller,
-    Proposer,
     abort_with_internal_error,
     send_error,
 )
@@ -37,6 +35,7 @@ from kvorum.member.server.kv.quota import compute_quota_cost
 from kvorum.member.server.kv.range_requests import (
     MORE_FIELD,
     ReadSteps,
+    count_keys,
     encode_kvs,
     execute_get,
     has_default_order,
@@ -97,16 +96,6 @@ def _fail_call(call: ServerCall, context: str, error: Exception) -> None:
         send_error(call, error)
     else:
         abort_with_internal_error(call, context, error, log_request_error)
-
-
-def _retry_after_repair(
-    server: Server, corruption: CorruptRecordError, call: ServerCall, retry: Callable[[], None]
-) -> None:
-    """Call ``retry`` once the corrupt records can be read, or fail the call."""
-    server.state.record_repairer.call_when_repaired(
-        corruption,
-        lambda is_repaired: retry() if is_repaired else send_error(call, errors.CorruptRecord),
-    )
 
 
 class KVService:
@@ -289,10 +278,24 @@ class KVService:
             else:
                 self._reads.read(self._run_read_only_txn, request, call)
         elif has_stored_input(request):
-            check = _ReadCostCheck(self._proposer, kind, request, call, self._max_txn_read_bytes)
-            self._chunked_reads.submit_read(check, check.read_input)
+            self._check_cost_and_propose(kind, request, call)
         else:
             self._proposer.propose(kind, request, call)
+
+    def _check_cost_and_propose(self, kind: str, request: KvRequest, call: ServerCall) -> None:
+        """Read what a write will read when it is applied, and propose it if that is within
+        ``--max-txn-read-bytes``. Once it is in the log, every member must do that work while all
+        later writes wait."""
+
+        def read_input(snapshot: StoreSnapshot) -> ReadSteps:
+            reader = MeteredReader(snapshot, self._max_txn_read_bytes)
+            yield from reader.read_all_input(request)
+            # So that one connection cannot put many such writes ahead of everybody else's.
+            call.charge_extra_cost(reader.read_bytes)
+            return []
+
+        propose = partial(self._proposer.propose, kind, request, call)
+        self._chunked_reads.submit_read(_InternalRead(call, propose), read_input)
 
     def _run_read_only_txn(self, request: KvRequest, call: ServerCall) -> None:
         if call.done:
@@ -334,36 +337,21 @@ class KVService:
             self._reads.read(lambda _request, _caller: stream.start(), request, call)
 
 
-class _ReadCostCheck:
-    """Reads what a write will read when it is applied, and proposes it if that is within
-    ``--max-txn-read-bytes``. Once it is in the log, every member must do that work while all later
-    writes wait."""
+class _InternalRead:
+    """The caller of a read whose result is not the response to ``call``, but is needed to serve it.
+    ``on_done`` is called when the steps are complete."""
 
-    def __init__(
-        self, proposer: Proposer, kind: str, request: KvRequest, call: ServerCall, max_bytes: int
-    ) -> None:
+    def __init__(self, call: ServerCall, on_done: Callable[[], None]) -> None:
         self.conn = identify_client(call)
-        self._proposer = proposer
-        self._kind = kind
-        self._request = request
         self._call = call
-        self._max_bytes = max_bytes
-        self._read_bytes = 0
+        self._on_done = on_done
 
     @property
     def done(self) -> bool:
         return self._call.done
 
-    def read_input(self, snapshot: StoreSnapshot) -> ReadSteps:
-        reader = MeteredReader(snapshot, self._max_bytes)
-        yield from reader.read_all_input(self._request)
-        self._read_bytes = reader.read_bytes
-        return []
-
     def reply(self, message: bytes) -> None:
-        # So that one connection cannot put many such writes ahead of everybody else's.
-        self._call.charge_extra_cost(self._read_bytes)
-        self._proposer.propose(self._kind, self._request, self._call)
+        self._on_done()
 
     def fail(self, code: int, message: str) -> None:
         self._call.fail(code, message)
@@ -418,7 +406,6 @@ class _RangeStream:
         self._service = service
         self._server = server
         self._state = server.state
-        self._store = server.state.store
         self._call = call
         self._request = request
         self._max_pairs = request.limit if request.limit > 0 else 1 << 62
@@ -428,11 +415,18 @@ class _RangeStream:
         # The auth revision at which the caller was checked, or 0 if authentication is disabled.
         self._auth_revision = 0
         self._failpoint_delay = failpoint.FailpointDelay(self._schedule_next_chunk)
-        self._is_scheduled = False
+        self._is_busy = False  # the next chunk is scheduled, or is being read
+        # The chunk that was read: its pairs, whether more follow, and how many, if it is the last.
+        self._kvs: list[bytes] = []
+        self._has_more = False
+        self._remaining_count = 0
 
     def start(self) -> None:
         if not self._call.done:
-            self._run_step(self._authorize_and_start)
+            try:
+                self._authorize_and_start()
+            except EtcdError as error:
+                send_error(self._call, error)
 
     def _authorize_and_start(self) -> None:
         request = self._request
@@ -446,73 +440,79 @@ class _RangeStream:
             return
         request.limit = min(FIRST_CHUNK_PAIRS, self._max_pairs)
         self._call.on_writable = self._schedule_next_chunk
-        self._send_next_if_writable()
-
-    def _run_step(self, step: object) -> None:
-        try:
-            step()  # type: ignore[operator]
-        except EtcdError as error:
-            send_error(self._call, error)
-        except CorruptRecordError as corruption:
-            _retry_after_repair(self._server, corruption, self._call, self._schedule_next_chunk)
+        self.step()
 
     def _schedule_next_chunk(self) -> None:
-        """Queue the next chunk with the fair scheduler."""
-        if not self._is_scheduled:
-            self._is_scheduled = True
+        if not self._is_busy:
+            self._is_busy = True
             self._service.scheduler.add(identify_client(self._call), self)
 
     def step(self) -> bool:
-        self._is_scheduled = False
-        self._run_step(self._send_next_if_writable)
+        """Start to read the next chunk, if it can be sent."""
+        self._is_busy = self._call.can_write(self._chunk_size) and not (
+            failpoint.active and self._failpoint_delay.should_wait("beforeRangeStreamChunk")
+        )
+        if self._is_busy:
+            if self._auth_revision and self._auth_revision != self._state.auth.revision:
+                raise errors.AuthOldRevision
+            self._state.chunked_reads.submit_read(
+                _InternalRead(self._call, self._send_chunk),
+                self._read_chunk,
+                on_done=partial(self._record_latency, perf_counter()),
+            )
         return False  # the client's other streams come first
 
     def fail(self, error: Exception) -> None:
-        abort_with_internal_error(self._call, "a RangeStream", error, log_request_error)
+        _fail_call(self._call, "a RangeStream", error)
 
-    def _send_next_if_writable(self) -> None:
-        if not self._call.can_write(self._chunk_size):
-            return
-        if failpoint.active and self._failpoint_delay.should_wait("beforeRangeStreamChunk"):
-            return
-        if self._send_chunk():
-            self._call.finish()
+    def _record_latency(self, started_at: float, response: ResponseOrSize) -> None:
+        if response:
+            self._service.read_latency.record_success(started_at, NESTED_RANGE_WAIT, is_get=False)
         else:
-            self._schedule_next_chunk()
+            self._service.read_latency.record_failure(started_at, NESTED_RANGE_WAIT)
 
-    def _send_chunk(self) -> bool:
-        """Send the next chunk, unless it is too large for now. Return whether it was the last."""
-        if self._auth_revision and self._auth_revision != self._state.auth.revision:
-            raise errors.AuthOldRevision
+    def _read_chunk(self, current: StoreSnapshot) -> ReadSteps:
         request = self._request
-        latency, started_at = self._service.read_latency, perf_counter()
-        try:
-            kvs, more = read_first_kvs(self._store.snapshot(request.revision), request)
-        except EtcdError:
-            latency.record_failure(started_at, NESTED_RANGE_WAIT)
-            raise
-        latency.record_success(started_at, NESTED_RANGE_WAIT, is_get=False)
+        snapshot = current.at_revision(request.revision)
+        if not self._sent_pairs:
+            self._revision = current.rev
+        self._remaining_count = 0
+        kvs, self._has_more = yield from read_first_kvs(snapshot, request)
+        if self._has_more and self._sent_pairs + len(kvs) == self._max_pairs:
+            # The limit excludes the remaining pairs, but the count includes them.
+            count = yield from count_keys(snapshot, request)
+            self._remaining_count = count - len(kvs)
+        self._kvs = kvs
+        return []
+
+    def _send_chunk(self) -> None:
+        """Send the chunk that was read. If it is too large for now, it is read again later."""
+        request, kvs = self._request, self._kvs
+        self._kvs, self._is_busy = [], False
         self._chunk_size = sum(map(len, kvs))
         if not self._call.can_write(self._chunk_size):
-            return False
-        if not self._revision:
-            # The first chunk may be from the newest revision. All later ones must be from the same
-            # revision.
-            self._revision = self._store.rev
-            if request.revision <= 0:
-                request.revision = self._revision
+            return
+        # The first chunk may be from the newest revision. All later ones must be from the same one.
+        if request.revision <= 0:
+            request.revision = self._revision
         self._sent_pairs += len(kvs)
-        if more:
-            request.key = decode_key(kvs[-1]) + b"\0"
-        is_last = not more or self._sent_pairs == self._max_pairs
-        header, trailer = self._encode_final_fields(more) if is_last else (b"", b"")
+        is_last = not self._has_more or self._sent_pairs == self._max_pairs
+        header = trailer = b""
+        if is_last:
+            header = self._state.header.encode(self._revision)
+            count = encode_int64_field(4, self._sent_pairs + self._remaining_count)
+            trailer = MORE_FIELD + count if self._has_more else count
         size = sum(1 + len(encode_varint(len(kv))) + len(kv) for kv in kvs)
         prefix = encode_delimited_header(1, len(header) + size + len(trailer))
         self._call.send(encode_kvs(kvs, before=prefix + header, after=trailer))
+        if is_last:
+            self._call.finish()
+            return
+        request.key = decode_key(kvs[-1]) + b"\0"
         request.limit = min(
             self._compute_next_limit(len(kvs), size), self._max_pairs - self._sent_pairs
         )
-        return is_last
+        self._schedule_next_chunk()
 
     def _compute_next_limit(self, limit: int, size: int) -> int:
         """Return the number of pairs for the next chunk. It is doubled or halved if the last chunk
@@ -521,18 +521,3 @@ class _RangeStream:
         if size < target_bytes // 2:
             return limit * 2
         return max(1, limit // 2) if size > target_bytes * 2 else limit
-
-    def _encode_final_fields(self, more: bool) -> tuple[bytes, bytes]:
-        """Return the fields that only the last chunk has: the header, and then more and count."""
-        header, count = self._state.header.encode(self._revision), self._sent_pairs
-        if not more:
-            return header, encode_int64_field(4, count)
-        # The limit excludes the remaining pairs, but the count includes them.
-        request = self._request
-        snapshot = self._store.snapshot(request.revision)
-        rest = snapshot.get_known_count(request.key, request.range_end)
-        if rest is None:
-            batches = snapshot.iter_entry_batches(request.key, request.range_end)
-            rest = sum(map(len, map(live_revisions, batches)))
-        count += rest
-        return header, MORE_FIELD + encode_int64_field(4, count)

@@ -19,6 +19,7 @@ from collections.abc import Iterable, Iterator
 from itertools import chain, compress, islice
 from typing import Final
 
+from kvorum.common.key_ranges import KeyRangeSet
 from kvorum.common.types import KeyValuePair, RevKey
 from kvorum.member.backend import LMDB_MAX_KEY_BYTES, KeyValueColumns
 from kvorum.member.mvcc.index.disk_index import DiskIndex
@@ -250,16 +251,22 @@ class LayeredIndex:
         """Return those of these ascending keys that exist."""
         return _filter_live_keys(keys, [self._find_entry(key) or b"" for key in keys])
 
-    def iter_live_keys(self, key: bytes, end: bytes) -> Iterator[LiveKeys]:
-        """Iterate over the live keys of a range, a page at a time. Between pages, the index may
-        be flushed, and the keys returned so far may be deleted. Nothing else may change."""
+    def iter_live_keys(self, key: bytes, end: bytes, emptied: KeyRangeSet) -> Iterator[LiveKeys]:
+        """Iterate over the live keys of a range, a page at a time, for a caller that deletes them.
+        Between pages, the index may be flushed, but nothing else may change.
+
+        ``emptied`` has ranges that are known to have no live keys, and this one is added to it.
+        Otherwise, overlapping deletes would go through the same tombstones again and again.
+        """
         assert end, "not a range"
         # This avoids reading deleted keys after the last live one.
         remaining = self.count(key, end)
         upper = None if end == OPEN_RANGE_END else end
         start: bytes | None = key
         while remaining and start is not None:
-            keys, entries, start = self._read_page(start, upper, KEYS_PER_PAGE)
+            keys, entries, start = self._read_page(emptied.skip(start), upper, KEYS_PER_PAGE)
+            if keys:
+                emptied.add(key, keys[-1] + b"\0")
             page = _filter_live_keys(keys, entries)
             remaining -= len(page[0])
             yield page
@@ -336,7 +343,7 @@ class LayeredIndex:
             if isinstance(layer, Memtable) and layer.newest:
                 entries = list(map(layer.newest.get, keys, entries))
             elif isinstance(layer, TombstoneRun) and layer.overlaps(keys[0], keys[-1]):
-                entries = [layer.find_entry(key) or entries[i] for i, key in enumerate(keys)]
+                entries = list(map(layer.find_entries(keys[0], keys[-1]).get, keys, entries))
         assert all(entries), f"a key without an entry after {start!r}"
         return keys, entries, next_key  # type: ignore[return-value] # None was ruled out above
 

@@ -127,9 +127,11 @@ class PackedBytes:
     def __getitem__(self, i: int) -> bytes:
         return bytes(self._data[self._offsets[i] : self._offsets[i + 1]])
 
-    def unpack(self) -> list[bytes]:
-        data = bytes(self._data)
-        return [data[start:end] for start, end in pairwise(self._offsets)]
+    def unpack(self, first: int, stop: int) -> list[bytes]:
+        base = self._offsets[first]
+        data = bytes(self._data[base : self._offsets[stop]])
+        offsets = self._offsets[first : stop + 1]
+        return [data[start - base : end - base] for start, end in pairwise(offsets)]
 
 
 class TombstoneRun(IndexLayer):
@@ -172,6 +174,14 @@ class TombstoneRun(IndexLayer):
             return None
         return entry_after_delete(self._previous[i], encode_tombstone_key(self.main, self.sub + i))
 
+    def find_entries(self, first: bytes, last: bytes) -> dict[bytes, KeyIndex]:
+        """Return the entries of the keys from ``first`` to ``last``, inclusive."""
+        start, stop = self._count_below(first), self._count_below(last + b"\0")
+        previous = self._previous.unpack(start, stop)
+        tombstones = encode_tombstone_keys(self.main, self.sub + start, stop - start)
+        keys = self.keys.unpack(start, stop)
+        return {key: entry_after_delete(previous[i], tombstones[i]) for i, key in enumerate(keys)}
+
     def find_previous_entry(self, rev: RevKey) -> KeyIndex | None:
         if not self._first_rev <= rev <= self.last_rev:
             return None
@@ -189,7 +199,7 @@ class TombstoneRun(IndexLayer):
         return 0 if key <= self.first_key else bisect_left(self.keys, key)
 
     def to_memtable(self) -> Memtable:
-        memtable = Memtable()
-        tombstones = encode_tombstone_keys(self.main, self.sub, len(self.keys))
-        memtable.delete(self.keys.unpack(), self._previous.unpack(), tombstones)
+        memtable, count = Memtable(), len(self.keys)
+        tombstones = encode_tombstone_keys(self.main, self.sub, count)
+        memtable.delete(self.keys.unpack(0, count), self._previous.unpack(0, count), tombstones)
         return memtable

@@ -459,7 +459,6 @@ class WatchHub:
         self._sync_unsynced()
         if not self._unsynced.size:
             self._lost_records.clear()  # a later watcher may find them repaired
-            self._large = None
         self._sync_scheduled = bool(self._unsynced.size or self._ready or self._closing)
         return self._sync_scheduled
 
@@ -585,13 +584,13 @@ class WatchHub:
             self._encode_next_slice(large)
         else:
             waiting = unsynced.find_in_range(rev, rev, limit=unsynced.size)
-            ready = [watcher for watcher in waiting if watcher.bucket in large.responses]
+            ready = [watcher for watcher in waiting if large.find_response(watcher)]
             if not ready:
                 self._large = None  # the others get a new pass
             for watcher in ready[: self.limits.slice_watchers]:
                 if self._step_bytes_left > 0 and watcher.state is WatcherSyncState.UNSYNCED:
-                    assert watcher.bucket is not None
-                    response = large.responses[watcher.bucket]
+                    response = large.find_response(watcher)
+                    assert response is not None
                     response.header = response.header or self._encode_header(self.rev)
                     has_events = bool(response.events) or response.is_too_large
                     self._send_history(watcher, [response] if has_events else [], rev)
@@ -609,6 +608,7 @@ class WatchHub:
                 changes, rev, self._get_prev_kv_from_history, self._encode_header
             )
             matched = unsynced.group.match_changes(changes)
+            matches = sum([len(watched.pending) for watched in matched])
             for watched in matched:
                 for bucket in watched.buckets:
                     if bucket in large.responses and not large.responses[bucket].is_too_large:
@@ -626,8 +626,7 @@ class WatchHub:
                 watched.pending = []
         for bucket, part in parts:
             large.add(bucket, part)
-        large.is_complete = not changes
-        large.position = changes[-1][0] if changes else b""
+        large.advance(changes, matches)
 
     def _cancel_if_lost(self, error: CorruptRecordError, watchers: list[Watcher], rev: int) -> None:
         """End these watches if the record that they need is lost. Otherwise, raise ``error``."""
@@ -694,6 +693,8 @@ class WatchHub:
         skipped.
         """
         self._now = now
+        if not self.slow_watcher_total:
+            self._large = None  # here, because this is called even if nobody catches up
         limits = self.limits
         due = self._progress.take_due(now, limits.progress_per_tick)
         for watcher in due:

@@ -27,6 +27,9 @@ class LargeRevision:
     def __init__(self, rev: Revision, watchers: list[Watcher], limits: WatchLimits) -> None:
         self.rev = rev
         self.position = b""
+        self.complete: dict[tuple[bytes, bytes | None, int], EncodedWatchResponse] = {}
+        """The result, by key, end and flags, so that it also serves watchers whose sink was full
+        in between."""
         self.queued_revs: set[int] = set()
         """Other revisions that are known to be large, and must wait for this one."""
         self.is_complete = False
@@ -35,6 +38,7 @@ class LargeRevision:
             assert watcher.bucket is not None, f"watch {watcher.id} is in no group"
             self.responses[watcher.bucket] = EncodedWatchResponse(b"", [], rev)
         self._limits = limits
+        self._slice_changes = 1  # grows if few ranges match
         self._size = 0
 
     def read_slice(self, history: Iterator[KeyChange]) -> list[KeyChange]:
@@ -44,15 +48,34 @@ class LargeRevision:
         for change in history:
             changes.append(change)
             budget -= len(change[2])
-            if budget <= 0 or len(changes) >= self._limits.slice_changes:
+            if budget <= 0 or len(changes) >= self._slice_changes:
                 break
         return changes
+
+    def advance(self, changes: list[KeyChange], matches: int) -> None:
+        """Continue after these changes, which have matched this many times. There are none at the
+        end."""
+        limits = self._limits
+        if changes:
+            self.position = changes[-1][0]
+            fitting = len(changes) * limits.slice_matches // max(matches, 1)
+            self._slice_changes = max(1, min(fitting, 2 * len(changes), limits.slice_changes))
+            return
+        self.is_complete = True
+        for bucket, response in self.responses.items():
+            if bucket.watchers:
+                watched = bucket.watched_range
+                self.complete[watched.key, watched.end, bucket.flags] = response
+        self.responses = {}
+
+    def find_response(self, watcher: Watcher) -> EncodedWatchResponse | None:
+        return self.complete.get((watcher.key, watcher.end, watcher.flags))
 
     def add(self, bucket: IdenticalWatcherBucket, part: EncodedWatchResponse) -> None:
         """Add the events of one slice to the response of a bucket.
 
-        If all responses together get too large, the largest is left to another pass. If it is too
-        large by itself, it is marked as ``is_too_large``.
+        If all responses together get too large, the larger half is left to another pass. If one
+        is too large by itself, it is marked as ``is_too_large``.
         """
         response = self.responses.get(bucket)
         if response is None or response.is_too_large:
@@ -64,6 +87,7 @@ class LargeRevision:
         if part.is_too_large or response.size > self._limits.revision_bytes:
             self._size -= response.size
             response.events, response.size, response.is_too_large = [], 0, True
-        while self._size > self._limits.revision_bytes:
-            largest = max(self.responses, key=lambda other: self.responses[other].size)
-            self._size -= self.responses.pop(largest).size
+        if self._size > self._limits.revision_bytes:
+            by_size = sorted(self.responses, key=lambda other: self.responses[other].size)
+            for largest in by_size[max(1, len(by_size) // 2) :]:
+                self._size -= self.responses.pop(largest).size

@@ -159,17 +159,27 @@ def execute_get(store: StoreReader, request: pb.RangeRequest, header: bytes) -> 
     return header if record is None else encode_kvs([record], before=header, after=_COUNT_OF_ONE)
 
 
-def read_first_kvs(snapshot: StoreSnapshot, request: pb.RangeRequest) -> tuple[list[bytes], bool]:
-    """Return the first key-value pairs of a range, up to its limit and as many as can be read in
-    one step, and whether there are more. This does not count the keys of the range."""
+def read_first_kvs(
+    snapshot: StoreSnapshot, request: pb.RangeRequest
+) -> Generator[ReadStep, None, tuple[list[bytes], bool]]:
+    """Return the first key-value pairs of a range, up to its limit and `STREAM_CHUNK_BYTES`, and
+    whether there are more. This does not count the keys of the range."""
     revs: list[RevKey] = []
     limit = request.limit
     for entries in snapshot.iter_entry_batches(request.key, request.range_end, limit + 1):
         revs += live_revisions(entries)
         if len(revs) > limit:
             break
-    kvs = snapshot.store.reader.get_revisions(revs[:limit], STREAM_CHUNK_BYTES, cached=True)
+        yield None
+    read = snapshot.store.reader.get_revisions
+    kvs: list[bytes] = yield from retry_after_repair(
+        partial(read, revs[:limit], STREAM_CHUNK_BYTES, cached=True)
+    )
     return list(map(strip_value, kvs)) if request.keys_only else kvs, len(revs) > len(kvs)
+
+
+def count_keys(snapshot: StoreSnapshot, request: pb.RangeRequest) -> Generator[ReadStep, None, int]:
+    return _select_by_key(snapshot, request, 0, [])
 
 
 def read_range(snapshot: StoreSnapshot, request: pb.RangeRequest) -> ReadSteps:
@@ -178,7 +188,7 @@ def read_range(snapshot: StoreSnapshot, request: pb.RangeRequest) -> ReadSteps:
     limit = request.limit if request.limit > 0 else _NO_LIMIT
     revs: list[RevKey] = []
     if request.count_only:
-        count = yield from _select_by_key(snapshot, request, 0, revs)
+        count = yield from count_keys(snapshot, request)
         return [encode_int64_field(4, count)]
     if request.sort_target == _BY_KEY and not has_revision_filters(request):
         count = yield from _select_by_key(snapshot, request, limit, revs)

@@ -105,12 +105,16 @@ class MeteredReader:
         # As in etcd, an empty range is treated like a missing key. The numbers of a missing key are
         # 0, and it has no value, so it is not even equal to an empty one.
         result_if_empty = compare.target != _VALUE and op(0, expected)
-        count = self._snapshot.get_known_count(compare.key, compare.range_end)
-        if count == 0:
-            return result_if_empty
         get_field = _ENTRY_FIELDS.get(compare.target)
-        if count is not None and get_field is not None and compare.number <= 0:
-            return op(1, expected)  # these fields are positive in every key that exists
+        if get_field is not None and compare.number <= 0:
+            # These fields are positive in every key that exists. A write learns from the count
+            # whether there is one, so that costs nothing.
+            if reads_all:
+                return True
+            is_empty = yield from self._is_empty(compare)
+            return result_if_empty if is_empty else op(1, expected)
+        if self._snapshot.get_known_count(compare.key, compare.range_end) == 0:
+            return result_if_empty
         has_keys, result = False, True
         for entries in self._snapshot.iter_entry_batches(compare.key, compare.range_end):
             self._charge(len(entries) * SCANNED_KEY_BYTES)
@@ -130,6 +134,16 @@ class MeteredReader:
                 break
             yield None
         return result if has_keys else result_if_empty
+
+    def _is_empty(self, compare: Compare) -> Generator[ReadStep, None, bool]:
+        count = self._snapshot.get_known_count(compare.key, compare.range_end)
+        if count is not None:
+            return not count
+        for entries in self._snapshot.iter_entry_batches(compare.key, compare.range_end, 1):
+            if live_entries(entries):
+                return False
+            yield None
+        return True
 
     def read_all_input(self, request: KvRequest) -> Generator[ReadStep, None, None]:
         """Read the most that a write could need when it is applied. Which branches it takes, and

@@ -227,7 +227,7 @@ class DatabaseScrubber:
         local, others = self.cluster.local, self.cluster.remote_members()
         values: dict[MemberID, Hashable] = {}
         if others:
-            is_empty = not self.store.index.next_live_keys(b"", 1)
+            is_empty = not await self.store.has_keys_at(self.store.rev)
             local_hash, _ = await self.store.hash_kv()
             timeout = HASH_TIMEOUT_SECONDS + self.store.backend.size() / HASH_BYTES_PER_SECOND
             hashes = PeerHashClient(self.cluster, self.peers.http, timeout)
