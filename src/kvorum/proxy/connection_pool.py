@@ -1,8 +1,7 @@
 """The connections to one member. All clients share them, so none may be able to block or break one.
 
-Members limit the open streams of a connection, and close one that resets too many. So a call only
-starts on a connection that has a stream for it, and can afford to reset all its calls at once.
-Otherwise, the pool opens another connection.
+Members may limit the open streams of a connection, so a call only starts on a connection that has a
+stream for it. Otherwise, the pool opens another connection.
 """
 
 from __future__ import annotations
@@ -17,11 +16,7 @@ from kvorum.http2.client.calls import StreamCall
 from kvorum.http2.client.channel import Channel
 from kvorum.http2.client.connection import Metadata
 from kvorum.http2.core.grpc_headers import RpcError
-from kvorum.http2.core.limits import Limits
 
-RESET_BURST: Final = Limits().reset_burst // 2
-RESET_RATE: Final = Limits().reset_rate / 2
-"""Half of what a member allows, because it may receive resets later than they were sent."""
 MAX_CONNECTIONS: Final = 1024
 IDLE_TIMEOUT_SECONDS: Final = 30.0
 """After this long without calls, a connection is closed, unless it is the only one."""
@@ -36,8 +31,7 @@ class PooledConnection:
         self.lane = lane
         self.calls: dict[StreamCall, str] = {}
         self.pending_calls = 0
-        self.last_used = self._refilled_at = monotonic()
-        self._reset_tokens = float(RESET_BURST)
+        self.last_used = monotonic()
 
     @property
     def is_busy(self) -> bool:
@@ -45,16 +39,7 @@ class PooledConnection:
 
     def can_start_call(self) -> bool:
         """Whether a call may start. A stream stays free for a probe, unless there is only one."""
-        self._refill_reset_tokens()
-        count = len(self.calls) + self.pending_calls
-        return count + 2 <= self._reset_tokens and count < max(1, self.channel.max_streams - 1)
-
-    def _refill_reset_tokens(self) -> None:
-        now = monotonic()
-        self._reset_tokens = min(
-            RESET_BURST, self._reset_tokens + (now - self._refilled_at) * RESET_RATE
-        )
-        self._refilled_at = now
+        return len(self.calls) + self.pending_calls < max(1, self.channel.max_streams - 1)
 
     async def start_call(self, path: str, metadata: Metadata) -> StreamCall | None:
         """Start a call. Return None if the member turns out to allow no more. Raises RpcError."""
@@ -69,8 +54,6 @@ class PooledConnection:
 
         def on_call_done(code: int, message: str) -> None:
             del self.calls[stream]
-            self._refill_reset_tokens()  # refill first, or it would offset this reset
-            self._reset_tokens -= not stream.rpc.peer_done
             self.last_used = monotonic()
             previous_callback(code, message)
 

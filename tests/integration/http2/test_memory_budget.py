@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import gzip
+from collections.abc import Callable
 from unittest.mock import Mock
 
 import pytest
@@ -23,7 +24,11 @@ from kvorum.http2.server.memory_budget import (
 )
 from kvorum.http2.server.server import ServerSocketProtocol
 from tests.harness.async_runner import async_test, poll_until
-from tests.integration.http2.connection_driver import InMemoryHttp2Client, encode_grpc_message
+from tests.integration.http2.connection_driver import (
+    InMemoryHttp2Client,
+    encode_grpc_message,
+    expected_response,
+)
 from tests.integration.http2.sample_server import run_sample_server
 from tests.integration.http2.test_http_requests import InMemoryHttp1Client
 from tests.integration.http2.test_server_sockets import RawSocketClient
@@ -178,6 +183,43 @@ def test_canceled_request_counts_until_it_is_freed(is_freed: bool) -> None:
         harness.now = canceled_request_memory.MAX_TRACKING_SECONDS
     budget.run_periodic_checks()
     assert (budget.requests, budget.calls) == (0, 0)
+
+
+def test_client_may_cancel_every_call() -> None:
+    """Go's KeepAliveOnce cancels its stream after each response."""
+    driver = InMemoryHttp2Client(budget=MemoryBudget(16 * MIB))
+    for sid in range(1, 10_000, 2):
+        driver.send(driver.build_headers(sid, "/t.S/Stream") + frames.encode_rst_stream(sid, 8))
+    assert not driver.conn.closed
+    assert not driver.conn.should_pause_reading
+
+
+def test_client_may_half_close_streams_that_the_server_has_ended() -> None:
+    driver = InMemoryHttp2Client()
+    for sid in range(1, 4000, 2):
+        driver.send(driver.build_headers(sid, "/t.S/Nope") + driver.build_data(sid, b"", end=True))
+    assert not driver.conn.closed
+
+
+@pytest.mark.parametrize(
+    "reset",
+    [
+        pytest.param(lambda sid: frames.encode_rst_stream(sid, 8), id="CVE-2023-44487"),
+        pytest.param(lambda sid: frames.encode_window_update(sid, 0), id="CVE-2025-8671"),
+    ],
+)
+def test_reset_flood_waits_for_the_work_that_it_left_behind(reset: Callable[[int], bytes]) -> None:
+    budget = MemoryBudget(4 * MIB)
+    flood, other = InMemoryHttp2Client(budget=budget), InMemoryHttp2Client(budget=budget)
+    flood.send(
+        b"".join(flood.build_request(sid, path=HOLD_PATH) + reset(sid) for sid in range(1, 2000, 2))
+    )
+    assert flood.conn.should_pause_reading
+    assert budget.requests < budget.limit // 3
+    assert other.send(other.build_request(1)) == expected_response(1, b"hello")
+    flood.calls.clear()
+    budget.on_usage_changed()
+    assert not flood.conn.should_pause_reading
 
 
 def test_partly_sent_response_counts_in_full() -> None:

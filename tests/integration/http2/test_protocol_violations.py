@@ -457,26 +457,7 @@ MALFORMED_REQUEST_CASES = [
     ),
 ]
 
-LOW_RATE_LIMITS = Limits(
-    overhead_frame_burst=10, overhead_frame_rate=1.0, reset_burst=10, reset_rate=1.0
-)
-
-
-def build_rapid_reset_attack(driver: InMemoryHttp2Client) -> bytes:
-    """Return requests that the client resets immediately (CVE-2023-44487)."""
-    return b"".join(
-        driver.build_request(sid, path="/t.S/Hold") + frames.encode_rst_stream(sid, 8)
-        for sid in range(1, 25, 2)
-    )
-
-
-def build_made_you_reset_attack(driver: InMemoryHttp2Client) -> bytes:
-    """Return requests, each followed by an invalid frame that makes the server reset the stream
-    (CVE-2025-8671)."""
-    return b"".join(
-        driver.build_request(sid, path="/t.S/Hold") + frames.encode_window_update(sid, 0)
-        for sid in range(1, 25, 2)
-    )
+LOW_RATE_LIMITS = Limits(overhead_frame_burst=10, overhead_frame_rate=1.0)
 
 
 def build_window_change_flood(driver: InMemoryHttp2Client) -> bytes:
@@ -520,28 +501,8 @@ FLOOD_CASES = [
         limits=LOW_RATE_LIMITS,
     ),
     ProtocolViolationCase(
-        "rapid reset", build_rapid_reset_attack, "ENHANCE_YOUR_CALM", limits=LOW_RATE_LIMITS
-    ),
-    ProtocolViolationCase(
-        "made-you-reset", build_made_you_reset_attack, "ENHANCE_YOUR_CALM", limits=LOW_RATE_LIMITS
-    ),
-    ProtocolViolationCase(
-        "DATA on closed streams",
-        lambda d: b"".join(
-            d.build_request(sid) + d.build_data(sid, b"x") for sid in range(1, 25, 2)
-        ),
-        "ENHANCE_YOUR_CALM",
-        limits=LOW_RATE_LIMITS,
-    ),
-    ProtocolViolationCase(
         "HEADERS frames on closed streams",
         lambda d: d.build_headers(1, "/t.S/Nope") + d.build_headers(1, "/t.S/Nope") * 12,
-        "ENHANCE_YOUR_CALM",
-        limits=LOW_RATE_LIMITS,
-    ),
-    ProtocolViolationCase(
-        "resets of closed streams",
-        lambda d: d.build_request(1) + frames.encode_rst_stream(1, 8) * 12,
         "ENHANCE_YOUR_CALM",
         limits=LOW_RATE_LIMITS,
     ),

@@ -49,8 +49,7 @@ async def test_watches_can_exceed_member_stream_limit(members: MemberFactory) ->
 @pytest.mark.slow
 @async_test
 async def test_canceled_lock_is_released_immediately(members: MemberFactory) -> None:
-    """The member limits the rate of HTTP/2 stream resets, so watch cancellations can pile up in the
-    proxy. The cancellation of a Lock call must not wait behind them."""
+    """The cancellation of a Lock call must not wait behind those of many watches."""
     # Use a dedicated member, because the shared one sends frequent progress notifications.
     member = start_single_member(members)
     proxy = start_grpc_proxy(members, [member])

@@ -298,8 +298,7 @@ async def test_oversized_event_ends_stream(members: MemberFactory, member: Membe
 async def test_disconnect_with_many_watches_does_not_disrupt_other_clients(
     members: MemberFactory,
 ) -> None:
-    """The proxy must cancel the client's watches gradually. If it reset more than 2,000 calls at
-    once, the member would close the connection, which other clients share."""
+    """The proxy resets thousands of calls at once, on a connection that other clients use, too."""
     # Use a dedicated member, because the shared one sends frequent progress notifications.
     member = start_single_member(members)
     proxy = start_grpc_proxy(members, [member])

@@ -128,7 +128,6 @@ class BaseHttp2Connection(ConnectionTimeoutTracker):
         self._assembler = HeaderBlockAssembler(limits)
         # Ids of streams that this side ended before the peer did, oldest first.
         self._lingering: dict[int, None] = {}
-        self._reset_limiter = TokenBucket(limits.reset_burst, limits.reset_rate, now)
         self._overhead_limiter = TokenBucket(
             limits.overhead_frame_burst, limits.overhead_frame_rate, now
         )
@@ -402,7 +401,7 @@ class BaseHttp2Connection(ConnectionTimeoutTracker):
         try:
             self._dispatch_frame(frame_type, flags, sid, data[pos + 9 : frame_end])
         except Http2StreamError as error:
-            self.handle_stream_error(error)
+            self.reset_stream(error.sid, error.code)
         return frame_end
 
     def _dispatch_frame(self, frame_type: int, flags: int, sid: int, payload: bytes) -> None:
@@ -440,16 +439,15 @@ class BaseHttp2Connection(ConnectionTimeoutTracker):
         # change its HPACK table. Both sides must agree on these.
         if frame_type == DATA:
             self._consume_recv_window(len(payload))
-            if not payload:
-                self.count_overhead_frame("empty DATA frames")
             # The peer's last frame on this stream, which no longer has to be remembered.
             if flags & END_STREAM:
                 self._lingering.pop(sid, None)
+            elif not payload:
+                self.count_overhead_frame("empty DATA frames")
         elif frame_type == HEADERS:
             self._handle_headers(flags, sid, payload)
             return
         elif frame_type == RST_STREAM:
-            self.count_reset()
             self._lingering.pop(sid, None)
         if rule.action is FrameAction.STREAM_ERROR:
             raise Http2StreamError(sid, rule.code, f"{FRAME_NAMES[frame_type]}: {rule.section}")
@@ -529,7 +527,9 @@ class BaseHttp2Connection(ConnectionTimeoutTracker):
         stream = self.streams.get(sid)
         if stream is None:
             return
-        self.count_reset()
+        # Resets have no rate limit, because ordinary clients cancel a stream after every success.
+        # A flood of them (CVE-2023-44487) gets no more time than other input, and the requests that
+        # it leaves behind count against its connection until they are freed.
         stream.peer_done = True
         self.remove_stream(stream)
         stream.drop_backlog()
@@ -649,19 +649,7 @@ class BaseHttp2Connection(ConnectionTimeoutTracker):
         stream.drop_backlog()
         stream.on_reset(code)
 
-    def handle_stream_error(self, error: Http2StreamError) -> None:
-        """Reset a stream because the peer has violated the protocol. This counts as a reset by the
-        peer. Otherwise, the peer could cause an unlimited number of resets (CVE-2025-8671)."""
-        self.count_reset()
-        self.reset_stream(error.sid, error.code)
-
     # --- rate limits ----------------------------------------------------------------------------
-
-    def count_reset(self) -> None:
-        """Count a reset. Raises Http2ConnectionError if there are too many
-        (``Limits.reset_burst``)."""
-        if not self._reset_limiter.try_acquire(self.now):
-            raise Http2ConnectionError(ErrorCode.ENHANCE_YOUR_CALM, "too many resets")
 
     def count_overhead_frame(self, name: str) -> None:
         """Count a frame that causes work without being useful. Raises Http2ConnectionError if there

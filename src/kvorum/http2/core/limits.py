@@ -100,13 +100,6 @@ class Limits:
     20 s."""
 
     # --- abuse ----------------------------------------------------------------------------------
-    reset_burst: int = 2000
-    reset_rate: float = 1000.0
-    """Limit for streams that the peer resets, or that are reset because of its protocol violations
-    (CVE-2023-44487, CVE-2025-8671). nghttp2: burst 1000, 33 per second. This limit is higher,
-    because gRPC clients reset a stream on every expired deadline, and an overloaded member must not
-    also lose its clients' connections. An attack sends 100,000."""
-
     overhead_frame_burst: int = 1000
     overhead_frame_rate: float = 100.0
     """Limit for SETTINGS, PING, PRIORITY, empty DATA and unknown frames (CVE-2019-9512, -9513,

@@ -478,8 +478,7 @@ class ServerCall(Stream):
         """Keep counting the request of a call that is being canceled, until the call is freed."""
         budget, size = self.account.budget, self._reserved + self._retained_request
         if size and not self._is_pinned:
-            budget.requests += size
-            self._cancel_token = budget.track_canceled_request(size)
+            self._cancel_token = budget.track_canceled_request(self.account, size)
 
     def discard_input(self) -> None:
         """Free the undelivered messages, without ending the call."""

@@ -8,6 +8,7 @@ module because classes that mypyc has compiled do not support weak references.
 from __future__ import annotations
 
 from collections import OrderedDict, deque
+from collections.abc import Callable
 from typing import Final
 from weakref import ReferenceType, ref
 
@@ -19,36 +20,33 @@ class _RequestLifetimeSentinel:
     pass
 
 
+_Reference = ReferenceType[_RequestLifetimeSentinel]
+
+
 class CanceledRequestMemoryTracker:
-    """The sizes of canceled requests, in bytes. ``freed`` is not empty if `pop_freed_bytes` has
+    """The canceled requests that are still in memory. ``freed`` is not empty if `release_freed` has
     work."""
 
     def __init__(self) -> None:
         # The garbage collector may append to this in any thread.
-        self.freed: deque[ReferenceType[_RequestLifetimeSentinel]] = deque()
-        self._requests: OrderedDict[ReferenceType[_RequestLifetimeSentinel], tuple[int, float]] = (
-            OrderedDict()
-        )
+        self.freed: deque[_Reference] = deque()
+        self._requests: OrderedDict[_Reference, tuple[Callable[[], None], float]] = OrderedDict()
 
-    def add(self, size: int, now: float) -> object:
-        """Return an object that must live exactly as long as the request."""
+    def add(self, release: Callable[[], None], now: float) -> object:
+        """Return an object that must live exactly as long as the request. ``release`` is called
+        once, after the request was freed or has expired."""
         token = _RequestLifetimeSentinel()
-        self._requests[ref(token, self.freed.append)] = size, now
+        self._requests[ref(token, self.freed.append)] = release, now
         return token
 
-    def pop_freed_bytes(self) -> int:
-        """Forget the requests that were freed, and return their total size."""
-        total = 0
+    def release_freed(self) -> None:
         while self.freed:
-            total += self._requests.pop(self.freed.popleft(), (0, 0.0))[0]
-        return total
+            if request := self._requests.pop(self.freed.popleft(), None):
+                request[0]()
 
-    def pop_expired_bytes(self, now: float) -> int:
-        """Forget the requests that are older than `MAX_TRACKING_SECONDS`, and return their total
-        size."""
-        total = 0
+    def release_expired(self, now: float) -> None:
+        """Release the requests that are older than `MAX_TRACKING_SECONDS`."""
         while (
             self._requests and next(iter(self._requests.values()))[1] <= now - MAX_TRACKING_SECONDS
         ):
-            total += self._requests.popitem(last=False)[1][0]
-        return total
+            self._requests.popitem(last=False)[1][0]()

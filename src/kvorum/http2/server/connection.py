@@ -45,7 +45,11 @@ from kvorum.http2.server.grpc_method import GrpcMethod
 from kvorum.http2.server.http_messages import UNKNOWN_REMOTE, HttpRequest, RemotePeerInfo
 from kvorum.http2.server.http_stream import HttpRequestStream
 from kvorum.http2.server.input_scheduler import UNLIMITED_MESSAGE_BYTES
-from kvorum.http2.server.memory_budget import ConnectionMemoryAccount, MemoryBudget
+from kvorum.http2.server.memory_budget import (
+    GUARANTEED_BYTES,
+    ConnectionMemoryAccount,
+    MemoryBudget,
+)
 from kvorum.http2.server.request_headers import RequestHeaders, check_trailers, encode_trailers_only
 from kvorum.http2.server.server_context import SharedServerContext
 
@@ -256,7 +260,9 @@ class ServerConnection(BaseHttp2Connection):
         budget = self.account.budget
         if self.inflight_bytes > limits.congested_inflight_bytes and budget.is_congested:
             return True
-        return self.recv_backlog > limits.max_frame_size and budget.delays_large_requests
+        return (
+            self.recv_backlog > limits.max_frame_size or self.account.canceled > GUARANTEED_BYTES
+        ) and budget.delays_large_requests
 
     def report_memory(self, unsent: int, transferred: int) -> None:
         """Update the account. The owner of the socket has ``unsent`` bytes in memory, and has just
@@ -359,7 +365,7 @@ class ServerConnection(BaseHttp2Connection):
         try:
             return self._parse_and_cache_headers(sid, block)
         except Http2StreamError as error:
-            self.handle_stream_error(error)
+            self.reset_stream(error.sid, error.code)
             return _MALFORMED_HEADERS
 
     def _open_stream_slow_path(self, sid: int, headers: RequestHeaders) -> None:

@@ -25,6 +25,7 @@ from __future__ import annotations
 import asyncio
 from collections import OrderedDict
 from collections.abc import Callable
+from functools import partial
 from time import monotonic
 from typing import Final
 
@@ -131,7 +132,7 @@ class MemoryBudget:
 
     def reserve(self, size: int) -> bool:
         """Add to ``requests``, or return False if the size does not fit. The caller subtracts the
-        size when the request ends, or passes it to `track_canceled_request`."""
+        size when the request ends."""
         total = self.requests + size
         # The first condition lets a typical request skip the other checks.
         if total > GUARANTEED_BYTES and self.requests > GUARANTEED_BYTES:
@@ -142,10 +143,16 @@ class MemoryBudget:
         self.requests = total
         return True
 
-    def track_canceled_request(self, size: int) -> object:
+    def track_canceled_request(self, account: ConnectionMemoryAccount, size: int) -> object:
         """Keep counting a request whose client has given up, because it may still be in a queue.
         Return an object to store with the request. The size is subtracted when that is freed."""
-        return self._canceled.add(size, self.clock())
+        self.requests += size
+        account.canceled += size
+        return self._canceled.add(partial(self._release_canceled, account, size), self.clock())
+
+    def _release_canceled(self, account: ConnectionMemoryAccount, size: int) -> None:
+        self.requests -= size
+        account.canceled -= size
 
     def wait_until_uncongested(self, resume: Callback) -> None:
         """Call ``resume`` once, when large requests no longer have to wait."""
@@ -159,7 +166,7 @@ class MemoryBudget:
     def on_usage_changed(self) -> None:
         """React to a change: close connections, or wake waiters."""
         if self._freed:
-            self.requests -= self._canceled.pop_freed_bytes()
+            self._canceled.release_freed()
         used = self.used
         self.peak = max(self.peak, used)
         self.object_heap = max(self.object_heap, used - self.buffered)
@@ -186,7 +193,7 @@ class MemoryBudget:
     def run_periodic_checks(self) -> None:
         """Close stalled connections if others are waiting for their memory."""
         now = self.clock()
-        self.requests -= self._canceled.pop_expired_bytes(now)
+        self._canceled.release_expired(now)
         if not self._has_many_requests():
             self._uncongested_at = now
         self._is_stuck = now - self._uncongested_at >= MAX_PAUSE_SECONDS
@@ -238,8 +245,9 @@ class MemoryBudget:
 
     def _disconnect(self, account: ConnectionMemoryAccount) -> None:
         self.evicted += 1
+        disconnect = account.disconnect
         account.close()
-        account.disconnect()
+        disconnect()
         if self.waiting or self._paused:
             self._schedule_wakeup()
 
@@ -285,6 +293,8 @@ class ConnectionMemoryAccount:
         self.is_peer = is_peer
         self.retained = 0
         self.buffered = 0
+        self.canceled = 0
+        """The part of `MemoryBudget.requests` that this client has canceled."""
         self._is_closed = False
         # The parts of ``buffered`` and ``retained`` that the connection has last reported.
         self._in_buffers = 0
@@ -303,6 +313,7 @@ class ConnectionMemoryAccount:
         budget.retained -= self.retained
         self.buffered = self.retained = self._in_buffers = 0
         self._waiting.clear()
+        self.disconnect = _noop  # a canceled request must not keep its connection in memory
         budget.waiting.pop(self, None)
         budget.accounts.discard(self)
 
