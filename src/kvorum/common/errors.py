@@ -312,6 +312,14 @@ class MemoryBudgetExhausted(
 ): ...
 
 
+class StalledCallEnded(
+    EtcdError,
+    code=Code.UNAVAILABLE,
+    message="kvorum: the call made no progress while others waited for its memory; try again, or"
+    " raise --memory-budget-bytes",
+): ...
+
+
 class ResponseExceedsMemoryBudget(
     EtcdError,
     code=Code.RESOURCE_EXHAUSTED,

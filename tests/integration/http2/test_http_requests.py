@@ -307,8 +307,8 @@ def test_immediate_write_is_sent_unless_data_is_buffered() -> None:
     assert driver.flush() == "5\r\nlater\r\n1\r\n!\r\n"
 
 
-def test_backlog_is_tracked_and_limited_while_socket_is_full() -> None:
-    driver = InMemoryHttp1Client(Limits(max_send_backlog=5000))
+def test_backlog_is_tracked_while_socket_is_full() -> None:
+    driver = InMemoryHttp1Client()
     driver.send(b"GET /keep HTTP/1.1\r\n" + HOST_HEADER + b"\r\n")
     writer = driver.pending_writers[0]
     backlogs = []
@@ -321,11 +321,6 @@ def test_backlog_is_tracked_and_limited_while_socket_is_full() -> None:
     assert writer.backlog > 1000
     driver.conn.resume_writing()
     assert backlogs == [0]
-    driver.conn.pause_writing()
-    for _ in range(10):
-        writer.write(b"x" * 1000)
-    assert driver.conn.closed
-    assert len(driver.flush()) < 9000
 
 
 OVERSIZED_VALUE = b"x" * 70_000

@@ -9,13 +9,15 @@ from unittest.mock import Mock
 
 import pytest
 
-from kvorum.common.errors import MemoryBudgetExhausted
+from kvorum.common.errors import MemoryBudgetExhausted, StalledCallEnded
 from kvorum.http2.core import frames
+from kvorum.http2.core.limits import Limits
 from kvorum.http2.server import canceled_request_memory, memory_trimmer
 from kvorum.http2.server.connection import ServerConnection
 from kvorum.http2.server.memory_budget import (
     CONGESTION_CHARGED_BYTES,
     GUARANTEED_BYTES,
+    LONG_STALL_SECONDS,
     MAX_PAUSE_SECONDS,
     MIN_PROGRESS_BYTES,
     STALL_SECONDS,
@@ -127,6 +129,103 @@ def test_stalled_connections_stay_open_without_waiters() -> None:
     harness.now = 100.0
     harness.budget.run_periodic_checks()
     assert harness.closed == []
+
+
+def open_paused_streams(budget: MemoryBudget, count: int, size: int) -> InMemoryHttp2Client:
+    """Return a client that reads its socket, but never renews the windows of its streams."""
+    driver = InMemoryHttp2Client(budget=budget)
+    driver.send(frames.encode_window_update(0, 1 << 30))
+    for sid in range(1, 2 * count, 2):
+        driver.send(driver.build_headers(sid, "/t.S/Stream"))
+        driver.calls[-1].send(bytes(size))
+        driver.flush()
+    return driver
+
+
+def pass_time(harness: MemoryBudgetHarness, seconds: float) -> None:
+    for _ in range(int(seconds) + 1):
+        harness.budget.run_periodic_checks()
+        harness.now += 1
+
+
+def test_paused_streams_stay_open_while_nobody_needs_their_memory() -> None:
+    harness = MemoryBudgetHarness()
+    driver = open_paused_streams(harness.budget, 100, 400_000)
+    assert not any(call.can_write(MIB) for call in driver.calls)
+    for _ in range(3):
+        pass_time(harness, 100)
+        assert driver.advance_clock(100) == []
+    assert driver.send(frames.encode_window_update(1, MIB))[0].startswith("DATA 1")
+
+
+@pytest.mark.parametrize("is_finished", [False, True])
+@async_test
+async def test_stalled_streams_are_ended_for_a_waiter_but_their_connection_stays(
+    is_finished: bool,
+) -> None:
+    harness = MemoryBudgetHarness()
+    driver = open_paused_streams(harness.budget, 10, 5 * MIB)
+    if is_finished:
+        for call in driver.calls:
+            call.finish()
+    harness.open_account("waiting").wait_for_memory(10 * MIB, Mock())
+    pass_time(harness, STALL_SECONDS)
+    ended = [line for line in driver.flush() if line.startswith("HEADERS")]
+    assert len(ended) == 4  # just enough to free half of the budget
+    assert all(f"grpc-status=14 grpc-message={StalledCallEnded.message}" in line for line in ended)
+    assert driver.events.count("cancel") == (0 if is_finished else 4)
+    assert driver.send(driver.build_request(101)) == expected_response(101, b"hello")
+
+
+@async_test
+async def test_busy_stream_neither_protects_stalled_streams_nor_ends_with_them() -> None:
+    harness = MemoryBudgetHarness()
+    driver = open_paused_streams(harness.budget, 2, 20 * MIB)
+    harness.open_account("waiting").wait_for_memory(20 * MIB, Mock())
+    for _ in range(int(STALL_SECONDS) + 1):
+        driver.send(frames.encode_window_update(1, MIN_PROGRESS_BYTES))
+        driver.conn.report_memory(0, MIN_PROGRESS_BYTES)
+        pass_time(harness, 0)
+    assert [call.done for call in driver.calls] == [False, True]
+
+
+@async_test
+async def test_stalled_streams_do_not_block_other_calls_of_their_connection() -> None:
+    harness, woken = MemoryBudgetHarness(), asyncio.Event()
+    driver = open_paused_streams(harness.budget, 28, MIB)
+    driver.send(driver.build_request(101, path=HOLD_PATH))
+    driver.calls[-1].on_writable = woken.set
+    assert not driver.calls[-1].can_write(MIB)
+    pass_time(harness, STALL_SECONDS)
+    await woken.wait()
+
+
+@async_test
+async def test_connection_that_the_server_does_not_read_gets_more_time() -> None:
+    harness = MemoryBudgetHarness()
+    account = harness.open_account("held back", 50 * MIB)
+    harness.open_account("waiting").wait_for_memory(10 * MIB, Mock())
+    while not harness.closed:
+        account.held_back_at = harness.now
+        pass_time(harness, 0)
+    assert harness.now == LONG_STALL_SECONDS + 1
+
+
+def test_stream_gets_no_window_for_requests_while_its_responses_are_unread() -> None:
+    driver = open_paused_streams(MemoryBudget(), 1, MIB + 100_000)
+    message = encode_grpc_message(bytes(16_000))
+    for _ in range(driver.calls[0].recv_window // len(message)):
+        assert driver.send(driver.build_data(1, message)) == []
+    lines = driver.send(frames.encode_window_update(1, 2 * MIB)) + driver.flush()
+    assert any(line.startswith("WINDOW_UPDATE 1 ") for line in lines)
+
+
+def test_incomplete_frame_does_not_time_out_while_the_socket_is_not_read() -> None:
+    driver = InMemoryHttp2Client(limits=Limits(max_inflight_bytes=1))
+    driver.send(driver.build_request(1, path=HOLD_PATH) + driver.build_request(3)[:5])
+    assert driver.advance_clock(100) == []
+    driver.calls[0].reply(b"")
+    assert driver.advance_clock(100)[-1].endswith("frame not completed in time")
 
 
 def test_one_client_cannot_retain_entire_budget() -> None:

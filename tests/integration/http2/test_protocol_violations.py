@@ -674,37 +674,6 @@ def test_total_size_of_incomplete_requests_is_limited() -> None:
     assert driver.conn.recv_backlog == 0
 
 
-def test_client_that_never_reads_is_disconnected() -> None:
-    """The client's flow control window stays at zero, so responses pile up until they exceed the
-    backlog limit."""
-    limits = Limits(max_send_backlog=100_000)
-    driver = InMemoryHttp2Client(limits=limits)
-    lines = driver.send(frames.encode_settings({SettingsParameter.INITIAL_WINDOW_SIZE: 0}))
-    for sid in range(1, 21, 2):
-        lines += driver.send(driver.build_request(sid, b"x" * 15_000))
-        assert driver.conn.backlog <= limits.max_send_backlog
-    assert lines[-1] == "GOAWAY 0 last=13 ENHANCE_YOUR_CALM responses are not being read"
-    assert driver.conn.closed
-    assert driver.conn.backlog == 0
-
-
-def test_client_with_stalled_window_times_out() -> None:
-    driver = InMemoryHttp2Client(limits=Limits(max_unsent=10_000))
-    driver.send(frames.encode_settings({SettingsParameter.INITIAL_WINDOW_SIZE: 0}))
-    driver.send(driver.build_request(1, b"x" * 15_000))
-    timeout = LIMITS.write_stall_timeout
-    assert driver.advance_clock(timeout - 1) == []
-    # Any progress restarts the stall timeout.
-    assert driver.send(frames.encode_window_update(1, 1))[0].startswith("DATA 1")
-    assert driver.advance_clock(2) == []
-    assert driver.advance_clock(timeout - 3) == []
-    assert not driver.conn.closed
-    assert driver.advance_clock(2) == []
-    assert driver.advance_clock(timeout)[-1].endswith(
-        "ENHANCE_YOUR_CALM responses are not being read"
-    )
-
-
 def test_other_connections_are_served_during_attack() -> None:
     """An attack on one connection does not affect a second connection, even though both use the
     same gRPC handlers."""

@@ -278,9 +278,10 @@ async def test_stream_is_produced_no_faster_than_it_is_read() -> None:
         assert sample.largest_backlog < 250_000
 
 
+@pytest.mark.parametrize("is_peer", [False, True])
 @async_test
-async def test_client_that_never_reads_is_paused_then_disconnected() -> None:
-    """The server stops reading once responses pile up, and eventually disconnects the client.
+async def test_client_that_never_reads_is_paused(is_peer: bool) -> None:
+    """The server stops reading once responses pile up, but only disconnects another member.
 
     Other clients are served throughout.
     """
@@ -289,6 +290,7 @@ async def test_client_that_never_reads_is_paused_then_disconnected() -> None:
         run_sample_server(limits) as sample,
         GrpcChannel("127.0.0.1", sample.port) as channel,
     ):
+        sample.server.serves_peers = is_peer
         client = await RawSocketClient.connect(sample.port)
         settings = {frames.SettingsParameter.INITIAL_WINDOW_SIZE: 2**31 - 1}
         client.writer.write(
@@ -309,9 +311,14 @@ async def test_client_that_never_reads_is_paused_then_disconnected() -> None:
                 backlog = core.backlog if core is not None else 0  # type: ignore[attr-defined]
                 assert backlog + connection.transport.get_write_buffer_size() < 6 * MIB
             if client.writer.transport.get_write_buffer_size() > 2**20:
-                await poll_until(lambda: len(sample.server.connections) < 2)
                 break
-        await poll_until(lambda: len(sample.server.connections) < 2)
+        if is_peer:
+            await poll_until(lambda: len(sample.server.connections) < 2)
+        else:
+            for seconds in (100, 200):
+                for connection in list(sample.server.connections):
+                    connection.check_timeouts(asyncio.get_running_loop().time() + seconds)
+            assert not any(conn.transport.is_closing() for conn in sample.server.connections)
         assert await channel.unary("/t.S/Now", b"fine") == b"fine"
         client.writer.transport.abort()
 

@@ -395,7 +395,8 @@ class MemoryBudgetMetrics:
             "kvorum_memory_budget_refusals_total", "Calls and watches refused for lack of memory."
         )
         self.evicted = r.counter(
-            "kvorum_memory_budget_evictions_total", "Connections closed for lack of memory."
+            "kvorum_memory_budget_evictions_total",
+            "Streams and connections ended for lack of memory.",
         )
 
 

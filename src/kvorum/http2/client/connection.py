@@ -216,13 +216,19 @@ class ClientCall(Stream):
                 self.sid, ErrorCode.PROTOCOL_ERROR, "DATA before the response headers"
             )
         inbox.feed(data)
-        self.replenish_window_unless_paused(len(data))
+        if not self._paused:
+            self.renew_window(self.conn.limits.stream_window)
         if end:
             text = "server closed the stream without sending trailers"
             self._final_status = (Code.INTERNAL, text)
         self.deliver_messages()
         if self.on_data is not None and not self._done:
             self.on_data()
+
+    def resume_reading(self) -> None:
+        if self._paused and not self._done:
+            self.renew_window(self.conn.limits.stream_window)
+        super().resume_reading()
 
     def deliver_messages(self) -> None:
         """Deliver the complete messages, and after the last one, the status."""

@@ -1,4 +1,4 @@
-"""Timeouts for a connection's peer: for its responses, and for reading what it has requested."""
+"""Timeouts for the responses of a connection's peer."""
 
 from __future__ import annotations
 
@@ -21,13 +21,6 @@ class ConnectionTimeoutTracker:
         self.last_read = now
         # When ``check_timeouts`` must be called; infinity if there is nothing to wait for.
         self.next_check = _NEVER
-        # The sum of all streams' backlogs, in bytes.
-        self.backlog = 0
-        # The memory that they use. A piece counts in full until its last byte is sent.
-        self.backlog_memory = 0
-        # Since when a large backlog has not shrunk, and the value of ``data_sent`` at that time.
-        self._stalled_since: float | None = None
-        self._sent_at_stall = 0
         # When the last keepalive PING was sent.
         self._ping_at = -1.0
 
@@ -35,11 +28,6 @@ class ConnectionTimeoutTracker:
         raise NotImplementedError
 
     def queue_frames(self, data: bytes) -> None:
-        raise NotImplementedError
-
-    @property
-    def data_sent(self) -> int:
-        """The number of DATA bytes sent so far."""
         raise NotImplementedError
 
     def schedule_timeout_check(self, when: float) -> None:
@@ -78,37 +66,3 @@ class ConnectionTimeoutTracker:
             )
         else:
             self.schedule_timeout_check(now + limits.keepalive_interval)
-
-    def enforce_backlog_limits(self, was_empty: bool) -> None:
-        """Enforce the limits of the backlog after it has grown. ``was_empty`` means that it was
-        empty before, because a single message may exceed ``max_send_backlog``."""
-        limits = self.limits
-        if self.backlog > limits.max_send_backlog and not was_empty:
-            self.terminate(_make_slow_reader_error())
-        elif self.backlog > limits.max_unsent and self._stalled_since is None:
-            self._stalled_since = self.now
-            self._sent_at_stall = self.data_sent
-            self.schedule_timeout_check(self.now + limits.write_stall_timeout)
-
-    def check_write_stall(self) -> None:
-        """Disconnect a peer whose large backlog has not shrunk for ``write_stall_timeout``
-        seconds."""
-        since, limits = self._stalled_since, self.limits
-        if since is None:
-            return
-        if self.backlog <= limits.max_unsent:
-            self._stalled_since = None
-            return
-        # The peer reads, although slowly, so restart the timeout.
-        if self.data_sent != self._sent_at_stall:
-            self._stalled_since = since = self.now
-            self._sent_at_stall = self.data_sent
-        deadline = since + limits.write_stall_timeout
-        if deadline <= self.now:
-            self.terminate(_make_slow_reader_error())
-        else:
-            self.schedule_timeout_check(deadline)
-
-
-def _make_slow_reader_error() -> Http2ConnectionError:
-    return Http2ConnectionError(ErrorCode.ENHANCE_YOUR_CALM, "responses are not being read")

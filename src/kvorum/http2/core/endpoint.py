@@ -98,6 +98,10 @@ class BaseHttp2Connection(ConnectionTimeoutTracker):
         # Streams with a backlog and an open window, which wait for ``send_quota``. The first one
         # sends next.
         self.ready_streams: OrderedDict[Stream, None] = OrderedDict()
+        # The sum of all streams' backlogs, in bytes.
+        self.backlog = 0
+        # The memory that they use. A piece counts in full until its last byte is sent.
+        self.backlog_memory = 0
         # Bytes of requests that are held in memory. Only servers count them.
         self.recv_backlog = 0
         # The peer's settings, with default values until its SETTINGS frame arrives.
@@ -185,8 +189,7 @@ class BaseHttp2Connection(ConnectionTimeoutTracker):
         return data
 
     def pause_writing(self) -> None:
-        """Called when the socket accepts no more data. DATA stays in the streams' backlogs, which
-        ``Limits`` restricts."""
+        """Called when the socket accepts no more data. DATA stays in the streams' backlogs."""
         self._writing_paused = True
         self._reserved_window += self.send_quota
         self.send_quota = 0
@@ -351,6 +354,9 @@ class BaseHttp2Connection(ConnectionTimeoutTracker):
         """Whether the peer has reached its limit of in-flight calls. Only servers count them."""
         return False
 
+    def on_backlog_grown(self) -> None:
+        """Called when a stream has queued DATA that it cannot send yet."""
+
     def on_first_settings(self) -> None:
         """Called after the peer's first SETTINGS frame was applied, so its limits are known."""
 
@@ -479,9 +485,8 @@ class BaseHttp2Connection(ConnectionTimeoutTracker):
             self.count_overhead_frame("empty DATA frames")
         if end:
             stream.peer_done = True
-        elif size > len(data):
-            # Padding also uses the window, but ``feed`` does not see it.
-            stream.replenish_window(size - len(data))
+        if data:
+            stream.stalled_since = None
         stream.feed(data, end)
 
     # --- headers --------------------------------------------------------------------------------
@@ -666,21 +671,23 @@ class BaseHttp2Connection(ConnectionTimeoutTracker):
         self.next_check = _NEVER
         if self.closed:
             return
-        if self.has_pending_input:
-            # Nothing was read while ``has_pending_input`` was set, so the peer is not to blame for
-            # the silence. Its data may already be in the socket.
-            self.last_read = now
-            self.schedule_timeout_check(now + self.limits.header_timeout)
-        else:
-            limit, code = self.limits.header_timeout, ErrorCode.ENHANCE_YOUR_CALM
+        limit, code = self.limits.header_timeout, ErrorCode.ENHANCE_YOUR_CALM
+        is_held_back = self.has_pending_input or self.has_too_many_requests()
+        if is_held_back or self._writing_paused:
+            # The socket is not being read, so the rest of a frame may already be in it. But a peer
+            # that does not read its own socket is to blame if it misses a keepalive PING.
+            if is_held_back:
+                self.last_read = now
+            self._partial_since = now
+            self.schedule_timeout_check(now + limit)
+            return
+        self.terminate_if_overdue(
+            self._assembler.started_at + limit, "headers not completed in time", code
+        )
+        if self._partial:
             self.terminate_if_overdue(
-                self._assembler.started_at + limit, "headers not completed in time", code
+                self._partial_since + limit, "frame not completed in time", code
             )
-            if self._partial:
-                self.terminate_if_overdue(
-                    self._partial_since + limit, "frame not completed in time", code
-                )
-        self.check_write_stall()
 
 
 _FRAME_HANDLERS: Final[dict[int, Callable[[BaseHttp2Connection, int, int, bytes], None]]] = {

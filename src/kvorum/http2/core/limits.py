@@ -31,7 +31,7 @@ class Limits:
 
     max_concurrent_streams: int = 4_294_967_295
     """Maximum number of open calls per connection: etcd's --max-concurrent-streams. As in grpc-go,
-    the default and 0 mean no limit, but ``MAX_STREAMS_HARD_LIMIT`` always applies."""
+    the default and 0 mean no limit. Open streams count against the memory budget."""
 
     # --- frames and headers ---------------------------------------------------------------------
     max_frame_size: int = 16_384
@@ -83,21 +83,15 @@ class Limits:
     """Maximum bytes of DATA to pass to the socket in one event loop iteration. The rest waits in
     the streams' backlogs."""
 
-    max_send_backlog: int = 268_435_456
-    """Maximum bytes of a connection's responses that wait for the peer's windows or socket. Beyond
-    this, the connection is closed. A single message may be larger, because the response to a range
-    request has no limit."""
-
     max_unsent: int = 4_194_304
-    """If more bytes than this are unsent, nothing is read from a peer whose socket is full, and a
-    peer is disconnected if its flow-control windows stay closed for ``write_stall_timeout``."""
+    """If more bytes than this are unsent, nothing is read from a peer whose socket is full."""
 
     send_low_water: int = 32_768
     """``on_writable`` is called when a stream's unsent bytes fall to this number."""
 
     write_stall_timeout: float = 60.0
-    """Time after which a socket that accepts no data is closed. grpc-go relies on TCP_USER_TIMEOUT,
-    20 s."""
+    """Time after which a socket that accepts no data is closed, if it belongs to another member or
+    to a connection that has ended. Clients may pause for as long as nobody needs their memory."""
 
     # --- abuse ----------------------------------------------------------------------------------
     overhead_frame_burst: int = 1000
@@ -174,9 +168,6 @@ class Limits:
         """Return a copy with these limits changed."""
         return Limits(**{**self._overrides, **overrides})
 
-
-MAX_STREAMS_HARD_LIMIT: Final = 100_000
-"""Maximum number of open calls per connection, whatever the configuration."""
 
 CALL_OVERHEAD_BYTES: Final = 8 * KIB
 """The memory that an open call uses in addition to the bytes of its request, for

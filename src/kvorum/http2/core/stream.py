@@ -52,11 +52,10 @@ class Stream:
     # Set for streams that must keep up with something, such as watches. They get most of the
     # connection while a large response is being sent.
     has_priority: bool = False
-    # Bytes that were read from the stream, but not yet returned to the peer's window.
-    _pending_credit: int
-    # Whether the owner has paused reading, and the number of bytes that have arrived since.
+    # When a server first saw the stream hold memory without progress, or None after any progress.
+    stalled_since: float | None = None
+    # Whether the owner has paused reading.
     _paused: bool
-    _uncredited: int
     _queue: deque[bytes | memoryview] | None
     # Frames that end this side of the stream, to be sent after the backlog.
     _final_frames: bytes | None
@@ -71,9 +70,7 @@ class Stream:
         self.remaining_length = None
         self.awaits_message = False
         self.retained = 0
-        self._pending_credit = 0
         self._paused = False
-        self._uncredited = 0
         self._queue = None
         self._final_frames = None
 
@@ -81,7 +78,7 @@ class Stream:
 
     def feed(self, data: bytes, end: bool) -> None:
         """Called with received bytes of the body. ``end`` is set for the last ones. Call
-        ``replenish_window`` for them at some point, because the peer has to stop sending when its
+        ``renew_window`` at some point, because the peer has to stop sending when its
         window is used up."""
         raise NotImplementedError
 
@@ -95,6 +92,15 @@ class Stream:
     def on_drained(self) -> None:
         """Called when the backlog has fallen to ``Limits.send_low_water`` bytes or less, so the
         handler may send more."""
+
+    @property
+    def unread_bytes(self) -> int:
+        """The bytes of a request that a server holds until the client sends the rest."""
+        return 0
+
+    def evict(self) -> None:
+        """End a server's stream, because others need the memory that it holds without progress."""
+        self.conn.reset_stream(self.sid, ErrorCode.ENHANCE_YOUR_CALM)
 
     # Sending.
 
@@ -149,7 +155,6 @@ class Stream:
 
     def _enqueue(self, *chunks: bytes) -> None:
         conn = self.conn
-        was_empty = not conn.backlog
         if self._queue is None:
             self._queue = deque()
         for chunk in chunks:
@@ -159,7 +164,7 @@ class Stream:
                 conn.backlog += len(chunk)
                 conn.backlog_memory += len(chunk) + _CHUNK_OVERHEAD_BYTES
         self.mark_ready_to_send()
-        conn.enforce_backlog_limits(was_empty)
+        conn.on_backlog_grown()
 
     def mark_ready_to_send(self) -> None:
         """Add the stream to those that may send when the connection has ``send_quota``, unless its
@@ -179,6 +184,7 @@ class Stream:
         size = min(window, min(frames * max_frame, self.backlog))
         if size <= 0:
             return
+        self.stalled_since = None
         conn.send_quota -= size
         self.window_delta -= size
         self.backlog -= size
@@ -250,23 +256,13 @@ class Stream:
                 self.sid, ErrorCode.PROTOCOL_ERROR, "8.1.1: the body does not match content-length"
             )
 
-    def replenish_window(self, size: int) -> None:
-        """Return ``size`` bytes to the peer's window, because they were read from the stream. The
-        peer is notified when half a window has accumulated, so that small messages do not need a
-        WINDOW_UPDATE each."""
-        self._pending_credit += size
-        if self._pending_credit > self.conn.limits.stream_window >> 1 and not self.peer_done:
-            self.recv_window += self._pending_credit
-            self.conn.queue_frames(encode_window_update(self.sid, self._pending_credit))
-            self._pending_credit = 0
-
-    def replenish_window_unless_paused(self, size: int) -> None:
-        """Return ``size`` bytes that have just arrived to the peer's window. During a pause, this
-        is delayed until reading resumes."""
-        if self._paused:
-            self._uncredited += size
-        else:
-            self.replenish_window(size)
+    def renew_window(self, size: int) -> None:
+        """Let the peer send ``size`` more bytes from now on. It is notified only if that more than
+        doubles its window, so that small messages do not need a WINDOW_UPDATE each."""
+        credit = size - self.recv_window
+        if credit > self.recv_window and not self.peer_done:
+            self.recv_window = size
+            self.conn.queue_frames(encode_window_update(self.sid, credit))
 
     def pause_reading(self) -> None:
         """Stop delivering messages until ``resume_reading``. The peer can continue sending until
@@ -276,6 +272,4 @@ class Stream:
     def resume_reading(self) -> None:
         if self._paused:
             self._paused = False
-            self.replenish_window(self._uncredited)
-            self._uncredited = 0
             self.deliver_messages()

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from struct import Struct
 from typing import TYPE_CHECKING, Any, Final
 
-from kvorum.common.errors import Code, MemoryBudgetExhausted
+from kvorum.common.errors import Code, MemoryBudgetExhausted, StalledCallEnded
 from kvorum.common.types import ANONYMOUS, Certificate
 from kvorum.http2.core.frames import (
     END_HEADERS,
@@ -22,7 +22,7 @@ from kvorum.http2.core.grpc_headers import RpcError, encode_status_message
 from kvorum.http2.core.hpack import encode_header_block
 from kvorum.http2.core.stream import Stream
 from kvorum.http2.server.grpc_method import GrpcMethod
-from kvorum.http2.server.memory_budget import ConnectionMemoryAccount
+from kvorum.http2.server.memory_budget import GUARANTEED_BYTES, ConnectionMemoryAccount
 from kvorum.http2.server.request_headers import RequestHeaders, encode_trailers_only
 
 if TYPE_CHECKING:
@@ -124,7 +124,6 @@ class ServerCall(Stream):
         self.recv_window = conn.limits.stream_window
         self.window_delta = 0
         self.backlog = 0
-        self._pending_credit = 0
         self._queue = None
         self._final_frames = None
         self._headers = request_headers
@@ -132,7 +131,6 @@ class ServerCall(Stream):
         self._done = False
         self._decoder: GrpcMessageDecoder | None = None
         self._paused = False
-        self._uncredited = 0
         self._request: bytes | None = None
         # What the call adds to the connection's ``inflight_bytes``.
         self.cost = 0
@@ -271,8 +269,11 @@ class ServerCall(Stream):
     def can_write(self, size: int) -> bool:
         """Whether to send ``size`` more bytes now. If not, because the client is behind or the
         memory budget is used up, ``on_writable`` will be called."""
+        return not self._is_backlog_full() and self.can_buffer(size)
+
+    def _is_backlog_full(self) -> bool:
         limit = MAX_PRIORITY_BACKLOG_BYTES if self.has_priority else MAX_BACKLOG_BYTES
-        return self.backlog < limit and self.can_buffer(size)
+        return self.backlog >= limit
 
     def can_buffer(self, size: int) -> bool:
         """Like ``can_write``, but check only the memory budget, not the stream's backlog."""
@@ -280,8 +281,11 @@ class ServerCall(Stream):
             return False
         if self.account.can_buffer(size):
             return True
-        self._waits_for_memory = True
-        self.account.wait_for_memory(size, self._on_memory_available)
+        # A call whose client is behind tries again when it has drained. If it waited for memory, a
+        # paused stream could get other paused streams ended.
+        if self.backlog <= GUARANTEED_BYTES:
+            self._waits_for_memory = True
+            self.account.wait_for_memory(size, self._on_memory_available)
         return False
 
     def _on_memory_available(self) -> None:
@@ -329,16 +333,17 @@ class ServerCall(Stream):
                 self._server.on_send_error(self, error)
 
     def _send_status(self, code: int, message: str) -> None:
-        trailers_only = not self._headers_sent
-        if code == 0 and trailers_only:
+        if code == 0:
             self.send_headers()
-            trailers_only = False
         self._record_end(code)
+        self._send_trailers(code, message)
+
+    def _send_trailers(self, code: int, message: str) -> None:
         self._server.response_count += 1
         block = (
             _OK_BLOCK
             if code == 0
-            else encode_status_trailers(code, message, trailers_only=trailers_only)
+            else encode_status_trailers(code, message, trailers_only=not self._headers_sent)
         )
         if (
             len(block) > self._server.peer_max_header_list
@@ -499,13 +504,22 @@ class ServerCall(Stream):
         return request
 
     def expire(self) -> None:
-        """End the call because its deadline has passed. The client receives the status, and the
-        handler is notified."""
-        if self._done:
-            return
-        self._track_canceled_request()
-        self.fail(Code.DEADLINE_EXCEEDED, "context deadline exceeded")
-        self._notify_canceled()
+        """End the call because its deadline has passed."""
+        self._cancel(Code.DEADLINE_EXCEEDED, "context deadline exceeded")
+
+    def evict(self) -> None:
+        self.drop_backlog()
+        if self._done:  # its own status was behind the backlog
+            self._send_trailers(StalledCallEnded.code, StalledCallEnded.message)
+        else:
+            self._cancel(StalledCallEnded.code, StalledCallEnded.message)
+
+    def _cancel(self, code: int, message: str) -> None:
+        """Send this status to the client, and notify the handler."""
+        if not self._done:
+            self._track_canceled_request()
+            self.fail(code, message)
+            self._notify_canceled()
 
     def on_reset(self, code: int) -> None:
         if self._done:
@@ -520,6 +534,7 @@ class ServerCall(Stream):
             self._run_callback(on_cancel)
 
     def on_drained(self) -> None:
+        self._renew_request_window()  # first, because the handler may fill the backlog again
         if self.on_writable is not None and not self._done:
             self._run_callback(self.on_writable)
 
@@ -551,10 +566,6 @@ class ServerCall(Stream):
             )
         decoder.feed(data)
         conn.recv_backlog += len(data)
-        # The window is renewed when bytes arrive, not when they are delivered, because a message
-        # may be larger than the window, and could otherwise never be completed. So at most one
-        # incomplete message waits in the inbox, unless the call is paused.
-        self.replenish_window_unless_paused(len(data))
         self.deliver_messages()
         if conn.recv_backlog > conn.limits.max_receive_backlog and self._decoder is not None:
             self.reject_request(Code.RESOURCE_EXHAUSTED, "grpc: too many request bytes are waiting")
@@ -591,6 +602,21 @@ class ServerCall(Stream):
                     break
         except RpcError as error:
             self.reject_request(error.code, error.message)
+        self._renew_request_window()
+
+    @property
+    def unread_bytes(self) -> int:
+        return 0 if self._paused else self._buffered_bytes()
+
+    def _buffered_bytes(self) -> int:
+        decoder, request = self._decoder, self._request
+        return (0 if decoder is None else decoder.buffered_bytes) + len(request or b"")
+
+    def _renew_request_window(self) -> None:
+        """Let the client send more, unless the handler is busy or the client has many responses to
+        read. Otherwise, it could request any number of responses without reading one."""
+        if self._decoder is not None and not self._paused and not self._is_backlog_full():
+            self.renew_window(self._server.limits.stream_window)
 
     def _can_run_next_message(self, decoder: GrpcMessageDecoder) -> bool:
         """Whether the next message is small enough to run now."""

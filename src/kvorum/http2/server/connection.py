@@ -36,7 +36,6 @@ from kvorum.http2.core.limits import (
     CALL_OVERHEAD_BYTES,
     IDLE_PING_INTERVAL_SECONDS,
     MAX_PING_STRIKES,
-    MAX_STREAMS_HARD_LIMIT,
     Limits,
 )
 from kvorum.http2.core.stream import Stream
@@ -96,12 +95,11 @@ class ServerConnection(BaseHttp2Connection):
     ) -> None:
         super().__init__(limits, wake, now)
         self.account = account or ConnectionMemoryAccount(MemoryBudget())
+        self.account.find_stalled = self._find_stalled
         self.context = context
         self._clock = context.clock
         self.peer, self.secure, self.certificate = remote
-        self.max_streams = min(
-            limits.max_concurrent_streams or MAX_STREAMS_HARD_LIMIT, MAX_STREAMS_HARD_LIMIT
-        )
+        self.max_streams = limits.max_concurrent_streams or MAX_STREAM_ID
         self.accepting = True
         self._preface_left = PREFACE
         # Whether the fast path may be used, which requires the client's SETTINGS. Tests disable it
@@ -147,9 +145,8 @@ class ServerConnection(BaseHttp2Connection):
             SettingsParameter.INITIAL_WINDOW_SIZE: limits.stream_window,
             SettingsParameter.MAX_HEADER_LIST_SIZE: limits.max_header_list,
         }
-        # If there is no limit, the setting is omitted, as in grpc-go. ``MAX_STREAMS_HARD_LIMIT``
-        # applies without being announced.
-        if self.max_streams < MAX_STREAMS_HARD_LIMIT:
+        # If there is no limit, the setting is omitted, as in grpc-go.
+        if self.max_streams < MAX_STREAM_ID:
             values[SettingsParameter.MAX_CONCURRENT_STREAMS] = self.max_streams
         return frames.encode_settings(values) + frames.encode_initial_window_update(
             limits.connection_window
@@ -273,9 +270,37 @@ class ServerConnection(BaseHttp2Connection):
         streams = max(0, len(self.streams) - self.inflight_calls) * STREAM_MEMORY_BYTES
         self.account.report_usage(buffers, streams, transferred)
 
-    def enforce_backlog_limits(self, was_empty: bool) -> None:
-        super().enforce_backlog_limits(was_empty)
+    def on_backlog_grown(self) -> None:
         self.report_memory(self._unsent, 0)
+
+    def _find_stalled(self, now: float) -> list[Callable[[], None]]:
+        """See `ConnectionMemoryAccount.find_stalled`. The largest streams come first. The whole
+        connection comes last, and only if the client does not read its socket."""
+        account = self.account
+        is_connection_stalled = account.is_stalled(now)
+        stalled: list[Stream] = []
+        for stream in self.streams.values():
+            if not (stream.backlog or stream.unread_bytes):
+                continue
+            if stream.stalled_since is None:
+                stream.stalled_since = now
+            # A stream with an open window only waits for its turn on a busy connection.
+            if is_connection_stalled or (
+                stream not in self.ready_streams
+                and account.has_waited_too_long(stream.stalled_since, now)
+            ):
+                stalled.append(stream)
+        stalled.sort(key=lambda stream: stream.backlog + stream.unread_bytes, reverse=True)
+        evictions: list[Callable[[], None]] = [partial(self.evict_stream, s) for s in stalled]
+        if is_connection_stalled and self._unsent:
+            evictions.append(account.evict)
+        return evictions
+
+    def evict_stream(self, stream: Stream) -> None:
+        if stream.sid in self.streams:  # the handler of an evicted stream may have ended it
+            self.account.budget.evicted += 1
+            stream.evict()
+            self.report_memory(self._unsent, 0)
 
     def remove_stream(self, stream: Stream) -> None:
         super().remove_stream(stream)

@@ -663,8 +663,6 @@ class _Http1ResponseWriter:
         if not (conn.write_output_now(data) if flush else conn.queue_output(data)):
             # Everything that the socket has not accepted since it was last writable.
             self.backlog += len(data)
-            if self.backlog > conn.limits.max_send_backlog:
-                self.abort()
 
     def end(self) -> None:
         conn, self._conn = self._conn, None

@@ -51,13 +51,12 @@ class HttpRequestStream(Stream):
         self._server.http_received += len(data)
         if self._done:
             return
+        self.renew_window(self.conn.limits.stream_window)
         if self._is_too_large:
-            self.replenish_window(len(data))
             return
         self._body.add(data)
         self._size += len(data)
         self._server.recv_backlog += len(data)
-        self.replenish_window(len(data))
         limits = self._server.limits
         if self._size > limits.max_http_body:
             request = self._build_request(b"")
@@ -71,6 +70,10 @@ class HttpRequestStream(Stream):
             # The body stays counted until the response starts, because many complete requests may
             # wait with their bodies.
             self._server.run_http(self, self._build_request(self._body.take()))
+
+    @property
+    def unread_bytes(self) -> int:
+        return self._body.size
 
     def _drop_body(self) -> None:
         self._server.recv_backlog -= self._size

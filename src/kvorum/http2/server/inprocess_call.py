@@ -113,10 +113,8 @@ class InProcessCall(ServerCall):
     def cancel_on_disconnect(self) -> None:
         """Cancel the call, because the client has probably disconnected. Only handlers that support
         cancellation wait for a long time. The others will respond soon anyway."""
-        if not self._done and self.on_cancel is not None:
-            self._track_canceled_request()
-            self.fail(Code.CANCELLED, "context canceled")
-            self._notify_canceled()
+        if self.on_cancel is not None:
+            self._cancel(Code.CANCELLED, "context canceled")
 
     # The request
 

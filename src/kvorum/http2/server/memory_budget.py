@@ -8,8 +8,8 @@ free it:
 - *Retained* memory, which a client keeps for as long as it likes: open streams, watches, calls that
   wait for a lock. More of it is refused, unless another client has far more.
 - *Buffered* bytes: incomplete requests and unsent responses. Large responses wait until memory is
-  available (`ConnectionMemoryAccount.can_buffer`), and connections that make no progress meanwhile
-  are closed.
+  available (`ConnectionMemoryAccount.can_buffer`), and streams that make no progress meanwhile
+  are ended. As long as nobody waits, a client may pause for any length of time.
 
 Every connection may always use `GUARANTEED_BYTES` bytes, so small requests are served whatever
 others do. If the total still exceeds the limit, connections are closed at once, as with Redis's
@@ -38,6 +38,9 @@ STALL_SECONDS: Final = 3.0
 MIN_PROGRESS_BYTES: Final = 256 << 10
 """A connection with more than `GUARANTEED_BYTES` bytes in its buffers has stalled if it has not
 transferred this many bytes in `STALL_SECONDS`."""
+LONG_STALL_SECONDS: Final = 30.0
+"""Replaces `STALL_SECONDS` if the server may be the cause, because it is not reading the socket. It
+is not infinite, because a client can bring that about."""
 CONGESTION_CALLS: Final = 2048
 """With more running calls than this, the budget is congested however small they are, because a new
 call may have to wait for all of them."""
@@ -60,8 +63,8 @@ def _noop() -> None:
 class MemoryBudget:
     """Divides ``limit`` bytes among connections. Call `run_periodic_checks` every second.
 
-    ``refused`` counts the requests that were refused, and ``evicted`` the connections that were
-    closed. ``peak`` is the highest use since the owner has last reset it.
+    ``refused`` counts the requests that were refused, and ``evicted`` the streams and connections
+    that were ended. ``peak`` is the highest use since the owner has last reset it.
     """
 
     def __init__(
@@ -191,27 +194,43 @@ class MemoryBudget:
                 self._evict_connections(large, self.soft_limit - unreturned)
 
     def run_periodic_checks(self) -> None:
-        """Close stalled connections if others are waiting for their memory."""
+        """End stalled streams and connections if others are waiting for their memory."""
         now = self.clock()
         self._canceled.release_expired(now)
         if not self._has_many_requests():
             self._uncongested_at = now
         self._is_stuck = now - self._uncongested_at >= MAX_PAUSE_SECONDS
-        if self.waiting:
-            stalled = [
-                account
-                for account in self.accounts
-                if account.stalled_seconds(now) >= STALL_SECONDS
-            ]
-            self._evict_connections(stalled, (self.limit - self.unreturned_heap_bytes(0)) // 2)
+        if self.used > self.limit // 4:
+            self._evict_stalled(now)
         self.on_usage_changed()
         if self.waiting or self._paused:
             self._schedule_wakeup()
 
+    def _evict_stalled(self, now: float) -> None:
+        target = (self.limit - self.unreturned_heap_bytes(0)) // 2
+        large = [account for account in self.accounts if account.buffered > GUARANTEED_BYTES]
+        for account in self._sort_for_eviction(large):
+            for evict in account.find_stalled(now):
+                # A connection may only buffer a part of the budget, so its stalled streams can
+                # block its other calls while the total is still low.
+                blocks_itself = account in self.waiting and account.buffered > self.limit // 4
+                if not (blocks_itself or (self.waiting and self.used > target)):
+                    break
+                evict()
+
     def _evict_connections(self, accounts: list[ConnectionMemoryAccount], target: int) -> None:
-        """Close connections until at most ``target`` bytes are in use, starting with those that
-        have buffered the most for the longest time. Connections of other members come last, unless
-        they use more than a quarter of the budget."""
+        """Close connections until at most ``target`` bytes are in use."""
+        for account in self._sort_for_eviction(accounts):
+            if self.used <= target:
+                break
+            if account.buffered or account.retained:
+                account.evict()
+
+    def _sort_for_eviction(
+        self, accounts: list[ConnectionMemoryAccount]
+    ) -> list[ConnectionMemoryAccount]:
+        """Start with the connections that have buffered the most for the longest time. Connections
+        of other members come last, unless they use more than a quarter of the budget."""
         now = self.clock()
         protect_peers = (
             sum(account.buffered for account in accounts if account.is_peer) <= self.limit // 4
@@ -225,11 +244,7 @@ class MemoryBudget:
                 account.buffered + account.retained,
             )
 
-        for account in sorted(accounts, key=eviction_priority, reverse=True):
-            if self.used <= target:
-                break
-            if account.buffered or account.retained:
-                self._disconnect(account)
+        return sorted(accounts, key=eviction_priority, reverse=True)
 
     def evict_largest_retainer(self, retained: int) -> bool:
         """Close the connection that retains the most, if that is more than twice ``retained``.
@@ -240,14 +255,11 @@ class MemoryBudget:
         self.max_retained = largest.retained
         if largest.retained <= 2 * retained:
             return False
-        self._disconnect(largest)
+        largest.evict()
         return True
 
-    def _disconnect(self, account: ConnectionMemoryAccount) -> None:
+    def on_evicted(self) -> None:
         self.evicted += 1
-        disconnect = account.disconnect
-        account.close()
-        disconnect()
         if self.waiting or self._paused:
             self._schedule_wakeup()
 
@@ -290,6 +302,11 @@ class ConnectionMemoryAccount:
     ) -> None:
         self.budget = budget
         self.disconnect = disconnect
+        self.find_stalled: Callable[[float], list[Callback]] = self._find_stalled_connection
+        """Receives the time, and returns a function for each thing that holds memory without
+        progress, which ends it. A connection with streams replaces this."""
+        self.held_back_at = -LONG_STALL_SECONDS
+        """When the server was last seen not to read the socket, although the client reads."""
         self.is_peer = is_peer
         self.retained = 0
         self.buffered = 0
@@ -313,9 +330,18 @@ class ConnectionMemoryAccount:
         budget.retained -= self.retained
         self.buffered = self.retained = self._in_buffers = 0
         self._waiting.clear()
-        self.disconnect = _noop  # a canceled request must not keep its connection in memory
+        # A canceled request must not keep its connection in memory.
+        self.disconnect, self.find_stalled = _noop, lambda now: []
         budget.waiting.pop(self, None)
         budget.accounts.discard(self)
+
+    def evict(self) -> None:
+        """Close the connection to free its memory."""
+        if not self._is_closed:
+            disconnect = self.disconnect
+            self.close()
+            disconnect()
+            self.budget.on_evicted()
 
     def report_usage(self, in_buffers: int, in_streams: int, transferred: int = 0) -> None:
         """Record the bytes that the connection now has in its buffers and for its open streams, and
@@ -334,6 +360,17 @@ class ConnectionMemoryAccount:
     def stalled_seconds(self, now: float) -> float:
         """Return for how many seconds the connection's buffers have been full without progress."""
         return now - self._progress_at if self._in_buffers > GUARANTEED_BYTES else 0.0
+
+    def is_stalled(self, now: float) -> bool:
+        return self.has_waited_too_long(now - self.stalled_seconds(now), now)
+
+    def has_waited_too_long(self, since: float, now: float) -> bool:
+        """Whether the client is to blame for a lack of progress since this time."""
+        is_held_back = now - self.held_back_at < STALL_SECONDS
+        return now - since >= (LONG_STALL_SECONDS if is_held_back else STALL_SECONDS)
+
+    def _find_stalled_connection(self, now: float) -> list[Callback]:
+        return [self.evict] if self.is_stalled(now) else []
 
     # Retained memory
 

@@ -409,7 +409,10 @@ class ServerSocketProtocol(asyncio.Protocol):
         elif self._core.next_check <= now:
             self._core.check_timeouts(now)
             self.flush()
-        if self._stalled is not None:
+        if self._stalled is None:
+            if not self._reading and self._core is not None:
+                self._core.account.held_back_at = self._server.budget.clock()
+        elif self._server.serves_peers:
             self._check_write_stall(now)
         self._ping_if_silent()
         if self._unsent and self._core is not None:
@@ -424,8 +427,8 @@ class ServerSocketProtocol(asyncio.Protocol):
             self._core.queue_frames(encode_ping(bytes(8)))
 
     def _check_write_stall(self, now: float) -> None:
-        """Disconnect a peer whose socket has accepted no data for ``write_stall_timeout``
-        seconds."""
+        """Disconnect a member whose socket has accepted no data for ``write_stall_timeout``
+        seconds, so that it connects again."""
         assert self._stalled is not None
         since, size = self._stalled
         unsent = self.transport.get_write_buffer_size()
@@ -575,9 +578,9 @@ class GrpcServer:
         count, budget.logged_evictions = budget.evicted - budget.logged_evictions, budget.evicted
         if count:
             lg.warn(
-                "closed the connections that held the most memory, to stay within"
+                "ended the streams or connections that held the most memory, to stay within"
                 " --memory-budget-bytes",
-                connections=count,
+                count=count,
                 budget_bytes=budget.limit,
             )
 

@@ -12,10 +12,8 @@ from unittest.mock import Mock
 
 import pytest
 
-from kvorum.common import errors
 from kvorum.http2.client.calls import StreamCall
 from kvorum.member.api.rpc.watch import _GrpcWatchSink
-from kvorum.member.mvcc.watch.hub import WatchLimits
 from kvorum.pb import etcdserverpb as pb
 from tests.harness.embedded_member import (
     MemberClient,
@@ -24,9 +22,7 @@ from tests.harness.embedded_member import (
     read_stream_message,
     run_embedded_member,
     run_member_with_config,
-    to_grpc_status,
     txn_op,
-    wait_for_stream_end,
 )
 from tests.harness.grpc_client import COMPACT, DELETE_RANGE, TXN, WATCH_PATH
 
@@ -167,23 +163,21 @@ async def test_slow_reader_eventually_receives_all_events(tmp_path: Path) -> Non
 
 
 @async_test
-async def test_stream_is_closed_if_client_sends_requests_without_reading(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    async with run_embedded_member(tmp_path) as (member, client):
-        monkeypatch.setattr(member.server.state.hub, "limits", WatchLimits(control_backlog=5))
+async def test_client_may_create_many_watches_before_it_reads(tmp_path: Path) -> None:
+    async with run_embedded_member(tmp_path) as (_, client):
         other_client = client.new_connection()
         stream = await open_watch(other_client, key=b"k")
         stream.rpc.pause_reading()
         for _ in range(4):
             await client.put(b"k", bytes(1_400_000))
         request = pb.WatchRequest(create_request=pb.WatchCreateRequest(key=b"x"))
-        for _ in range(8):
+        for _ in range(1000):
             await stream.send(request.SerializeToString())
         await client.call(DELETE_RANGE, key=b"nothing")
         stream.rpc.resume_reading()
-        assert await wait_for_stream_end(stream) == to_grpc_status(errors.RequestTooManyRequests)
-        assert await client.put(b"k") == 6
+        created = 0
+        while created < 1000:
+            created += pb.WatchResponse.FromString(await stream.recv() or b"").created
         await other_client.close()
 
 

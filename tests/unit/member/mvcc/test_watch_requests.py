@@ -7,9 +7,7 @@ from typing import Any
 
 import pytest
 
-from kvorum.common import errors
 from kvorum.common.types import Revision
-from kvorum.member.mvcc.watch.hub import WatchLimits
 from kvorum.pb import etcdserverpb as pb
 from tests.unit.member.mvcc.watch_harness import (
     CLUSTER_ID,
@@ -254,17 +252,3 @@ def test_close_removes_watchers_and_ignores_later_requests(harness: WatchHarness
     harness.put(b"a")
     harness.sync_until_idle()
     assert client.sink.sent == []
-
-
-def test_client_that_never_reads_gets_too_many_requests() -> None:
-    harness = WatchHarness(FakeWatchStore(), WatchLimits(control_backlog=5))
-    client = harness.new_client(capacity=1)
-    for _ in range(6):
-        client.watch(b"a")
-    with pytest.raises(errors.RequestTooManyRequests):
-        client.watch(b"a")
-    with pytest.raises(errors.RequestTooManyRequests):
-        client.cancel(0)
-    client.read()
-    client.watch(b"a")
-    assert client.read()[0].created

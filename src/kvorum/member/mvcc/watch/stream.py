@@ -56,7 +56,6 @@ class WatchStream:
         self._progress_pending = False
         self._failpoint_delay: failpoint.FailpointDelay | None = None
         self.sink = sink
-        self._unread_replies = 0  # the number of replies sent since the sink was last writable
         self.send = sink.send  # looked up once, which saves a method object per watch
         self.writable = sink.writable
         self._abort_sink = sink.abort
@@ -68,10 +67,7 @@ class WatchStream:
         self.closed = False
 
     def handle(self, request: pb.WatchRequest) -> None:
-        """Handle a request. As in etcd, unknown kinds of requests are ignored.
-
-        Raises errors.RequestTooManyRequests like `create`.
-        """
+        """Handle a request. As in etcd, unknown kinds of requests are ignored."""
         kind = request.WhichOneof("request_union")
         if kind == "create_request":
             self.create(request.create_request)
@@ -81,11 +77,7 @@ class WatchStream:
             self.request_progress()
 
     def create(self, request: pb.WatchCreateRequest) -> None:
-        """Create a watch, and reply that it was created or why it was refused.
-
-        Raises errors.RequestTooManyRequests if the client sends requests without ever reading the
-        replies. The call must then be ended.
-        """
+        """Create a watch, and reply that it was created or why it was refused."""
         # A request may arrive in the same iteration of the event loop in which the call has ended.
         if self.closed:
             return
@@ -140,8 +132,7 @@ class WatchStream:
     def cancel(self, id: WatchID) -> None:
         """End a watch, and notify the client.
 
-        As in etcd, there is no reply if the ID does not exist. Raises errors.RequestTooManyRequests
-        like `create`.
+        As in etcd, there is no reply if the ID does not exist.
         """
         watcher = self.watchers.pop(id, None)
         if watcher is not None:
@@ -166,7 +157,6 @@ class WatchStream:
 
     def on_writable(self) -> None:
         """Continue with everything that was waiting for the sink, which accepts messages again."""
-        self._unread_replies = 0
         if self._progress_pending:
             # `request_progress` sets this again if the sink is full by then.
             self._progress_pending = False
@@ -204,12 +194,7 @@ class WatchStream:
 
     def _send_reply(self, id_field: bytes, body: bytes) -> None:
         """Reply to a request, even if the sink is full, because the request has already been
-        completed."""
-        writable = self.writable(0)
-        self._unread_replies = 0 if writable else self._unread_replies + 1
-        # Replies are sent even if the sink is full, so their number must be limited.
-        if self._unread_replies > self._hub.limits.control_backlog:
-            raise errors.RequestTooManyRequests
+        completed. The call accepts only a few more requests until its client reads."""
         self.send(self._hub.encode_reply_header() + id_field + body)
 
 

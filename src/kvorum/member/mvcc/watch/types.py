@@ -139,11 +139,6 @@ class WatchLimits(NamedTuple):
     """
     closing_watchers: int = 256
     """How many watchers of a closed stream are removed in one step, which takes about 2 ms."""
-    control_backlog: int = 16384
-    """How many replies a stream can send while its sink is not writable. This is about 1 MiB.
-
-    If a client keeps sending requests without reading, its call is ended.
-    """
     progress_interval: float = 600.0
     """The time between two progress notifications of a watch without events, in seconds."""
     progress_per_tick: int = 1000
