@@ -37,6 +37,7 @@ COMPILED_MODULES = {
     "http2/server": (
         "call connection grpc_method http1 http_dispatcher http_messages http_stream"
         " inprocess_call input_scheduler memory_budget request_headers server server_context"
+        " upload_admission"
     ),
     "member/api/gateway": (
         "body_writer gateway incremental_decode incremental_encode jsonpb responses"

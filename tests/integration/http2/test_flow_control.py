@@ -138,18 +138,18 @@ def test_pending_call_does_not_retain_request_message(split_offset: int) -> None
 
 
 def test_paused_handler_withholds_window_updates() -> None:
-    limits = Limits(stream_window=100_000)
+    limits = Limits(request_window=100_000)
     driver = InMemoryHttp2Client(limits=limits)
     driver.send(driver.build_headers(1, STREAM_PATH))
     driver.calls[0].pause_reading()
-    window = limits.stream_window
+    window = limits.request_window
     message = encode_grpc_message(b"m" * 9_995)
     while window >= len(message):
         window -= len(message)
         lines = driver.send(driver.build_data(1, message))
         assert not [line for line in lines if line.startswith("WINDOW_UPDATE 1")]
     assert driver.events == []
-    assert driver.conn.recv_backlog == limits.stream_window
+    assert driver.conn.recv_backlog == limits.request_window
     driver.calls[0].resume_reading()
     assert driver.events == ["message of 9995"] * 10
     assert driver.flush() == ["WINDOW_UPDATE 1 +100000"]
@@ -181,7 +181,7 @@ def test_handler_can_pause_from_message_callback() -> None:
 def test_connection_window_is_replenished_immediately() -> None:
     """As in grpc-go, a stream whose handler has stopped reading must not starve the other
     streams."""
-    limits = Limits(connection_window=100_000, stream_window=90_000)
+    limits = Limits(connection_window=100_000, request_window=90_000)
     driver = InMemoryHttp2Client(limits=limits)
     driver.send(driver.build_headers(1, STREAM_PATH))
     driver.calls[0].pause_reading()
@@ -194,7 +194,7 @@ def test_connection_window_is_replenished_immediately() -> None:
 
 
 def test_stream_window_used_by_padding_is_replenished() -> None:
-    driver = InMemoryHttp2Client(limits=Limits(stream_window=1000))
+    driver = InMemoryHttp2Client(limits=Limits(request_window=1000))
     driver.send(driver.build_headers(1, STREAM_PATH))
     padded = bytes((200,)) + encode_grpc_message(b"") + bytes(200)
     for _ in range(20):

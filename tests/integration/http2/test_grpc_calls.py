@@ -31,7 +31,7 @@ NOW_PATH, HOLD_PATH, STREAM_PATH = "/t.S/Now", "/t.S/Hold", "/t.S/Stream"
 def test_connection_starts_with_settings_and_window_update() -> None:
     driver = InMemoryHttp2Client(handshake=False)
     assert driver.send(frames.PREFACE + frames.encode_settings({})) == [
-        "SETTINGS 0 MAX_FRAME_SIZE=16384 INITIAL_WINDOW_SIZE=1048576 MAX_HEADER_LIST_SIZE=65536",
+        "SETTINGS 0 MAX_FRAME_SIZE=16384 INITIAL_WINDOW_SIZE=65535 MAX_HEADER_LIST_SIZE=65536",
         f"WINDOW_UPDATE 0 +{16 * 1024 * 1024 - 65535}",
         "SETTINGS 0 ACK",
     ]
@@ -290,7 +290,7 @@ def test_header_cache_size_is_limited() -> None:
 
 
 def test_window_smaller_than_frame_disables_fast_path() -> None:
-    driver = InMemoryHttp2Client(limits=Limits(stream_window=10_000))
+    driver = InMemoryHttp2Client(limits=Limits(request_window=10_000))
     assert not driver.conn.fast_path_enabled
     assert driver.send(driver.build_request(1)) == expected_response(1, b"hello")
     assert driver.send(

@@ -20,6 +20,7 @@ from kvorum.http2.server.http_messages import (
     ResponseWriter,
     split_request_target,
 )
+from kvorum.http2.server.memory_budget import ConnectionMemoryAccount, MemoryBudget
 from tests.integration.http2.connection_driver import InMemoryHttp2Client, expected_response
 
 LIMITS = Limits()
@@ -37,7 +38,7 @@ class InMemoryHttp1Client:
     The handler responds with a summary of each request, but leaves requests for /keep pending.
     """
 
-    def __init__(self, limits: Limits = LIMITS) -> None:
+    def __init__(self, limits: Limits = LIMITS, budget: MemoryBudget | None = None) -> None:
         self.now = 100.0
         self.requests: list[HttpRequest] = []
         self.pending_writers: list[ResponseWriter] = []
@@ -51,6 +52,7 @@ class InMemoryHttp1Client:
             self.now,
             flush=self._on_push,
             remote=RemotePeerInfo("here:1"),
+            account=ConnectionMemoryAccount(budget or MemoryBudget()),
         )
 
     def _on_push(self) -> None:
@@ -684,14 +686,13 @@ def test_http_2_body_counts_as_backlog_until_response_starts() -> None:
     """Many requests can be queued at once, so their bodies must count against the receive
     backlog."""
     handler = EchoHttpHandler()
-    driver = InMemoryHttp2Client(http=handler, limits=Limits(max_receive_backlog=25_000))
+    driver = InMemoryHttp2Client(http=handler)
     for sid in (1, 3):
         driver.send(build_http_headers(driver, sid, "POST", "/keep", end=False))
-        lines = driver.send(driver.build_data(sid, b"x" * 16_000, end=True))
-    assert lines == ["HEADERS 3 END :status=413 content-length=0"]
-    assert driver.conn.recv_backlog == 16_000
+        driver.send(driver.build_data(sid, b"x" * 16_000, end=True))
+    assert driver.conn.recv_backlog == 32_000
     handler.pending_writers[0].write_headers(200, [], 0)
-    assert driver.conn.recv_backlog == 0
+    assert driver.conn.recv_backlog == 16_000
 
 
 def test_driver_uses_independent_hpack_decoder() -> None:

@@ -9,22 +9,24 @@ from unittest.mock import Mock
 
 import pytest
 
-from kvorum.common.errors import MemoryBudgetExhausted, StalledCallEnded
+from kvorum.common.errors import StalledCallEnded
 from kvorum.http2.core import frames
 from kvorum.http2.core.limits import Limits
 from kvorum.http2.server import canceled_request_memory, memory_trimmer
 from kvorum.http2.server.connection import ServerConnection
+from kvorum.http2.server.input_scheduler import UNLIMITED_MESSAGE_BYTES
 from kvorum.http2.server.memory_budget import (
     CONGESTION_CHARGED_BYTES,
     GUARANTEED_BYTES,
-    LONG_STALL_SECONDS,
-    MAX_PAUSE_SECONDS,
-    MIN_PROGRESS_BYTES,
-    STALL_SECONDS,
     ConnectionMemoryAccount,
     MemoryBudget,
 )
 from kvorum.http2.server.server import ServerSocketProtocol
+from kvorum.http2.server.upload_admission import (
+    LONG_STALL_SECONDS,
+    MIN_PROGRESS_BYTES,
+    STALL_SECONDS,
+)
 from tests.harness.async_runner import async_test, poll_until
 from tests.integration.http2.connection_driver import (
     InMemoryHttp2Client,
@@ -117,8 +119,7 @@ async def test_large_response_waits_until_stalled_connections_are_closed() -> No
     harness.budget.run_periodic_checks()
     await asyncio.sleep(0.01)
     assert (harness.closed, woken.is_set()) == ([], False)
-    harness.now = STALL_SECONDS
-    harness.budget.run_periodic_checks()
+    pass_time(harness, STALL_SECONDS)
     await woken.wait()
     assert harness.closed == ["stalled 0", "stalled 1", "stalled 2"]
 
@@ -239,7 +240,7 @@ def test_one_client_cannot_retain_entire_budget() -> None:
     assert harness.closed == ["greedy"]
 
 
-def test_only_large_requests_are_delayed_and_only_temporarily() -> None:
+def test_only_large_requests_are_delayed() -> None:
     harness = MemoryBudgetHarness()
     budget = harness.budget
     while budget.reserve(MIB):
@@ -247,9 +248,6 @@ def test_only_large_requests_are_delayed_and_only_temporarily() -> None:
     assert budget.requests == 32 * MIB
     assert budget.delays_large_requests
     assert budget.reserve(GUARANTEED_BYTES)
-    harness.now = MAX_PAUSE_SECONDS
-    budget.run_periodic_checks()
-    assert not budget.delays_large_requests
 
 
 def test_request_is_counted_after_decompression() -> None:
@@ -264,7 +262,12 @@ def test_request_is_counted_after_decompression() -> None:
     lines = other.send(headers + other.build_data(1, message[:-1], end=False))
     lines += other.send(other.build_data(1, message[-1:], end=True))
     assert (len(driver.calls), len(other.calls)) == (1, 0)
-    assert MemoryBudgetExhausted.message in "".join(lines)
+    assert (lines, other.conn.should_pause_reading) == ([], True)
+    driver.calls[0].reply(b"")
+    assert not other.conn.should_pause_reading
+    other.conn.set_message_size_limit(UNLIMITED_MESSAGE_BYTES)
+    other.send(b"")
+    assert len(other.calls) == 1
 
 
 @pytest.mark.parametrize("is_freed", [True, False])

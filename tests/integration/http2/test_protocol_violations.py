@@ -43,7 +43,6 @@ from kvorum.http2.core.stream_states import (
 from tests.integration.http2.connection_driver import (
     InMemoryHttp2Client,
     encode_grpc_message,
-    expected_error,
     expected_response,
 )
 
@@ -323,12 +322,12 @@ FLOW_CONTROL_CASES = [
         "more than the stream's window",
         lambda d: (
             d.build_headers(1, "/t.S/Stream")
-            + d.build_data(1, encode_grpc_message(b"x" * 60000)[:9000])
+            + d.build_data(1, encode_grpc_message(b"x" * 60000)[:4000])
             + d.build_data(1, b"x" * 16384)
         ),
         "FLOW_CONTROL_ERROR",
         1,
-        limits=Limits(stream_window=20000),
+        limits=Limits(request_window=20000),
     ),
 ]
 
@@ -656,22 +655,6 @@ def test_number_of_lingering_streams_is_limited() -> None:
     for sid in range(1, 2001, 2):
         driver.send(driver.build_headers(sid, "/t.S/Nope"))
     assert len(driver.conn._lingering) == LIMITS.max_lingering
-
-
-def test_total_size_of_incomplete_requests_is_limited() -> None:
-    limits = Limits(max_receive_backlog=100_000)
-    driver = InMemoryHttp2Client(limits=limits)
-    part = encode_grpc_message(b"x" * 50_000)[:16_000]
-    lines = []
-    for sid in range(1, 41, 2):
-        lines += driver.send(driver.build_headers(sid, "/t.S/Hold") + driver.build_data(sid, part))
-        assert driver.conn.recv_backlog <= limits.max_receive_backlog
-    failed = [line for line in lines if "too many request bytes are waiting" in line]
-    assert len(failed) == 20 - 6
-    assert failed[0] == expected_error(13, 8, "grpc: too many request bytes are waiting")
-    for sid in range(1, 13, 2):
-        driver.send(frames.encode_rst_stream(sid, 8))
-    assert driver.conn.recv_backlog == 0
 
 
 def test_other_connections_are_served_during_attack() -> None:

@@ -181,7 +181,7 @@ def test_message_size_limit_is_exact() -> None:
 def test_message_can_be_larger_than_stream_window() -> None:
     """The server must replenish the window while the message is still arriving, or the client could
     never finish sending it."""
-    driver = InMemoryHttp2Client(limits=Limits(stream_window=65535))
+    driver = InMemoryHttp2Client(limits=Limits(request_window=65535))
     message = b"x" * 200_000
     body = encode_grpc_message(message)
     lines = driver.send(driver.build_headers(1, HOLD_PATH))

@@ -59,10 +59,10 @@ class Limits:
     """How much a peer may send before its window is renewed, per stream and per connection. grpc-go
     increases its windows up to 16 MiB, based on measurements (bdpLimit)."""
 
-    max_receive_backlog: int = 67_108_864
-    """Maximum bytes of a connection's requests in memory (incomplete messages and paused streams).
-    The stream that exceeds this limit fails with RESOURCE_EXHAUSTED. This is enough for 32 requests
-    of maximum size."""
+    request_window: int = 65_535
+    """A server's ``stream_window``. A larger request must reserve its memory before the client may
+    send the rest (see ``upload_admission``). This is the protocol's default, which clients may use
+    anyway until they have received the server's settings."""
 
     time_slice_seconds: float = 0.002
     """Maximum time that a connection may use in one event loop iteration while others wait. The
@@ -154,7 +154,7 @@ class Limits:
             raise ValueError(
                 f"max_frame_size {self.max_frame_size} is out of range (RFC 9113 section 6.5.2)"
             )
-        for name in ("stream_window", "connection_window"):
+        for name in ("stream_window", "request_window", "connection_window"):
             value = getattr(self, name)
             if not 0 < value <= MAX_WINDOW:
                 raise ValueError(f"{name} {value} is out of range (RFC 9113 section 6.9.1)")

@@ -95,7 +95,7 @@ class Stream:
 
     @property
     def unread_bytes(self) -> int:
-        """The bytes of a request that a server holds until the client sends the rest."""
+        """The bytes of a request that a server holds, if it is waiting for the client."""
         return 0
 
     def evict(self) -> None:

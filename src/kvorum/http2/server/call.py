@@ -4,6 +4,7 @@ stream."""
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from struct import Struct
 from typing import TYPE_CHECKING, Any, Final
 
@@ -24,6 +25,7 @@ from kvorum.http2.core.stream import Stream
 from kvorum.http2.server.grpc_method import GrpcMethod
 from kvorum.http2.server.memory_budget import GUARANTEED_BYTES, ConnectionMemoryAccount
 from kvorum.http2.server.request_headers import RequestHeaders, encode_trailers_only
+from kvorum.http2.server.upload_admission import Upload
 
 if TYPE_CHECKING:
     from kvorum.http2.server.connection import ServerConnection
@@ -108,6 +110,9 @@ class ServerCall(Stream):
     `InstrumentedServerCall`.
     """
 
+    # Set while a message that is larger than the window is being received.
+    _upload: Upload | None = None
+
     def __init__(
         self, conn: ServerConnection, sid: int, request_headers: RequestHeaders, method: GrpcMethod
     ) -> None:
@@ -121,7 +126,7 @@ class ServerCall(Stream):
         self.remaining_length = request_headers.content_length
         self.awaits_message = True
         self.retained = 0
-        self.recv_window = conn.limits.stream_window
+        self.recv_window = conn.limits.request_window
         self.window_delta = 0
         self.backlog = 0
         self._queue = None
@@ -498,6 +503,7 @@ class ServerCall(Stream):
 
     def _take_request(self) -> bytes | None:
         """Remove and return the message of a unary call that has not run yet."""
+        self._close_upload()
         request, self._request = self._request, None
         if request is not None:
             self._server.recv_backlog -= len(request)
@@ -566,9 +572,18 @@ class ServerCall(Stream):
             )
         decoder.feed(data)
         conn.recv_backlog += len(data)
+        if self._upload is not None:
+            self._upload.on_data(len(data))
         self.deliver_messages()
-        if conn.recv_backlog > conn.limits.max_receive_backlog and self._decoder is not None:
-            self.reject_request(Code.RESOURCE_EXHAUSTED, "grpc: too many request bytes are waiting")
+        # Admitted uploads continue, because they free memory by finishing.
+        if (
+            self._decoder is not None
+            and conn.has_too_many_incomplete_requests()
+            and decoder.buffered_bytes
+            and not (self._upload is not None and self._upload.is_admitted)
+        ):
+            self.account.budget.refused += 1
+            self.reject_request(MemoryBudgetExhausted.code, MemoryBudgetExhausted.message)
 
     def reject_request(self, code: int, message: str) -> None:
         """End a call whose request cannot be accepted. The client receives the status, and the
@@ -584,6 +599,8 @@ class ServerCall(Stream):
         try:
             while decoder is not None and not self._paused:
                 if not self._can_run_next_message(decoder):
+                    if self._upload is not None:
+                        self._upload.on_complete()
                     self._server.postpone_large_message()
                     self._server.deliver_later(self)
                     break
@@ -606,21 +623,45 @@ class ServerCall(Stream):
 
     @property
     def unread_bytes(self) -> int:
-        return 0 if self._paused else self._buffered_bytes()
+        is_queued = self._upload is not None and self._upload.is_excused
+        return 0 if self._paused or is_queued else self._buffered_bytes()
 
     def _buffered_bytes(self) -> int:
         decoder, request = self._decoder, self._request
         return (0 if decoder is None else decoder.buffered_bytes) + len(request or b"")
 
     def _renew_request_window(self) -> None:
-        """Let the client send more, unless the handler is busy or the client has many responses to
-        read. Otherwise, it could request any number of responses without reading one."""
-        if self._decoder is not None and not self._paused and not self._is_backlog_full():
-            self.renew_window(self._server.limits.stream_window)
+        """Let the client fill its window again, or send a whole upload. It has to wait while the
+        handler is busy, or while it has many responses to read. Otherwise, it could request any
+        number of responses without reading one."""
+        decoder, upload = self._decoder, self._upload
+        if decoder is None or self.peer_done:
+            return
+        window = self._server.limits.request_window
+        if upload is not None:
+            if upload.is_admitted:
+                self.renew_window(upload.size + window - self._buffered_bytes())
+        elif not self._paused and not self._is_backlog_full():
+            # A length prefix alone reserves nothing, because it costs a client only five bytes.
+            if decoder.memory_bytes > window and decoder.buffered_bytes >= window // 4:
+                self._upload = Upload(
+                    self.account.uploads,
+                    decoder.memory_bytes,
+                    self._renew_request_window,
+                    partial(self._server.evict_stream, self),
+                )
+                self._upload.start()
+            else:
+                self.renew_window(window - self._buffered_bytes())
+
+    def _close_upload(self) -> None:
+        if self._upload is not None:
+            upload, self._upload = self._upload, None
+            upload.close()
 
     def _can_run_next_message(self, decoder: GrpcMessageDecoder) -> bool:
         """Whether the next message is small enough to run now."""
-        max_bytes = self._server.message_size_limit
+        max_bytes = self._server.get_runnable_size()
         # A client can send the end of a stream long after its message.
         if self._request is not None and len(self._request) > max_bytes:
             return False
@@ -628,6 +669,7 @@ class ServerCall(Stream):
 
     def _handle_message(self, message: bytes) -> None:
         if self.method.streaming:
+            self._close_upload()
             if self.on_message is not None:
                 self._run_callback(self.on_message, message)
         elif self._request is not None:

@@ -142,7 +142,7 @@ class ServerConnection(BaseHttp2Connection):
         limits = self.limits
         values = {
             SettingsParameter.MAX_FRAME_SIZE: limits.max_frame_size,
-            SettingsParameter.INITIAL_WINDOW_SIZE: limits.stream_window,
+            SettingsParameter.INITIAL_WINDOW_SIZE: limits.request_window,
             SettingsParameter.MAX_HEADER_LIST_SIZE: limits.max_header_list,
         }
         # If there is no limit, the setting is omitted, as in grpc-go.
@@ -244,9 +244,15 @@ class ServerConnection(BaseHttp2Connection):
         self.message_size_limit = max_bytes
         self.postponed_bytes = 0
 
+    def get_runnable_size(self) -> int:
+        """Return the size of the largest message that may run now, after decompression."""
+        if self.account.budget.delays_large_requests:
+            return min(self.message_size_limit, self.limits.max_frame_size)
+        return self.message_size_limit
+
     def postpone_large_message(self) -> None:
-        """Stop processing input, because the next message is larger than ``message_size_limit``."""
-        self.postponed_bytes = self.message_size_limit + 1
+        """Stop processing input, because the next message is larger than ``get_runnable_size``."""
+        self.postponed_bytes = self.get_runnable_size() + 1
         self._yield_at = 0.0
         self.has_pending_input = not self.closed
 
@@ -258,7 +264,7 @@ class ServerConnection(BaseHttp2Connection):
         if self.inflight_bytes > limits.congested_inflight_bytes and budget.is_congested:
             return True
         return (
-            self.recv_backlog > limits.max_frame_size or self.account.canceled > GUARANTEED_BYTES
+            self.postponed_bytes > limits.max_frame_size or self.account.canceled > GUARANTEED_BYTES
         ) and budget.delays_large_requests
 
     def report_memory(self, unsent: int, transferred: int) -> None:
@@ -269,6 +275,12 @@ class ServerConnection(BaseHttp2Connection):
         buffers = self.recv_backlog * 5 // 4 + len(self._partial) + self.backlog_memory + unsent
         streams = max(0, len(self.streams) - self.inflight_calls) * STREAM_MEMORY_BYTES
         self.account.report_usage(buffers, streams, transferred)
+
+    def has_too_many_incomplete_requests(self) -> bool:
+        """Whether the budget is about to close connections, and this one is a major cause. Even a
+        request that waits for its turn holds one window."""
+        budget = self.account.budget
+        return self.recv_backlog > budget.limit // 8 and budget.used > budget.soft_limit
 
     def on_backlog_grown(self) -> None:
         self.report_memory(self._unsent, 0)
@@ -521,7 +533,7 @@ class ServerConnection(BaseHttp2Connection):
     def on_first_settings(self) -> None:
         self.schedule_timeout_check(self.now)  # so that ``check_timeouts`` starts the keepalive
         # The fast path does not check the stream window, so any frame must fit into a new one.
-        self.fast_path_enabled = self.limits.stream_window >= self.limits.max_frame_size
+        self.fast_path_enabled = self.limits.request_window >= self.limits.max_frame_size
 
     def on_ping(self, payload: bytes) -> None:
         if payload == BDP_PING and not self._has_bdp_ping:

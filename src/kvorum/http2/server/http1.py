@@ -34,6 +34,7 @@ from kvorum.http2.server.http_messages import (
 )
 from kvorum.http2.server.memory_budget import ConnectionMemoryAccount, MemoryBudget
 from kvorum.http2.server.server_context import frozen_clock
+from kvorum.http2.server.upload_admission import Upload
 
 _NEVER: Final = float("inf")
 _PARSE_CHUNK_BYTES: Final = 8 * KIB
@@ -170,8 +171,14 @@ class Http1Connection:
             )
             self._parse(chunk)
             self._run_waiting_requests()
-            if (self.should_pause_reading and self._in_headers) or self._clock() >= yield_at:
+            is_blocked = self._is_upload_waiting or (self._in_headers and self.should_pause_reading)
+            if is_blocked or self._clock() >= yield_at:
                 break
+
+    @property
+    def _is_upload_waiting(self) -> bool:
+        upload = None if self._incoming is None else self._incoming.upload
+        return upload is not None and not upload.is_admitted
 
     @property
     def has_pending_input(self) -> bool:
@@ -344,8 +351,9 @@ class Http1Connection:
     def report_memory(self, unsent: int, transferred: int) -> None:
         """See ``ServerConnection.report_memory``."""
         # Count the body twice, because joining its chunks cannot reuse their memory.
+        copies = 1 if self._is_upload_waiting else 2
         self.account.report_usage(
-            2 * self.recv_backlog + self._header_bytes + unsent, 0, transferred
+            copies * self.recv_backlog + self._header_bytes + unsent, 0, transferred
         )
 
     @property
@@ -355,7 +363,8 @@ class Http1Connection:
         limits = self.limits
         body_stream = self._body_stream
         return (
-            len(self._waiting) > limits.max_pipelined
+            self._is_upload_waiting
+            or len(self._waiting) > limits.max_pipelined
             or self._waiting_size > limits.max_http_body
             or (body_stream is not None and body_stream.unread_bytes > limits.stream_window)
         )
@@ -366,9 +375,10 @@ class Http1Connection:
         limits = self.limits
         body_stream = self._body_stream
         # While a response is in progress, the client does not have to send anything. Nor is it to
-        # blame for a body that the handler has not read yet.
-        if self._writer is not None and (
-            body_stream is None or body_stream.unread_bytes or self._upgraded
+        # blame for a body that the handler has not read yet, or that waits for its turn.
+        if self._is_upload_waiting or (
+            self._writer is not None
+            and (body_stream is None or body_stream.unread_bytes or self._upgraded)
         ):
             self._progress_at = now
             self.next_check = now + limits.header_timeout
@@ -507,9 +517,17 @@ class Http1Connection:
             self._body_stream.feed(body)
             return
         self._body.add(body)
-        if self._body.size > self.limits.max_http_body:
-            assert self._incoming is not None, "a body follows headers"
-            self._reject_oversized_body(self._incoming, self._body.size)
+        request, limits = self._incoming, self.limits
+        assert request is not None, "a body follows headers"
+        if self._body.size > limits.max_http_body:
+            self._reject_oversized_body(request, self._body.size)
+        elif request.upload is not None:
+            request.upload.on_data(len(body))
+        elif self._body.size > limits.request_window:
+            size = int(request.header("content-length", "0")) or limits.max_http_body
+            account = self.account
+            request.upload = Upload(account.uploads, size, self._request_flush, account.evict)
+            request.upload.start()
 
     def _reject_oversized_body(self, request: HttpRequest, size: int) -> None:
         """Respond to a request whose body is too large, and ignore everything after it."""
@@ -535,6 +553,8 @@ class Http1Connection:
         if keep_alive and self._raw_headers:
             self._cache_headers(request)
         request.body = self._body.take()
+        if request.upload is not None:
+            request.upload.on_complete()
         self._waiting_size += len(request.body)
         self._waiting.append((request, keep_alive))
 

@@ -9,6 +9,7 @@ from typing import Final, NamedTuple, Protocol
 
 from kvorum.common.types import Certificate
 from kvorum.http2.server.memory_budget import ConnectionMemoryAccount
+from kvorum.http2.server.upload_admission import Upload
 
 Headers = list[tuple[str, str]]
 
@@ -141,6 +142,8 @@ class HttpRequest:
     account: ConnectionMemoryAccount | None = None
     """The memory of the request's connection. It is set until the response has ended."""
     buffered: int = 0
+    upload: Upload | None = None
+    """The reservation for a large HTTP/1.1 body."""
 
     def add_buffered_bytes(self, size: int) -> None:
         """Count ``size`` bytes that the handler keeps until its response has ended."""
@@ -152,7 +155,9 @@ class HttpRequest:
         """Called by the connection when the response has ended."""
         if self.buffered:
             self.add_buffered_bytes(-self.buffered)
-        self.account = self.on_half_close = None
+        if self.upload is not None:
+            self.upload.close()
+        self.account = self.on_half_close = self.upload = None
 
     def mark_half_closed(self) -> None:
         self.half_closed = True

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from typing import TYPE_CHECKING
 
 from kvorum.http2.core.frames import (
@@ -23,6 +24,7 @@ from kvorum.http2.server.http_messages import (
     split_request_target,
 )
 from kvorum.http2.server.request_headers import RequestHeaders
+from kvorum.http2.server.upload_admission import Upload
 
 if TYPE_CHECKING:
     from kvorum.http2.server.connection import ServerConnection
@@ -35,10 +37,12 @@ class HttpRequestStream(Stream):
     def __init__(self, conn: ServerConnection, sid: int, request_headers: RequestHeaders) -> None:
         super().__init__(conn, sid)
         self._server = conn
+        self.recv_window = conn.limits.request_window
         self.remaining_length = request_headers.content_length
         self._headers = request_headers
         self._body = RequestBodyBuffer()
         self._size = 0
+        self._upload: Upload | None = None
         self._done = False
         self._running_request: HttpRequest | None = None
         self._omit_body = request_headers.get(b":method") == b"HEAD"
@@ -51,31 +55,53 @@ class HttpRequestStream(Stream):
         self._server.http_received += len(data)
         if self._done:
             return
-        self.renew_window(self.conn.limits.stream_window)
+        limits = self._server.limits
         if self._is_too_large:
+            self.renew_window(limits.request_window)
             return
         self._body.add(data)
         self._size += len(data)
         self._server.recv_backlog += len(data)
-        limits = self._server.limits
+        if self._upload is not None:
+            self._upload.on_data(len(data))
         if self._size > limits.max_http_body:
             request = self._build_request(b"")
             request.oversized_body_bytes = max(self.remaining_length or 0, self._size)
             self._is_too_large = True
             self._drop_body()
             self._server.run_http(self, request)
-        elif self._server.recv_backlog > limits.max_receive_backlog:
-            self.write_headers(413, [], 0)
         elif end:
+            if self._upload is not None:
+                self._upload.on_complete()
             # The body stays counted until the response starts, because many complete requests may
             # wait with their bodies.
             self._server.run_http(self, self._build_request(self._body.take()))
+        else:
+            self._renew_request_window()
+
+    def _renew_request_window(self) -> None:
+        limits, upload = self._server.limits, self._upload
+        if upload is None and self._size >= limits.request_window:
+            size = self._headers.content_length or limits.max_http_body
+            self._upload = Upload(
+                self._server.account.uploads,
+                min(size, limits.max_http_body),
+                self._renew_request_window,
+                partial(self._server.evict_stream, self),
+            )
+            self._upload.start()
+        else:
+            reserved = upload.size if upload is not None and upload.is_admitted else 0
+            self.renew_window(reserved + limits.request_window - self._size)
 
     @property
     def unread_bytes(self) -> int:
-        return self._body.size
+        return 0 if self._upload is not None and self._upload.is_excused else self._body.size
 
     def _drop_body(self) -> None:
+        if self._upload is not None:
+            self._upload.close()
+            self._upload = None
         self._server.recv_backlog -= self._size
         self._body.clear()
         self._size = 0

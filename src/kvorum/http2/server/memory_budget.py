@@ -4,7 +4,8 @@ Each connection has an `ConnectionMemoryAccount`. Memory is of three kinds, whic
 free it:
 
 - *Requests* that are being executed. The server frees them by itself, so new ones wait in their
-  sockets (`MemoryBudget.is_congested`), and are refused only if that is not enough.
+  sockets (`MemoryBudget.is_congested`), and are refused only if that is not enough. Large ones
+  wait before they are received (`upload_admission`).
 - *Retained* memory, which a client keeps for as long as it likes: open streams, watches, calls that
   wait for a lock. More of it is refused, unless another client has far more.
 - *Buffered* bytes: incomplete requests and unsent responses. Large responses wait until memory is
@@ -30,24 +31,22 @@ from time import monotonic
 from typing import Final
 
 from kvorum.http2.server.canceled_request_memory import CanceledRequestMemoryTracker
+from kvorum.http2.server.upload_admission import (
+    LONG_STALL_SECONDS,
+    MIN_PROGRESS_BYTES,
+    STALL_SECONDS,
+    ConnectionUploads,
+    UploadQueue,
+)
 
 UNLIMITED_BYTES: Final = 1 << 50
 GUARANTEED_BYTES: Final = 64 << 10
 """Bytes that a connection may retain, and also buffer, even if the budget is used up."""
-STALL_SECONDS: Final = 3.0
-MIN_PROGRESS_BYTES: Final = 256 << 10
-"""A connection with more than `GUARANTEED_BYTES` bytes in its buffers has stalled if it has not
-transferred this many bytes in `STALL_SECONDS`."""
-LONG_STALL_SECONDS: Final = 30.0
-"""Replaces `STALL_SECONDS` if the server may be the cause, because it is not reading the socket. It
-is not infinite, because a client can bring that about."""
 CONGESTION_CALLS: Final = 2048
 """With more running calls than this, the budget is congested however small they are, because a new
 call may have to wait for all of them."""
 CONGESTION_CHARGED_BYTES: Final = 32 << 20
 """The same for the extra work of running calls, in the bytes of `Call.charge`: about 100 ms."""
-MAX_PAUSE_SECONDS: Final = 2.0
-"""Large requests stop waiting if the budget has been congested for this long without a break."""
 _WAKE_BYTES: Final = 16 << 10
 """Waiters are checked again when this many bytes have been freed, and every second."""
 _MAX_WAKEUPS_PER_ITERATION: Final = 256
@@ -97,8 +96,10 @@ class MemoryBudget:
         self._freed = self._canceled.freed
         self._is_wakeup_scheduled = False
         self._peak_since_wake = 0
-        self._uncongested_at = clock()
-        self._is_stuck = False
+        self.uploads = UploadQueue(self)
+        self.lagged_at = -LONG_STALL_SECONDS
+        """When the event loop was last seen to be so slow that no client could make progress."""
+        self._checked_at = clock()
         # An upper bound for what one connection retains, so that most refusals need no search.
         self.max_retained = 0
 
@@ -118,20 +119,22 @@ class MemoryBudget:
 
     # Requests
 
-    def _request_limit(self) -> int:
+    def request_limit(self) -> int:
+        """Return how many bytes the running requests may use."""
         return max(self.limit // 8, min(self.limit // 2, self.soft_limit - self.retained))
 
     @property
     def is_congested(self) -> bool:
         """Whether clients with many running requests should wait."""
-        return self.charged > CONGESTION_CHARGED_BYTES or self._has_many_requests()
-
-    def _has_many_requests(self) -> bool:
-        return self.calls > CONGESTION_CALLS or self.requests > self._request_limit() // 2
+        return (
+            self.charged > CONGESTION_CHARGED_BYTES
+            or self.calls > CONGESTION_CALLS
+            or self.delays_large_requests
+        )
 
     @property
     def delays_large_requests(self) -> bool:
-        return not self._is_stuck and self.requests > self._request_limit() // 2
+        return self.requests > self.request_limit() // 2
 
     def reserve(self, size: int) -> bool:
         """Add to ``requests``, or return False if the size does not fit. The caller subtracts the
@@ -140,7 +143,7 @@ class MemoryBudget:
         # The first condition lets a typical request skip the other checks.
         if total > GUARANTEED_BYTES and self.requests > GUARANTEED_BYTES:
             headroom = self.limit // 8 if size <= GUARANTEED_BYTES else 0
-            if total > self._request_limit() + headroom:
+            if total > self.request_limit() + headroom:
                 self.refused += 1
                 return False
         self.requests = total
@@ -196,10 +199,11 @@ class MemoryBudget:
     def run_periodic_checks(self) -> None:
         """End stalled streams and connections if others are waiting for their memory."""
         now = self.clock()
+        if now - self._checked_at > STALL_SECONDS / 2:
+            self.lagged_at = now
+        self._checked_at = now
         self._canceled.release_expired(now)
-        if not self._has_many_requests():
-            self._uncongested_at = now
-        self._is_stuck = now - self._uncongested_at >= MAX_PAUSE_SECONDS
+        self.uploads.evict_stalled(now)
         if self.used > self.limit // 4:
             self._evict_stalled(now)
         self.on_usage_changed()
@@ -273,8 +277,6 @@ class MemoryBudget:
         self._is_wakeup_scheduled = False
         self._peak_since_wake = self.used
         ready: list[Callback] = []
-        if not self._has_many_requests():
-            self._uncongested_at, self._is_stuck = self.clock(), False
         while (
             self._paused
             and len(ready) < _MAX_WAKEUPS_PER_ITERATION
@@ -320,6 +322,7 @@ class ConnectionMemoryAccount:
         self._progress_at = 0.0
         self._transferred = 0
         self._waiting: OrderedDict[Callback, int] = OrderedDict()
+        self.uploads = ConnectionUploads(budget.uploads, self)
         budget.accounts.add(self)
 
     def close(self) -> None:
@@ -334,6 +337,7 @@ class ConnectionMemoryAccount:
         self.disconnect, self.find_stalled = _noop, lambda now: []
         budget.waiting.pop(self, None)
         budget.accounts.discard(self)
+        self.uploads.close()
 
     def evict(self) -> None:
         """Close the connection to free its memory."""
@@ -342,6 +346,10 @@ class ConnectionMemoryAccount:
             self.close()
             disconnect()
             self.budget.on_evicted()
+
+    @property
+    def is_closed(self) -> bool:
+        return self._is_closed
 
     def report_usage(self, in_buffers: int, in_streams: int, transferred: int = 0) -> None:
         """Record the bytes that the connection now has in its buffers and for its open streams, and
@@ -366,7 +374,7 @@ class ConnectionMemoryAccount:
 
     def has_waited_too_long(self, since: float, now: float) -> bool:
         """Whether the client is to blame for a lack of progress since this time."""
-        is_held_back = now - self.held_back_at < STALL_SECONDS
+        is_held_back = now - max(self.held_back_at, self.budget.lagged_at) < STALL_SECONDS
         return now - since >= (LONG_STALL_SECONDS if is_held_back else STALL_SECONDS)
 
     def _find_stalled_connection(self, now: float) -> list[Callback]:

@@ -19,13 +19,9 @@ def get_max_json_bytes(config: ServerConfig) -> int:
 
 def build_connection_limits(config: ServerConfig) -> Limits:
     """Return the limits for client listeners."""
-    max_body = get_max_json_bytes(config)
-    defaults = Limits()
     return Limits(
         max_receive_message=config.max_message_bytes,
-        max_http_body=max_body,
-        # At least one request of maximum size must fit, whatever the flag's value.
-        max_receive_backlog=max(defaults.max_receive_backlog, max_body),
+        max_http_body=get_max_json_bytes(config),
         max_concurrent_streams=config.max_concurrent_streams,
         keepalive_interval=config.grpc_keepalive_interval,
         keepalive_timeout=config.grpc_keepalive_timeout,

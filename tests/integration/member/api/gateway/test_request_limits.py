@@ -124,5 +124,5 @@ def test_derived_limits_fit_maximum_size_request(tmp_path: Path, max_bytes: int)
     config = make_member_config(tmp_path, max_request_bytes=max_bytes)
     limits, message = build_connection_limits(config), config.max_message_bytes
     assert limits.max_receive_message == message
-    assert min(limits.max_receive_backlog, limits.max_http_body) > message * 4 // 3
+    assert limits.max_http_body > message * 4 // 3
     assert config.memory_budget >= 4 * limits.max_http_body

@@ -1,0 +1,242 @@
+"""Tests for how large requests wait for memory before they are received."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from kvorum.common.errors import MemoryBudgetExhausted, StalledCallEnded
+from kvorum.http2.core import frames
+from kvorum.http2.server.memory_budget import MemoryBudget
+from kvorum.http2.server.upload_admission import LONG_STALL_SECONDS, STALL_SECONDS
+from tests.harness.async_grpc_client import GrpcChannel
+from tests.harness.async_runner import async_test
+from tests.integration.http2.connection_driver import InMemoryHttp2Client, encode_grpc_message
+from tests.integration.http2.sample_server import run_sample_server
+from tests.integration.http2.test_http_requests import (
+    EchoHttpHandler,
+    InMemoryHttp1Client,
+    build_http_headers,
+)
+from tests.integration.http2.test_memory_budget import MIB, MemoryBudgetHarness, pass_time
+
+FRAME_BYTES = frames.DEFAULT_FRAME_SIZE
+MESSAGE = encode_grpc_message(bytes(MIB - 5))
+"""With the harness's budget, eight of these are admitted at a time, and two per connection."""
+
+
+class Uploader:
+    """A client that interleaves its requests frame by frame, and obeys the streams' windows."""
+
+    def __init__(self, budget: MemoryBudget, count: int = 1, path: str = "/t.S/Hold") -> None:
+        self.http = EchoHttpHandler()
+        self.driver = driver = InMemoryHttp2Client(budget=budget, http=self.http)
+        self.sent = dict.fromkeys(range(1, 2 * count, 2), 0)
+        self.granted = dict.fromkeys(self.sent, frames.DEFAULT_WINDOW)
+        self.errors: list[str] = []
+        for sid in self.sent:
+            driver.send(
+                build_http_headers(driver, sid, "POST", path, end=False)
+                if path == "/keep"
+                else driver.build_headers(sid, path)
+            )
+
+    def send_frames(self, max_offset: int = MIB) -> bool:
+        """Send one frame of each request, up to this offset. Return whether any could be sent."""
+        has_sent = False
+        for sid, offset in self.sent.items():
+            self.read()
+            end = min(offset + FRAME_BYTES, self.granted[sid], max_offset)
+            if end > offset:
+                data = self.driver.build_data(sid, MESSAGE[offset:end], end=end == MIB)
+                self.driver.conn.receive(data, self.driver.now)
+                self.driver.conn.report_memory(0, end - offset)
+                self.sent[sid], has_sent = end, True
+        self.read()
+        return has_sent
+
+    def send_all(self, max_offset: int = MIB) -> Uploader:
+        while self.send_frames(max_offset):
+            pass
+        return self
+
+    def read(self) -> None:
+        for call in self.driver.calls:
+            call.reply(b"")
+        for frame in self.driver.read_frames():
+            if frame.kind == frames.WINDOW_UPDATE and frame.sid:
+                self.granted[frame.sid] += int.from_bytes(frame.payload, "big")
+            elif error := dict(frame.fields).get("grpc-message"):
+                self.errors.append(error)
+                self.granted[frame.sid] = 0
+
+    @property
+    def admitted(self) -> int:
+        self.read()
+        return sum(granted >= MIB for granted in self.granted.values())
+
+
+def fill_with_stalled_uploads(budget: MemoryBudget, connections: int = 4) -> list[Uploader]:
+    return [Uploader(budget, 2).send_all(FRAME_BYTES) for _ in range(connections)]
+
+
+@pytest.mark.parametrize(("connections", "calls"), [(1, 100), (100, 1)])
+@pytest.mark.slow
+@async_test
+async def test_large_requests_that_exceed_the_budget_all_succeed(
+    connections: int, calls: int
+) -> None:
+    async with run_sample_server() as sample:
+        budget = sample.server.budget = MemoryBudget(64 * MIB)
+        sample.methods["/t.S/Hold"].handler = lambda call, _: sample.server.loop.call_later(
+            0.05, call.reply, b"done"
+        )
+        channels = [GrpcChannel("127.0.0.1", sample.port) for _ in range(connections)]
+        replies = await asyncio.gather(
+            *(channel.unary("/t.S/Hold", MESSAGE) for channel in channels for _ in range(calls))
+        )
+        assert set(replies) == {b"done"}
+        assert (budget.refused, budget.evicted, budget.uploads.reserved) == (0, 0, 0)
+        for channel in channels:
+            await channel.close()
+
+
+def test_length_prefix_reserves_nothing() -> None:
+    budget = MemoryBudgetHarness().budget
+    Uploader(budget, 100).send_all(5)
+    assert budget.uploads.reserved == 0
+
+
+def test_one_stalled_connection_does_not_delay_others() -> None:
+    harness = MemoryBudgetHarness()
+    stalled = Uploader(harness.budget, 100).send_all(FRAME_BYTES)
+    assert stalled.admitted == 2
+    assert len(Uploader(harness.budget, 3).send_all().driver.calls) == 3
+
+
+def test_uploads_may_stall_while_nobody_waits() -> None:
+    harness = MemoryBudgetHarness()
+    uploaders = fill_with_stalled_uploads(harness.budget)
+    pass_time(harness, 100)
+    assert [len(uploader.send_all().driver.calls) for uploader in uploaders] == [2] * 4
+
+
+def test_new_client_does_not_wait_for_every_stalled_connection() -> None:
+    harness = MemoryBudgetHarness()
+    stalled = fill_with_stalled_uploads(harness.budget, connections=50)
+    harness.now = 1.0
+    honest = Uploader(harness.budget).send_all()
+    pass_time(harness, STALL_SECONDS - 2)
+    assert not honest.admitted
+    pass_time(harness, 0)
+    assert len(honest.send_all().driver.calls) == 1
+    assert stalled[0].send_all().errors == [StalledCallEnded.message] * 2
+    assert not stalled[0].driver.conn.closed
+
+
+def test_slow_uploads_continue_while_others_wait() -> None:
+    harness = MemoryBudgetHarness()
+    uploaders = [Uploader(harness.budget, 2) for _ in range(5)]
+    for _ in range(50):
+        for uploader in uploaders * 3:  # 96 KiB per second each
+            uploader.send_frames()
+        pass_time(harness, 0)
+    assert [len(uploader.driver.calls) for uploader in uploaders] == [2] * 5
+
+
+def test_clients_are_not_blamed_for_a_pause_of_the_server() -> None:
+    harness = MemoryBudgetHarness()
+    fill_with_stalled_uploads(harness.budget, connections=5)
+    harness.now = 10.0
+    pass_time(harness, 1)
+    assert harness.budget.evicted == 0
+
+
+def test_abandoned_uploads_do_not_block_their_own_connection_forever() -> None:
+    harness = MemoryBudgetHarness()
+    uploader = Uploader(harness.budget, 3).send_all(FRAME_BYTES)
+    pass_time(harness, LONG_STALL_SECONDS)
+    assert len(uploader.send_all().driver.calls) == 2
+    assert uploader.errors == [StalledCallEnded.message]
+
+
+@pytest.mark.parametrize("end", ["reset", "disconnect"])
+def test_ended_uploads_make_room(end: str) -> None:
+    budget = MemoryBudgetHarness().budget
+    first = fill_with_stalled_uploads(budget)[0].driver
+    waiting = Uploader(budget).send_all()
+    assert not waiting.admitted
+    if end == "reset":
+        first.send(frames.encode_rst_stream(1, 8))
+    else:
+        first.conn.account.close()
+    assert waiting.admitted
+
+
+def test_stream_reserves_each_large_message_only_until_it_is_delivered() -> None:
+    budget = MemoryBudgetHarness().budget
+    driver = InMemoryHttp2Client(budget=budget)
+    driver.send(driver.build_headers(1, "/t.S/Stream"))
+    data = MESSAGE * 2
+    for offset in range(0, len(data), 10_000):
+        driver.send(driver.build_data(1, data[offset : offset + 10_000]))
+    assert driver.events == [f"message of {MIB - 5}"] * 2
+    assert budget.uploads.reserved == 0
+    assert driver.calls[0].recv_window <= driver.limits.request_window
+
+
+def test_requests_whose_first_windows_do_not_fit_fail_without_their_connection() -> None:
+    harness = MemoryBudgetHarness()
+    budget = harness.budget
+    uploader = Uploader(budget, 1000).send_all(frames.DEFAULT_WINDOW)
+    assert set(uploader.errors) == {MemoryBudgetExhausted.message}
+    assert len(uploader.errors) < 400
+    assert (budget.evicted, uploader.admitted) == (0, 2)
+
+
+def test_http_2_body_waits_for_its_turn() -> None:
+    harness = MemoryBudgetHarness()
+    fill_with_stalled_uploads(harness.budget)
+    uploader = Uploader(harness.budget, path="/keep").send_all()
+    assert uploader.sent == {1: frames.DEFAULT_WINDOW}
+    pass_time(harness, STALL_SECONDS)
+    assert [request.body for request in uploader.send_all().http.requests] == [MESSAGE]
+    uploader.http.pending_writers[0].write_headers(200, [], 0)
+    assert harness.budget.uploads.reserved == 0
+
+
+def test_http_1_body_waits_for_its_turn() -> None:
+    harness = MemoryBudgetHarness()
+    stalled = fill_with_stalled_uploads(harness.budget)
+    driver = InMemoryHttp1Client(budget=harness.budget)
+    driver.send(b"POST /a HTTP/1.1\r\nHost: x\r\nContent-Length: %d\r\n\r\n" % MIB + MESSAGE)
+    assert driver.conn.should_pause_reading
+    assert driver.advance_clock(1000) == ""
+    stalled[0].driver.conn.account.close()
+    assert not driver.conn.should_pause_reading
+    assert driver.send(b"").endswith(f"POST /a? {MIB}")
+    assert harness.budget.uploads.reserved == 6 * MIB
+
+
+def test_complete_request_that_waits_long_loses_only_its_reservation() -> None:
+    """For example, a request for a lock."""
+    harness = MemoryBudgetHarness()
+    driver = InMemoryHttp1Client(budget=harness.budget)
+    size = 8 * MIB
+    driver.send(
+        b"POST /keep HTTP/1.1\r\nHost: x\r\nContent-Length: %d\r\n\r\n" % size + bytes(size)
+    )
+    waiting = Uploader(harness.budget).send_all()
+    assert not waiting.admitted
+    pass_time(harness, STALL_SECONDS)
+    assert (waiting.admitted, harness.budget.evicted) == (1, 0)
+
+
+def test_members_do_not_wait_for_clients() -> None:
+    budget = MemoryBudgetHarness().budget
+    fill_with_stalled_uploads(budget)
+    peer = InMemoryHttp1Client(budget=budget)
+    peer.conn.account.is_peer = True
+    request = b"POST /a HTTP/1.1\r\nHost: x\r\nContent-Length: %d\r\n\r\n" % MIB + MESSAGE
+    assert peer.send(request).endswith(f"POST /a? {MIB}")
