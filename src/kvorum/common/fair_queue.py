@@ -54,6 +54,19 @@ class FairQueue(Generic[T]):
             self._sparse[client] = item
         self._size += 1
 
+    def discard(self, client: object, item: T) -> None:
+        """Remove an item if it is in the queue. This is fastest for a client's oldest items."""
+        items = self._backlogs.get(client)
+        if items is not None and item in items:
+            items.remove(item)
+            if not items:
+                del self._backlogs[client]
+        elif client in self._sparse and self._sparse[client] == item:
+            del self._sparse[client]
+        else:
+            return
+        self._size -= 1
+
     def pop(self) -> T:
         """Remove and return the next item. The queue must not be empty."""
         self._size -= 1

@@ -13,7 +13,7 @@ from typing import Final
 from kvorum.common import errors
 from kvorum.common.errors import Code
 from kvorum.http2.client.calls import StreamCall
-from kvorum.http2.client.channel import Channel
+from kvorum.http2.client.channel import MAX_WAITING_CALLS, Channel
 from kvorum.http2.client.connection import Metadata
 from kvorum.http2.core.grpc_headers import RpcError
 
@@ -39,7 +39,9 @@ class PooledConnection:
 
     def can_start_call(self) -> bool:
         """Whether a call may start. A stream stays free for a probe, unless there is only one."""
-        return len(self.calls) + self.pending_calls < max(1, self.channel.max_streams - 1)
+        count = len(self.calls) + self.pending_calls
+        has_stream = count < max(1, self.channel.max_streams - 1)
+        return has_stream and self.pending_calls + 1 < MAX_WAITING_CALLS
 
     async def start_call(self, path: str, metadata: Metadata) -> StreamCall | None:
         """Start a call. Return None if the member turns out to allow no more. Raises RpcError."""

@@ -27,8 +27,12 @@ from kvorum.http2.server import GrpcMethod, ServerCall
 from kvorum.http2.server.call import REQUEST_COPIES
 from kvorum.http2.server.memory_budget import GUARANTEED_BYTES
 from kvorum.member.api.method_table import METHODS, MethodSpec, StreamingKind
-from kvorum.member.api.rpc.unary import TASK_MEMORY_BYTES, check_field_count, wait_until_writable
-from kvorum.member.server.authn import password_hashing
+from kvorum.member.api.rpc.unary import (
+    TASK_MEMORY_BYTES,
+    check_field_count,
+    retain_login_request,
+    wait_until_writable,
+)
 from kvorum.member.server.job_limiter import FairConcurrencyLimiter
 from kvorum.member.server.task_manager import TaskCoroutine
 from kvorum.pb import etcdserverpb as pb
@@ -116,9 +120,7 @@ class GrpcProxy:
         self._lanes = ConnectionLaneSelector()
         self.watches = WatchCoalescer(upstream, self._prefix, self._rewriter)
         self._renewals = CallCoalescer(MIN_RENEWAL_INTERVAL_SECONDS)
-        self._password_limiter = FairConcurrencyLimiter(
-            MAX_PASSWORD_CALLS, password_hashing.MAX_QUEUED_PASSWORDS
-        )
+        self._password_limiter = FairConcurrencyLimiter(MAX_PASSWORD_CALLS)
         self._max_revision = 0  # the highest one in a response
 
     def _handle_call(self, rpc: MethodSpec, call: ServerCall, message: bytes = b"") -> None:
@@ -144,7 +146,7 @@ class GrpcProxy:
         if rpc.kind is not StreamingKind.UNARY or rpc.name in _BLOCKING_METHODS:
             call.exclude_from_inflight()  # it may wait for other calls of the same client
         elif rpc.name in _PASSWORD_METHODS:
-            call.retain_request(may_refuse=len(message) > GUARANTEED_BYTES)
+            retain_login_request(call, len(message))
         if rpc.path == WATCH.path:
             watch_stream = ProxyWatchStream(self.watches, call, metadata)
             call.on_writable = watch_stream.resume_paused_watchers

@@ -43,9 +43,7 @@ class MessageRewriter:
     """Rewrites messages in steps: one step per event loop iteration, round-robin among clients."""
 
     def __init__(self) -> None:
-        self._step_limiter = FairConcurrencyLimiter(
-            1, sys.maxsize
-        )  # the calls of each client are limited already
+        self._step_limiter = FairConcurrencyLimiter(1)
 
     async def rewrite(
         self, remaining: Iterator[Any], transform: Callable[[Any], None], client: object

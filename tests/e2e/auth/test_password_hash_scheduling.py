@@ -8,10 +8,6 @@ import os
 from collections.abc import Callable
 from threading import Event
 
-import pytest
-
-from kvorum.common import errors
-from kvorum.member.server.authn import password_hashing as passwords_module
 from kvorum.member.server.authn.password_hashing import PasswordHasher
 from tests.harness.async_runner import async_test
 
@@ -86,24 +82,4 @@ async def test_canceling_jobs_does_not_gain_extra_threads() -> None:
     assert len(hasher.gates) == CPU_COUNT
     hasher.open_all_gates()
     await asyncio.wait(canceled)
-    hasher.passwords.close()
-
-
-@async_test
-async def test_queue_limit_rejects_only_the_flooding_client(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.setattr(passwords_module, "MAX_QUEUED_PASSWORDS", 2)
-    hasher = GatedPasswordHasher()
-    flood = [hasher.submit_job("many") for _ in range(CPU_COUNT + 3)]
-    await hasher.wait_until_started(CPU_COUNT)
-    normal_job = hasher.submit_job("one")
-    with pytest.raises(errors.RequestTooManyRequests):
-        await flood.pop()
-    for number in range(CPU_COUNT, CPU_COUNT + 4):
-        hasher.open_all_gates()
-        await hasher.wait_until_started(min(number + 1, CPU_COUNT + 3))
-    hasher.open_all_gates()
-    await asyncio.wait([*flood, normal_job])
-    assert sorted(hasher.completed) == ["many"] * (CPU_COUNT + 2) + ["one"]
     hasher.passwords.close()

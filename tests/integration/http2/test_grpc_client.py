@@ -216,7 +216,7 @@ def test_connection_is_replaced_when_stream_ids_run_out() -> None:
 
 
 def test_number_of_waiting_calls_is_limited(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("kvorum.http2.client.channel._MAX_WAITING_CALLS", 3)
+    monkeypatch.setattr("kvorum.http2.client.channel.MAX_WAITING_CALLS", 3)
 
     async def serve_connection(server: FakeServerConnection) -> None:
         await server.read_until_eof()

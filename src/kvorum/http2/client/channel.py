@@ -33,7 +33,7 @@ _INITIAL_BACKOFF_SECONDS: Final = 0.05
 _BACKOFF_MULTIPLIER: Final = 1.6
 """The backoff after the first failed connection attempt, and the factor by which it grows, as in
 gRPC."""
-_MAX_WAITING_CALLS: Final = 10_000
+MAX_WAITING_CALLS: Final = 10_000
 """Maximum number of calls that wait for a connection or for a free stream. Further ones fail
 immediately."""
 
@@ -241,7 +241,7 @@ class Channel:
 
     async def _wait_for_state_change(self, deadline: float | None) -> None:
         """Wait until a call may be able to start, or an attempt to connect has failed."""
-        if len(self._waiters) >= _MAX_WAITING_CALLS:
+        if len(self._waiters) >= MAX_WAITING_CALLS:
             text = "too many calls are waiting for a connection"
             raise RpcError(Code.RESOURCE_EXHAUSTED, text, unprocessed=True)
         waiter: asyncio.Future[None] = self._loop.create_future()

@@ -4,6 +4,7 @@ clients."""
 from __future__ import annotations
 
 import asyncio
+import sys
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
@@ -15,15 +16,19 @@ class FairConcurrencyLimiter:
     """Runs at most ``max_running`` jobs at a time. The others are queued, and clients are served
     round robin, no matter how many jobs each of them has.
 
-    With ``n`` clients waiting, each may have ``max_queued / n`` jobs in the queue, so no client can
-    fill it up for the others. In the worst case, ``max_queued * (1 + ln n)`` jobs wait: the first
-    client had the whole queue to itself, the second one half of it, and so on.
+    The queue needs no limit if the memory budget counts the waiting calls. Otherwise, set
+    ``max_queued``. With ``n`` clients waiting, each may then have ``max_queued / n`` jobs in the
+    queue, so no client can fill it up for the others.
     """
 
-    def __init__(self, max_running: int, max_queued: int) -> None:
+    def __init__(self, max_running: int, max_queued: int = sys.maxsize) -> None:
         self._free_slots = max_running
         self._max_queued = max_queued
         self._waiting: FairQueue[asyncio.Future[None]] = FairQueue()
+
+    @property
+    def has_waiters(self) -> bool:
+        return bool(self._waiting)
 
     @asynccontextmanager
     async def acquire_slot(
@@ -57,6 +62,8 @@ class FairConcurrencyLimiter:
             if waiter.done() and not waiter.cancelled():
                 # The slot was assigned in the same event loop iteration in which this job gave up.
                 self._release_slot()
+            else:
+                waiting.discard(client, waiter)
             if isinstance(error, TimeoutError):
                 raise errors.Timeout from None
             raise
@@ -65,7 +72,7 @@ class FairConcurrencyLimiter:
         """Pass the slot to the next waiting job. If there is none, the slot becomes free."""
         while self._waiting:
             waiter = self._waiting.pop()
-            # A job that was canceled or timed out stays in the queue until it is skipped here.
+            # A job that was just canceled has not left the queue yet.
             if not waiter.done():
                 # The slot passes directly from one job to the next, so no new job can overtake the
                 # queue.

@@ -7,8 +7,8 @@ them.
 from __future__ import annotations
 
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
@@ -159,7 +159,7 @@ async def test_handler_is_skipped_if_call_ends_during_authentication(
         )
         put = interceptor.wrap_handler(METHODS[PUT.path], lambda *call: handled.append(call))
         for has_ended in (True, False):
-            call = SimpleNamespace(done=False, principal=None)
+            call = Mock(done=False, principal=None)
             put(call, b"")
             call.done = has_ended
             await waiting.pop()

@@ -4,13 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
-from math import inf
 from pathlib import Path
 
 import pytest
 
 from kvorum.bolt.reader import BoltFile
-from kvorum.common import errors
 from kvorum.common.errors import Code
 from kvorum.http2.client.calls import StreamCall
 from kvorum.member.api.rpc import snapshot as snapshot_module
@@ -24,7 +22,6 @@ from tests.harness.embedded_member import (
     async_test,
     read_stream_message,
     run_embedded_member,
-    to_grpc_status,
     wait_for_stream_end,
 )
 from tests.harness.grpc_client import COMPACT, HASH_KV, LEASE_GRANT
@@ -150,31 +147,10 @@ async def test_read_view_is_released_when_client_cancels_or_disconnects(tmp_path
         assert (await download_snapshot(client))[-1].remaining_bytes == 0
 
 
-@async_test
-async def test_snapshot_is_aborted_when_client_stalls(tmp_path: Path) -> None:
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(snapshot_module, "STALL_TIMEOUT_SECONDS", 0.1)
-        async with run_embedded_member(tmp_path) as (member, client):
-            await put_large_values(client, 24)
-            stream = await open_snapshot_stream(client)
-            await poll_until(lambda: member.server.state.backend.database.view_count == 1)
-            await poll_until(lambda: member.server.state.backend.database.view_count == 0)
-            assert await wait_for_stream_end(stream) == (
-                Code.ABORTED,
-                "snapshot: canceled because the client read no data for 0 seconds",
-            )
-
-
 @pytest.mark.slow
 @async_test
-async def test_concurrent_snapshots_are_limited(tmp_path: Path) -> None:
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(snapshot_module, "SLOW_CLIENT_GRACE_SECONDS", inf)
-        await check_snapshot_limit(tmp_path)
-
-
-async def check_snapshot_limit(directory: Path) -> None:
-    async with run_embedded_member(directory) as (member, client):
+async def test_concurrent_snapshots_wait_for_their_turn(tmp_path: Path) -> None:
+    async with run_embedded_member(tmp_path) as (member, client):
         await put_large_values(client, 24)
         other_clients = [
             client.new_connection() for _ in range(snapshot_module.MAX_CONCURRENT_SNAPSHOTS)
@@ -183,14 +159,13 @@ async def check_snapshot_limit(directory: Path) -> None:
         for stream in streams:
             await read_stream_message(stream, pb.SnapshotResponse)
         assert member.server.state.backend.database.view_count == len(streams)
-        rejected = await open_snapshot_stream(client)
-        assert await wait_for_stream_end(rejected) == to_grpc_status(errors.RequestTooManyRequests)
+        waiting = asyncio.create_task(download_snapshot(client))
         await client.put(b"they disturb nobody")
+        await asyncio.sleep(0.2)
+        assert member.server.state.backend.database.view_count == len(streams)
+        assert not waiting.done()
         streams[0].cancel()
-        await poll_until(
-            lambda: member.server.state.backend.database.view_count == len(streams) - 1
-        )
-        assert (await download_snapshot(client))[-1].remaining_bytes == 0
+        assert (await waiting)[-1].remaining_bytes == 0
         statuses = await asyncio.gather(*(wait_for_stream_end(stream) for stream in streams[1:]))
         assert set(statuses) == {(Code.OK, "")}
         for other_client in other_clients:
@@ -199,25 +174,18 @@ async def check_snapshot_limit(directory: Path) -> None:
 
 @pytest.mark.slow
 @async_test
-async def test_slowest_snapshot_is_aborted_for_new_request(tmp_path: Path) -> None:
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(snapshot_module, "SLOW_CLIENT_GRACE_SECONDS", 0.0)
-        patch.setattr(snapshot_module, "MIN_BYTES_PER_SECOND", inf)
-        async with run_embedded_member(tmp_path) as (member, client):
-            await put_large_values(client, 32)
-            other_clients = [
-                client.new_connection() for _ in range(snapshot_module.MAX_CONCURRENT_SNAPSHOTS)
-            ]
-            streams = [await open_snapshot_stream(other_client) for other_client in other_clients]
-            for number, stream in enumerate(streams):
-                for _ in range(10 if number == 2 else 300):
-                    await read_stream_message(stream, pb.SnapshotResponse)
-            assert member.server.state.backend.database.view_count == len(streams)
-            assert (await download_snapshot(client))[-1].remaining_bytes == 0
-            statuses = await asyncio.gather(*map(wait_for_stream_end, streams))
-            code, message = statuses.pop(2)
-            assert code == Code.ABORTED
-            assert message.startswith("snapshot: canceled in favor of another client, because ")
-            assert set(statuses) == {(Code.OK, "")}
-            for other_client in other_clients:
-                await other_client.close()
+async def test_stalled_snapshot_is_aborted_only_for_a_waiting_one(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(snapshot_module, "STALL_TIMEOUT_SECONDS", 0.1)
+    monkeypatch.setattr(snapshot_module, "MAX_CONCURRENT_SNAPSHOTS", 1)
+    async with run_embedded_member(tmp_path) as (member, client):
+        await put_large_values(client, 24)
+        stream = await open_snapshot_stream(client)
+        await read_stream_message(stream, pb.SnapshotResponse)
+        await asyncio.sleep(1)
+        assert member.server.state.backend.database.view_count == 1
+        assert (await download_snapshot(client))[-1].remaining_bytes == 0
+        code, message = await wait_for_stream_end(stream)
+        assert code == Code.ABORTED
+        assert message.startswith("snapshot: canceled in favor of another client, because ")

@@ -79,6 +79,18 @@ async def test_canceled_or_expired_waiter_does_not_leak_slot() -> None:
 
 
 @run_in_new_loop
+async def test_canceled_waiters_leave_the_queue() -> None:
+    harness = JobLimiterHarness(1)
+    await harness.submit_job("a1")
+    waiting = [await harness.submit_job(name) for name in ("b1", "c1", "c2", "c3")]
+    for task in reversed(waiting):
+        assert harness.limiter.has_waiters
+        task.cancel()
+        await asyncio.wait([task])
+    assert not harness.limiter.has_waiters
+
+
+@run_in_new_loop
 async def test_slot_granted_to_canceled_waiter_goes_to_next_waiter() -> None:
     harness = JobLimiterHarness(1)
     await harness.submit_job("a1")

@@ -8,7 +8,6 @@ import pytest
 from kvorum.common import errors
 from kvorum.common.types import ANONYMOUS, Index
 from kvorum.member.backend.errors import CorruptDatabaseError, CorruptIndexFileError
-from kvorum.member.server.consensus import linearizable_reads as reads_module
 from kvorum.member.server.consensus.linearizable_reads import LinearizableReadQueue
 
 
@@ -126,21 +125,6 @@ def test_lost_read_index_request_is_retried_then_times_out(harness: ReadQueueHar
     harness.reads.retry_or_time_out(7.0, 7.0)
     assert harness.log == [f"a: {errors.Timeout.message}"]
     assert harness.reads.failed == 1
-
-
-@pytest.mark.interpreted_only
-def test_reads_over_pending_limit_are_rejected(
-    harness: ReadQueueHarness, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(reads_module, "MAX_PENDING_READS", 1)
-    harness.submit_read("a")
-    harness.submit_read("b")
-    assert harness.log == [f"b: {errors.RequestTooManyRequests.message}"]
-    harness.reads.maybe_send_read_index()
-    harness.reads.on_read_index_response(harness.requests[0], Index(0))
-    harness.reads.serve_ready_reads(Index(0))
-    harness.submit_read("c")
-    assert harness.log[1:] == ["a"]
 
 
 def test_close_fails_pending_and_future_reads(harness: ReadQueueHarness) -> None:

@@ -4,7 +4,6 @@ import pytest
 
 from kvorum.common import errors
 from kvorum.common.types import MemberID
-from kvorum.member.server.consensus import proposer as proposer_module
 from kvorum.member.server.consensus.proposer import Proposer
 from kvorum.member.server.consensus.request_codec import (
     REQUEST_TAGS,
@@ -89,24 +88,6 @@ def test_user_and_role_names_are_limited_to_bbolt_key_size(kind: str) -> None:
     harness.proposer.propose(kind, request_type(name="é" * 16_385), caller)
     assert caller.responses == [errors.RequestTooLarge.message]
     assert harness.proposer.take_batch() == []
-
-
-@pytest.mark.parametrize(
-    ("name", "limit"), [("MAX_PENDING_PROPOSALS", 2), ("MAX_PENDING_BYTES", 20)]
-)
-@pytest.mark.interpreted_only
-def test_proposals_over_pending_limit_are_rejected(
-    harness: ProposerHarness, monkeypatch: pytest.MonkeyPatch, name: str, limit: int
-) -> None:
-    monkeypatch.setattr(proposer_module, name, limit)
-    callers = [harness.propose_put() for _ in range(4)]
-    rejected = [c for c in callers if c.responses == [errors.RequestTooManyRequests.message]]
-    assert rejected
-    assert callers[0].responses == []
-    assert harness.proposer.failed == len(rejected)
-    for entry in harness.proposer.take_batch():
-        harness.proposer.pop_pending(entry.local.id)  # type: ignore[attr-defined]
-    assert harness.propose_put().responses == []
 
 
 def test_only_timed_out_proposals_expire(harness: ProposerHarness) -> None:

@@ -7,15 +7,15 @@ known which keys it uses, and which permissions are in effect.
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from typing import Any, Final
+from typing import Any
 
 from kvorum.common.errors import EtcdError
 from kvorum.common.types import UNAUTHENTICATED_PRINCIPAL, Principal
 from kvorum.http2.server import ServerCall
 from kvorum.member.api.method_table import MethodAccessLevel, MethodSpec, StreamingKind
+from kvorum.member.api.rpc.unary import spawn_cancelable_handler
 from kvorum.member.auth import check_authenticated
 from kvorum.member.server.consensus.awaitable_requests import (
     RequestFailedError,
@@ -23,11 +23,6 @@ from kvorum.member.server.consensus.awaitable_requests import (
 )
 from kvorum.member.server.consensus.proposer import send_error
 from kvorum.member.server.server import Server
-
-MAX_WAITING_CALLS: Final = 1_000
-MAX_WAITING_BYTES: Final = 64 * 1024 * 1024
-"""Limits for calls that wait until this member is up to date. Further calls are checked against its
-current state."""
 
 Handler = Callable[..., Any]
 CatchUpWait = Callable[[], Awaitable[None]]
@@ -45,8 +40,6 @@ class AuthInterceptor:
     def __init__(self, server: Server) -> None:
         self._server = server
         self._authenticator = server.authn.authenticator
-        self._waiting_calls = 0
-        self._waiting_bytes = 0
 
     def wrap_handler(self, rpc: MethodSpec, handler: Handler) -> Handler:
         """Return the handler to use for a method while authentication is enabled."""
@@ -74,13 +67,13 @@ class AuthInterceptor:
             # A negative revision means that this member could not authenticate the caller.
             if principal.auth_revision < 0:
                 catch_up = self._choose_catch_up_wait(call, is_proposed)
-                size = len(message[0]) if message else 0
-                if catch_up is not None and self._can_queue_call(size):
+                if catch_up is not None:
+                    # Anyone can cause this wait, so running requests must not wait for its memory.
+                    call.retain_request()
                     if not message:
                         call.pause_reading()
                     coro = self._handle_after_catch_up(call, handler, message, catch_up)
-                    task = self._server.tasks.spawn_request_handler(call, coro)
-                    self._track_waiting_call(task, size)
+                    spawn_cancelable_handler(self._server.tasks, call, coro)
                     return
             handler(call, *message)
 
@@ -96,29 +89,13 @@ class AuthInterceptor:
             return None
         return lambda: server.coordinator.leases.apply_waiter.wait_for_index(index)
 
-    def _can_queue_call(self, size: int) -> bool:
-        return (
-            self._waiting_calls < MAX_WAITING_CALLS
-            and self._waiting_bytes + size <= MAX_WAITING_BYTES
-        )
-
-    def _track_waiting_call(self, task: asyncio.Task[None], size: int) -> None:
-        """Count a call from now until its task is done, even if the task never starts."""
-
-        def release(_: asyncio.Task[None]) -> None:
-            self._waiting_calls -= 1
-            self._waiting_bytes -= size
-
-        self._waiting_calls += 1
-        self._waiting_bytes += size
-        task.add_done_callback(release)
-
     async def _handle_after_catch_up(
         self, call: ServerCall, handler: Handler, message: tuple[bytes, ...], catch_up: CatchUpWait
     ) -> None:
         with suppress(EtcdError, RequestFailedError):
             await catch_up()
         if not call.done:
+            call.on_cancel = None
             call.principal = self._authenticator.identify_caller(call)
             handler(call, *message)
             # The stream was paused, so that no messages arrive before its handler is called.

@@ -20,8 +20,6 @@ from kvorum.version import ETCD_VERSION
 MAX_CONCURRENT_HASHES: Final = 2
 """Number of hashes to compute at the same time. Each reads the whole database, in one of the
 threads that snapshots also need."""
-MAX_WAITING_HASHES: Final = 1000
-"""Maximum number of waiting hash requests."""
 _ALARM_ACTIONS = frozenset(pb.AlarmRequest.AlarmAction.values())
 
 
@@ -30,7 +28,7 @@ class MaintenanceService:
 
     def __init__(self, server: Server) -> None:
         self._server = server
-        self._hash_limiter = FairConcurrencyLimiter(MAX_CONCURRENT_HASHES, MAX_WAITING_HASHES)
+        self._hash_limiter = FairConcurrencyLimiter(MAX_CONCURRENT_HASHES)
 
     def alarm(self, call: ServerCall, request: pb.AlarmRequest) -> None:
         # etcd members crash if they find an unknown action in the log, so it must not get there.
@@ -75,11 +73,13 @@ class MaintenanceService:
 
     async def hash(self, call: ServerCall, request: pb.HashRequest) -> None:
         state = self._server.state
+        call.retain_request()
         async with self._hash_limiter.acquire_slot(identify_client(call)):
             digest = await state.backend.hash()
         state.reply(call, pb.HashResponse(hash=digest))
 
     async def hash_kv(self, call: ServerCall, request: pb.HashKVRequest) -> None:
+        call.retain_request()
         async with self._hash_limiter.acquire_slot(identify_client(call)):
             result, current_rev = await self._server.state.store.hash_kv(request.revision)
         body = b"%b%b%b" % (

@@ -22,9 +22,6 @@ from kvorum.member.server.job_limiter import FairConcurrencyLimiter
 
 MAX_PASSWORD_BYTES: Final = 72
 """Maximum size of a password in bytes. bcrypt ignores any further bytes."""
-MAX_QUEUED_PASSWORDS: Final = 1_000
-"""Number of passwords that may wait for a thread. At the usual cost, this is about a minute of
-work."""
 
 T = TypeVar("T")
 
@@ -72,23 +69,19 @@ class PasswordHasher:
         self._loop = loop
         self._on_busy_change = on_busy_change
         self._pending = 0
-        self._limiter = FairConcurrencyLimiter(os.cpu_count() or 1, MAX_QUEUED_PASSWORDS)
+        self._limiter = FairConcurrencyLimiter(os.cpu_count() or 1)
         self._threads: ThreadPool | None = None
         self._dummy_hash = b"$2a$%02d$" % self.cost + b"." * 53
         """A hash that no password has, to compare with if the user does not exist."""
 
     async def hash(self, password: str, client: object) -> bytes:
-        """Hash a password. Raises PasswordTooLong or errors.RequestTooManyRequests."""
+        """Hash a password. Raises PasswordTooLong."""
         return await self._run_in_thread(lambda: hash_password(password, self.cost), client)
 
     async def verify(self, password: str, hashed: bytes | None, client: object) -> bool:
         """Whether a password has this hash. None means that the user does not exist, and never
         matches, but takes equally long. Otherwise, the response time would reveal which users
-        exist.
-
-        Raises:
-            errors.RequestTooManyRequests
-        """
+        exist."""
         return await self._run_in_thread(
             lambda: verify_password(password, hashed or self._dummy_hash), client
         )

@@ -32,8 +32,6 @@ ReadFailedCallback = Callable[[ReadHandler, float], None]
 PendingRead = tuple[ReadHandler, Any, Caller, float]
 """A read: its function, request and caller, and the time at which its batch was started."""
 
-MAX_PENDING_READS: Final = 100_000
-"""Number of reads that may wait at the same time."""
 RETRY_INTERVAL_SECONDS: Final = 0.5
 """Seconds after which a read index is requested again, because messages to the leader may get
 lost."""
@@ -103,9 +101,6 @@ class LinearizableReadQueue:
         possible, the caller receives an error."""
         if self.closed is not None:
             send_error(caller, self.closed)
-            return
-        if self._pending_count >= MAX_PENDING_READS:
-            send_error(caller, errors.RequestTooManyRequests)
             return
         self._pending_count += 1
         # Read the clock only once per batch.

@@ -1,7 +1,8 @@
 """Collects requests for the log, and keeps track of the callers that wait for responses.
 
 All requests that arrive in one event loop iteration are proposed to Raft as one batch. A request
-is forgotten once its response has been sent, when it times out, or when the member stops.
+is forgotten once its response has been sent, when it times out, or when the member stops. The
+memory budget limits how many requests can wait, because their calls count until then.
 """
 
 from __future__ import annotations
@@ -30,13 +31,6 @@ from kvorum.member.server.kv.request_parser import KINDS_BY_MESSAGE_TYPE, from_m
 from kvorum.member.server.kv.request_types import KvRequest
 from kvorum.member.server.kv.txn import DeferredResponse
 from kvorum.pb.varint import read_varint
-
-MAX_PENDING_PROPOSALS: Final = 100_000
-"""Number of requests that may wait for their responses at the same time. etcd has a different
-limit: at most 5,000 entries that are committed but not applied. Here, entries are applied as soon
-as they are committed."""
-MAX_PENDING_BYTES: Final = 256 * 1024 * 1024
-"""Total size of the entries of all waiting requests, in bytes."""
 
 CONF_CHANGE: Final = "conf_change"
 """The kind of a proposal that changes the cluster's members. Such a log entry has its own type, and
@@ -171,7 +165,6 @@ class Proposer:
         self._max_request_bytes = max_request_bytes
         self._clock = clock
         self._entries: list[Entry] = []
-        self._pending_bytes = 0
 
     def propose(
         self, kind: str, request: Any, caller: Caller, *, leader_only: bool = False
@@ -187,12 +180,7 @@ class Proposer:
                 request fails instead of being forwarded to the next leader.
         """
         pending = self.pending
-        if (
-            self.apply_backlog_full
-            or self.closed is not None
-            or len(pending) >= MAX_PENDING_PROPOSALS
-            or self._pending_bytes >= MAX_PENDING_BYTES
-        ):
+        if self.apply_backlog_full or self.closed is not None:
             self._reject_request(caller)
             return
         if not isinstance(request, KvRequest) and type(request) in KINDS_BY_MESSAGE_TYPE:
@@ -215,7 +203,6 @@ class Proposer:
         proposal = Proposal(request_id, kind, request, caller, data, self._clock())
         proposal.leader_only = leader_only
         pending[request_id] = proposal
-        self._pending_bytes += size
         if isinstance(caller, ServerCall):
             proposal.pinned_call = caller
             caller.pin_as_running()
@@ -227,7 +214,7 @@ class Proposer:
     def propose_conf_change(self, change: ConfChange, caller: Caller) -> None:
         """Propose a membership change. It gets a request id if it has none. The caller receives an
         empty reply, or the error."""
-        if self.closed is not None or len(self.pending) >= MAX_PENDING_PROPOSALS:
+        if self.closed is not None:
             self._reject_request(caller)
             return
         change = change._replace(id=change.id or self.ids.next())
@@ -235,7 +222,6 @@ class Proposer:
         kind, data = encode_conf_change(change)
         proposal = Proposal(change.id, CONF_CHANGE, change, caller, data, self._clock())
         self.pending[change.id] = proposal
-        self._pending_bytes += len(data)
         self.conf_changes.append(Entry(NO_TERM, NO_INDEX, kind, data, proposal))
         # Unlike `propose`, this always wakes the owner, because changes are rare and not part of
         # the batch.
@@ -247,7 +233,6 @@ class Proposer:
 
     def take_batch(self) -> list[Entry]:
         """Return the entries that were collected since the last call, in the order of arrival."""
-        assert self._pending_bytes >= 0, self._pending_bytes
         entries = self._entries
         self._entries = []
         return entries
@@ -303,10 +288,8 @@ class Proposer:
         """Return the proposal of a request that was applied, or None if no caller is waiting for
         it."""
         proposal = self.pending.pop(request_id, None)
-        if proposal is not None:
-            self._pending_bytes -= len(proposal.data)
-            if proposal.pinned_call is not None:
-                proposal.pinned_call.unpin()
+        if proposal is not None and proposal.pinned_call is not None:
+            proposal.pinned_call.unpin()
         return proposal
 
     def on_leadership_lost(self) -> None:
@@ -380,8 +363,6 @@ class Proposer:
         for proposal in list(self.pending.values()):
             self._fail_proposal(proposal, error)
         assert not self.pending, len(self.pending)
-        # Every byte that was added has been subtracted.
-        assert self._pending_bytes == 0, self._pending_bytes
 
     def _fail_proposal(self, proposal: Proposal, error: type[EtcdError]) -> None:
         self.pop_pending(proposal.id)
