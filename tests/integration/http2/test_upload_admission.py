@@ -203,7 +203,7 @@ def test_http_2_body_waits_for_its_turn() -> None:
     pass_time(harness, STALL_SECONDS)
     assert [request.body for request in uploader.send_all().http.requests] == [MESSAGE]
     uploader.http.pending_writers[0].write_headers(200, [], 0)
-    assert harness.budget.uploads.reserved == 0
+    assert uploader.driver.conn.account.uploads.reserved == 0
 
 
 def test_http_1_body_waits_for_its_turn() -> None:
@@ -223,7 +223,7 @@ def test_complete_request_that_waits_long_loses_only_its_reservation() -> None:
     """For example, a request for a lock."""
     harness = MemoryBudgetHarness()
     driver = InMemoryHttp1Client(budget=harness.budget)
-    size = 8 * MIB
+    size = 4 * MIB
     driver.send(
         b"POST /keep HTTP/1.1\r\nHost: x\r\nContent-Length: %d\r\n\r\n" % size + bytes(size)
     )

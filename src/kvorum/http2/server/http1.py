@@ -29,6 +29,7 @@ from kvorum.http2.server.http_messages import (
     RequestPredicate,
     ResponseWriter,
     encode_response_headers,
+    get_body_reservation,
     split_request_target,
     text_response,
 )
@@ -524,7 +525,7 @@ class Http1Connection:
         elif request.upload is not None:
             request.upload.on_data(len(body))
         elif self._body.size > limits.request_window:
-            size = int(request.header("content-length", "0")) or limits.max_http_body
+            size = get_body_reservation(int(request.header("content-length", "0")), limits)
             account = self.account
             request.upload = Upload(account.uploads, size, self._request_flush, account.evict)
             request.upload.start()

@@ -8,6 +8,7 @@ from functools import lru_cache
 from typing import Final, NamedTuple, Protocol
 
 from kvorum.common.types import Certificate
+from kvorum.http2.core.limits import Limits
 from kvorum.http2.server.memory_budget import ConnectionMemoryAccount
 from kvorum.http2.server.upload_admission import Upload
 
@@ -59,6 +60,13 @@ class RequestBodyBuffer:
         self.size = 0
         self._chunks.clear()
         self._last.clear()
+
+
+def get_body_reservation(content_length: int | None, limits: Limits) -> int:
+    """Return the size of a body's `Upload`. JSON needs twice as many copies as a gRPC message. A
+    body of unknown length is assumed to be as long as the largest message, because it would block
+    all other uploads if it reserved ``Limits.max_http_body``."""
+    return 2 * min(content_length or limits.max_receive_message, limits.max_http_body)
 
 
 class RequestBodyStream:

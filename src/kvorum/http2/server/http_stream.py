@@ -21,6 +21,7 @@ from kvorum.http2.server.http_messages import (
     Headers,
     HttpRequest,
     RequestBodyBuffer,
+    get_body_reservation,
     split_request_target,
 )
 from kvorum.http2.server.request_headers import RequestHeaders
@@ -82,17 +83,16 @@ class HttpRequestStream(Stream):
     def _renew_request_window(self) -> None:
         limits, upload = self._server.limits, self._upload
         if upload is None and self._size >= limits.request_window:
-            size = self._headers.content_length or limits.max_http_body
             self._upload = Upload(
                 self._server.account.uploads,
-                min(size, limits.max_http_body),
+                get_body_reservation(self._headers.content_length, limits),
                 self._renew_request_window,
                 partial(self._server.evict_stream, self),
             )
             self._upload.start()
         else:
-            reserved = upload.size if upload is not None and upload.is_admitted else 0
-            self.renew_window(reserved + limits.request_window - self._size)
+            allowed = limits.max_http_body if upload is not None and upload.is_admitted else 0
+            self.renew_window(allowed + limits.request_window - self._size)
 
     @property
     def unread_bytes(self) -> int:
