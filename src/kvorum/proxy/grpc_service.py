@@ -27,13 +27,8 @@ from kvorum.http2.server import GrpcMethod, ServerCall
 from kvorum.http2.server.call import REQUEST_COPIES
 from kvorum.http2.server.memory_budget import GUARANTEED_BYTES
 from kvorum.member.api.method_table import METHODS, MethodSpec, StreamingKind
-from kvorum.member.api.rpc.unary import (
-    TASK_MEMORY_BYTES,
-    check_field_count,
-    retain_login_request,
-    wait_until_writable,
-)
-from kvorum.member.server.job_limiter import FairConcurrencyLimiter
+from kvorum.member.api.rpc.unary import TASK_MEMORY_BYTES, check_field_count, wait_until_writable
+from kvorum.member.server.job_limiter import make_budgeted_limiter
 from kvorum.member.server.task_manager import TaskCoroutine
 from kvorum.pb import etcdserverpb as pb
 from kvorum.proxy import namespace
@@ -99,7 +94,9 @@ class ProxyOptions(NamedTuple):
 class GrpcProxy:
     """Serves the same gRPC services as etcd's proxy. ``password`` is for ``--resolver-user``."""
 
-    def __init__(self, upstream: UpstreamClient, options: ProxyOptions, password: str) -> None:
+    def __init__(
+        self, upstream: UpstreamClient, options: ProxyOptions, password: str, budget_bytes: int
+    ) -> None:
         self.upstream = upstream
         self.cache = RangeCache()
         self.resolver = ProxyEndpointRegistry(
@@ -120,7 +117,7 @@ class GrpcProxy:
         self._lanes = ConnectionLaneSelector()
         self.watches = WatchCoalescer(upstream, self._prefix, self._rewriter)
         self._renewals = CallCoalescer(MIN_RENEWAL_INTERVAL_SECONDS)
-        self._password_limiter = FairConcurrencyLimiter(MAX_PASSWORD_CALLS)
+        self._password_limiter = make_budgeted_limiter(MAX_PASSWORD_CALLS, budget_bytes)
         self._max_revision = 0  # the highest one in a response
 
     def _handle_call(self, rpc: MethodSpec, call: ServerCall, message: bytes = b"") -> None:
@@ -146,7 +143,7 @@ class GrpcProxy:
         if rpc.kind is not StreamingKind.UNARY or rpc.name in _BLOCKING_METHODS:
             call.exclude_from_inflight()  # it may wait for other calls of the same client
         elif rpc.name in _PASSWORD_METHODS:
-            retain_login_request(call, len(message))
+            call.retain_request(may_refuse=len(message) > GUARANTEED_BYTES)
         if rpc.path == WATCH.path:
             watch_stream = ProxyWatchStream(self.watches, call, metadata)
             call.on_writable = watch_stream.resume_paused_watchers

@@ -8,6 +8,9 @@ import os
 from collections.abc import Callable
 from threading import Event
 
+import pytest
+
+from kvorum.common import errors
 from kvorum.member.server.authn.password_hashing import PasswordHasher
 from tests.harness.async_runner import async_test
 
@@ -18,13 +21,13 @@ class GatedPasswordHasher:
     """Runs fake hashing jobs, each of which blocks until the test sets its event in ``gates``. When
     a job finishes, the name of its client is appended to ``completed``."""
 
-    def __init__(self) -> None:
+    def __init__(self, budget_bytes: int = 1 << 28) -> None:
         self.completed: list[str] = []
         self.backpressure_events: list[bool] = []
         self.gates: list[Event] = []
         self.loop = asyncio.get_running_loop()
         self.passwords = PasswordHasher(
-            4, self.loop, on_busy_change=self.backpressure_events.append
+            4, self.loop, budget_bytes=budget_bytes, on_busy_change=self.backpressure_events.append
         )
 
     def submit_job(self, client: str) -> asyncio.Task[None]:
@@ -82,4 +85,21 @@ async def test_canceling_jobs_does_not_gain_extra_threads() -> None:
     assert len(hasher.gates) == CPU_COUNT
     hasher.open_all_gates()
     await asyncio.wait(canceled)
+    hasher.passwords.close()
+
+
+@async_test
+async def test_queue_limit_rejects_only_the_flooding_client() -> None:
+    hasher = GatedPasswordHasher(budget_bytes=256 << 10)  # enough for two waiting jobs
+    flood = [hasher.submit_job("many") for _ in range(CPU_COUNT + 3)]
+    await hasher.wait_until_started(CPU_COUNT)
+    normal_job = hasher.submit_job("one")
+    with pytest.raises(errors.MemoryBudgetExhausted):
+        await flood.pop()
+    for number in range(CPU_COUNT, CPU_COUNT + 4):
+        hasher.open_all_gates()
+        await hasher.wait_until_started(min(number + 1, CPU_COUNT + 3))
+    hasher.open_all_gates()
+    await asyncio.wait([*flood, normal_job])
+    assert sorted(hasher.completed) == ["many"] * (CPU_COUNT + 2) + ["one"]
     hasher.passwords.close()

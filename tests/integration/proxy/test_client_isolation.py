@@ -140,7 +140,7 @@ def test_shared_lane_limits_calls_per_client() -> None:
 @async_test
 async def test_one_large_response_is_forwarded_per_loop_iteration() -> None:
     upstream = Mock(send_request=AsyncMock(return_value=bytes(1_000_000)))
-    proxy = GrpcProxy(upstream, ProxyOptions("", "", "", "", False, False), "")
+    proxy = GrpcProxy(upstream, ProxyOptions("", "", "", "", False, False), "", 1 << 28)
     request = pb.RangeRequest(key=b"a", serializable=True)
     reads = [asyncio.create_task(proxy.send_request(RANGE.path, request)) for _ in range(100)]
     await reads[0]
@@ -167,7 +167,7 @@ def test_only_small_puts_use_the_shared_lane(size: int, is_cheap: bool) -> None:
 @async_test
 async def test_large_range_request_avoids_shared_lane(serializable: bool) -> None:
     upstream = Mock(send_request=AsyncMock(return_value=b""))
-    proxy = GrpcProxy(upstream, ProxyOptions("", "", "", "", False, False), "")
+    proxy = GrpcProxy(upstream, ProxyOptions("", "", "", "", False, False), "", 1 << 28)
     await proxy.send_request(
         RANGE.path, pb.RangeRequest(key=bytes(1_000_000), serializable=serializable)
     )

@@ -178,7 +178,7 @@ async def run_grpc_proxy(flags: Flags) -> None:
     )
     upstream = UpstreamClient(list(members), connect, flags["max-send-bytes"])
     options = ProxyOptions(*(flags[name.replace("_", "-")] for name in ProxyOptions._fields))
-    proxy = GrpcProxy(upstream, options, _read_resolver_password(flags))
+    proxy = GrpcProxy(upstream, options, _read_resolver_password(flags), config.memory_budget)
     budget = MemoryBudget(config.memory_budget)
     make_http_handler = partial(create_http_handler, proxy, HttpClient(Dialer(credentials)), budget)
     listeners = ListenerGroup(reuse_port=False)

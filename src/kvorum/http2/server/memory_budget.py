@@ -89,7 +89,6 @@ class MemoryBudget:
         self.resize_cache: Callable[[int], None] = lambda size: None
         # The last eighth is for the small amounts that are never refused.
         self.soft_limit = limit - limit // 8
-        self.retain_limit = limit * 3 // 4
         self.accounts: set[ConnectionMemoryAccount] = set()
         self.waiting: OrderedDict[ConnectionMemoryAccount, None] = OrderedDict()
         self._paused: OrderedDict[Callback, None] = OrderedDict()
@@ -387,7 +386,7 @@ class ConnectionMemoryAccount:
         """Whether the client may keep ``size`` more bytes. It must leave an eighth of what it could
         get to others."""
         budget, own_bytes = self.budget, self.retained + size
-        free = budget.retain_limit - budget.retained - size
+        free = budget.limit * 3 // 4 - budget.retained - size
         return not self._is_closed and (own_bytes <= GUARANTEED_BYTES or own_bytes <= 7 * free)
 
     def retain(self, size: int) -> bool:

@@ -7,21 +7,32 @@ import asyncio
 import sys
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from typing import Final
 
 from kvorum.common import errors
 from kvorum.common.fair_queue import FairQueue
+
+_BUDGET_BYTES_PER_JOB: Final = 128 << 10
+"""A waiting call needs about 16 KiB, so a queue gets an eighth of the memory budget."""
 
 
 class FairConcurrencyLimiter:
     """Runs at most ``max_running`` jobs at a time. The others are queued, and clients are served
     round robin, no matter how many jobs each of them has.
 
-    The queue needs no limit if the memory budget counts the waiting calls. Otherwise, set
-    ``max_queued``. With ``n`` clients waiting, each may then have ``max_queued / n`` jobs in the
-    queue, so no client can fill it up for the others.
+    With ``n`` clients waiting, each may have ``max_queued / n`` jobs in the queue, so no client can
+    fill it up for the others. In the worst case, ``max_queued * (1 + ln n)`` jobs wait: the first
+    client had the whole queue to itself, the second one half of it, and so on. Further jobs fail
+    with ``error``.
     """
 
-    def __init__(self, max_running: int, max_queued: int = sys.maxsize) -> None:
+    def __init__(
+        self,
+        max_running: int,
+        max_queued: int = sys.maxsize,
+        error: type[errors.EtcdError] = errors.RequestTooManyRequests,
+    ) -> None:
+        self._error = error
         self._free_slots = max_running
         self._max_queued = max_queued
         self._waiting: FairQueue[asyncio.Future[None]] = FairQueue()
@@ -37,7 +48,7 @@ class FairConcurrencyLimiter:
         """Wait for a slot, and hold it for the duration of the ``with`` block.
 
         Raises:
-            errors.RequestTooManyRequests: this client has already used its share of the queue.
+            EtcdError: this client has already used its share of the queue.
             errors.Timeout: no slot became free before ``deadline`` (loop time).
         """
         if self._free_slots:
@@ -52,7 +63,7 @@ class FairConcurrencyLimiter:
     async def _wait_for_slot(self, client: object, deadline: float | None) -> None:
         waiting = self._waiting
         if waiting.count(client) * waiting.client_count >= self._max_queued:
-            raise errors.RequestTooManyRequests
+            raise self._error
         waiter = asyncio.get_running_loop().create_future()
         waiting.put(client, waiter)
         try:
@@ -79,3 +90,10 @@ class FairConcurrencyLimiter:
                 waiter.set_result(None)
                 return
         self._free_slots += 1
+
+
+def make_budgeted_limiter(max_running: int, budget_bytes: int) -> FairConcurrencyLimiter:
+    """Return a limiter for small requests that cause much work. Its queue grows with the memory
+    budget, but leaves most of it to others, because it could take hours to empty."""
+    max_queued = budget_bytes // _BUDGET_BYTES_PER_JOB
+    return FairConcurrencyLimiter(max_running, max_queued, errors.MemoryBudgetExhausted)

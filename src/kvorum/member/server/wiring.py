@@ -619,7 +619,10 @@ def make_auth_components(
             # have to wait for a CPU. So the writer is notified, and syncs in its own thread
             # meanwhile.
             PasswordHasher(
-                config.bcrypt_cost, deps.loop, on_busy_change=consensus.writer.set_cpu_saturated
+                config.bcrypt_cost,
+                deps.loop,
+                budget_bytes=config.memory_budget,
+                on_busy_change=consensus.writer.set_cpu_saturated,
             ),
             token_config=token_config,
             proposer=consensus.proposer,

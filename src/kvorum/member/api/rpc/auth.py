@@ -11,7 +11,8 @@ from kvorum.common import errors
 from kvorum.common.errors import EtcdError
 from kvorum.common.fair_queue import identify_client
 from kvorum.http2.server import ServerCall
-from kvorum.member.api.rpc.unary import retain_login_request, spawn_cancelable_handler
+from kvorum.http2.server.memory_budget import GUARANTEED_BYTES
+from kvorum.member.api.rpc.unary import spawn_cancelable_handler
 from kvorum.member.server.consensus.linearizable_reads import ReadHandler
 from kvorum.member.server.consensus.proposer import send_error
 from kvorum.member.server.server import Server
@@ -92,7 +93,7 @@ class AuthService:
     def authenticate(self, call: ServerCall, request: pb.AuthenticateRequest) -> None:
         # Checking a password is slow by design (bcrypt), so it is skipped if the client has
         # disconnected.
-        retain_login_request(call, request.ByteSize())
+        call.retain_request(may_refuse=request.ByteSize() > GUARANTEED_BYTES)
         spawn_cancelable_handler(self._server.tasks, call, self._authenticate(call, request))
 
     async def _authenticate(self, call: ServerCall, request: pb.AuthenticateRequest) -> None:

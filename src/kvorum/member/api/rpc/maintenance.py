@@ -10,7 +10,7 @@ from kvorum.common.fair_queue import identify_client
 from kvorum.common.types import MemberID
 from kvorum.http2.server import ServerCall
 from kvorum.member.alarm import get_alarm_name
-from kvorum.member.server.job_limiter import FairConcurrencyLimiter
+from kvorum.member.server.job_limiter import make_budgeted_limiter
 from kvorum.member.server.maintenance.defragment import defragment
 from kvorum.member.server.server import Server
 from kvorum.pb import etcdserverpb as pb
@@ -28,7 +28,9 @@ class MaintenanceService:
 
     def __init__(self, server: Server) -> None:
         self._server = server
-        self._hash_limiter = FairConcurrencyLimiter(MAX_CONCURRENT_HASHES)
+        self._hash_limiter = make_budgeted_limiter(
+            MAX_CONCURRENT_HASHES, server.config.memory_budget
+        )
 
     def alarm(self, call: ServerCall, request: pb.AlarmRequest) -> None:
         # etcd members crash if they find an unknown action in the log, so it must not get there.

@@ -17,7 +17,7 @@ from kvorum.http2.server import ServerCall
 from kvorum.member.api.rpc.unary import expect_single_request, spawn_cancelable_handler
 from kvorum.member.backend import Backend
 from kvorum.member.server.apply.meta_bucket import read_storage_version
-from kvorum.member.server.job_limiter import FairConcurrencyLimiter
+from kvorum.member.server.job_limiter import FairConcurrencyLimiter, make_budgeted_limiter
 from kvorum.member.server.server import Server
 from kvorum.member.server.snapshots.db_stream import DatabaseStream, open_database_stream
 from kvorum.pb import etcdserverpb as pb
@@ -41,7 +41,7 @@ class SnapshotService:
 
     def __init__(self, server: Server) -> None:
         self._server = server
-        self._limiter = FairConcurrencyLimiter(MAX_CONCURRENT_SNAPSHOTS)
+        self._limiter = make_budgeted_limiter(MAX_CONCURRENT_SNAPSHOTS, server.config.memory_budget)
 
     def snapshot(self, call: ServerCall) -> None:
         def start(_: pb.SnapshotRequest) -> None:

@@ -14,7 +14,6 @@ from kvorum.common import errors
 from kvorum.common.errors import Code, EtcdError
 from kvorum.http2.server import GrpcMethod, ServerCall
 from kvorum.http2.server.call import REQUEST_COPIES
-from kvorum.http2.server.memory_budget import GUARANTEED_BYTES
 from kvorum.member.server.consensus.proposer import send_error
 from kvorum.member.server.kv.request_limits import MAX_TOTAL_TXN_OPS
 from kvorum.member.server.kv.request_parser import (
@@ -165,14 +164,6 @@ def spawn_cancelable_handler(
 
     call.on_cancel = on_cancel
     return task
-
-
-def retain_login_request(call: ServerCall, size: int) -> None:
-    """Count a request of ``size`` bytes that waits for a password to be checked. A client that has
-    reached its own limit, for example with watches, must still be able to log in. Raises
-    errors.MemoryBudgetExhausted."""
-    budget = call.account.budget
-    call.retain_request(may_refuse=size > GUARANTEED_BYTES or budget.retained > budget.retain_limit)
 
 
 def expect_single_request(

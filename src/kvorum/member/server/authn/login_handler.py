@@ -44,6 +44,7 @@ class LoginHandler:
         Raises:
             errors.AuthNotEnabled: authentication is disabled.
             errors.AuthFailed: the name or the password is wrong, or the user has no password.
+            errors.MemoryBudgetExhausted: too many logins of this client are already waiting.
             EtcdError, RequestFailedError: the log entry for the login was not applied.
         """
         # Otherwise, a member that lags behind would accept an old password.
@@ -67,7 +68,8 @@ class LoginHandler:
             lg.info("the password was changed during the login; checking it again", user=name)
 
     async def verify_password(self, name: str, password: str, client: object) -> bool:
-        """Whether this is the user's password, as far as this member knows."""
+        """Whether this is the user's password, as far as this member knows. Raises
+        errors.MemoryBudgetExhausted."""
         is_valid = await self.hasher.verify(password, self.auth.get_password_hash(name), client)
         if not is_valid:
             lg.warn("invalid authentication was requested", user=name)
@@ -86,7 +88,7 @@ class LoginHandler:
         hash.
 
         Raises:
-            PasswordTooLong
+            PasswordTooLong, errors.MemoryBudgetExhausted
             EtcdError: the principal may not set passwords. This is checked before hashing, because
                 hashing is expensive.
         """

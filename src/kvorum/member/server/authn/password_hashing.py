@@ -18,7 +18,7 @@ from typing import Final, TypeVar
 
 from kvorum.common.errors import Code, EtcdError
 from kvorum.common.thread_pool import ThreadPool
-from kvorum.member.server.job_limiter import FairConcurrencyLimiter
+from kvorum.member.server.job_limiter import make_budgeted_limiter
 
 MAX_PASSWORD_BYTES: Final = 72
 """Maximum size of a password in bytes. bcrypt ignores any further bytes."""
@@ -63,25 +63,34 @@ class PasswordHasher:
     passwords are waiting. The methods need a ``client``, because clients are served round robin."""
 
     def __init__(
-        self, cost: int, loop: asyncio.AbstractEventLoop, *, on_busy_change: Callable[[bool], None]
+        self,
+        cost: int,
+        loop: asyncio.AbstractEventLoop,
+        *,
+        budget_bytes: int,
+        on_busy_change: Callable[[bool], None],
     ) -> None:
         self.cost = cost
         self._loop = loop
         self._on_busy_change = on_busy_change
         self._pending = 0
-        self._limiter = FairConcurrencyLimiter(os.cpu_count() or 1)
+        self._limiter = make_budgeted_limiter(os.cpu_count() or 1, budget_bytes)
         self._threads: ThreadPool | None = None
         self._dummy_hash = b"$2a$%02d$" % self.cost + b"." * 53
         """A hash that no password has, to compare with if the user does not exist."""
 
     async def hash(self, password: str, client: object) -> bytes:
-        """Hash a password. Raises PasswordTooLong."""
+        """Hash a password. Raises PasswordTooLong or errors.MemoryBudgetExhausted."""
         return await self._run_in_thread(lambda: hash_password(password, self.cost), client)
 
     async def verify(self, password: str, hashed: bytes | None, client: object) -> bool:
         """Whether a password has this hash. None means that the user does not exist, and never
         matches, but takes equally long. Otherwise, the response time would reveal which users
-        exist."""
+        exist.
+
+        Raises:
+            errors.MemoryBudgetExhausted
+        """
         return await self._run_in_thread(
             lambda: verify_password(password, hashed or self._dummy_hash), client
         )
