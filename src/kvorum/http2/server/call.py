@@ -578,8 +578,8 @@ class ServerCall(Stream):
         # Admitted uploads continue, because they free memory by finishing.
         if (
             self._decoder is not None
-            and conn.has_too_many_incomplete_requests()
             and decoder.buffered_bytes
+            and conn.has_too_many_incomplete_requests()
             and not (self._upload is not None and self._upload.is_admitted)
         ):
             self.account.budget.refused += 1
@@ -638,6 +638,8 @@ class ServerCall(Stream):
         if decoder is None or self.peer_done:
             return
         window = self._server.limits.request_window
+        if not decoder.buffered_bytes and self.recv_window > window >> 1:
+            return  # the usual case for a stream of small messages
         if upload is not None:
             if upload.is_admitted:
                 self.renew_window(upload.size + window - self._buffered_bytes())
@@ -661,6 +663,8 @@ class ServerCall(Stream):
 
     def _can_run_next_message(self, decoder: GrpcMessageDecoder) -> bool:
         """Whether the next message is small enough to run now."""
+        if not decoder.buffered_bytes and self._request is None:
+            return True
         max_bytes = self._server.get_runnable_size()
         # A client can send the end of a stream long after its message.
         if self._request is not None and len(self._request) > max_bytes:
@@ -669,7 +673,8 @@ class ServerCall(Stream):
 
     def _handle_message(self, message: bytes) -> None:
         if self.method.streaming:
-            self._close_upload()
+            if self._upload is not None:
+                self._close_upload()
             if self.on_message is not None:
                 self._run_callback(self.on_message, message)
         elif self._request is not None:

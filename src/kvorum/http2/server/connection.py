@@ -246,7 +246,8 @@ class ServerConnection(BaseHttp2Connection):
 
     def get_runnable_size(self) -> int:
         """Return the size of the largest message that may run now, after decompression."""
-        if self.account.budget.delays_large_requests:
+        budget = self.account.budget
+        if budget.requests and budget.delays_large_requests:
             return min(self.message_size_limit, self.limits.max_frame_size)
         return self.message_size_limit
 
