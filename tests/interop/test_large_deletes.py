@@ -9,7 +9,6 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from pathlib import Path
 
-from kvorum.member.api.rpc.large_delete_queue import THROTTLE_MIN_KEYS
 from tests.harness.grpc_client import (
     DELETE_RANGE,
     HASH_KV,
@@ -24,6 +23,7 @@ from tests.harness.polling import wait_for
 from tests.harness.process_cluster import start_cluster
 
 BATCH_SIZE = 1000
+KEY_COUNT = 20_000  # more than one run of tombstones
 
 
 def fetch_history_hash(member: MemberProcess) -> tuple[int, int]:
@@ -45,22 +45,22 @@ def test_large_deletes_match_etcd_despite_crashes(
     a, b, etcd = cluster
     for receiver, victim in (a, None), (etcd, a), (a, b), (b, b):
         with GrpcClient(receiver.endpoint).wait_connected() as client, ThreadPoolExecutor() as pool:
-            for start in range(0, THROTTLE_MIN_KEYS, BATCH_SIZE):
+            for start in range(0, KEY_COUNT, BATCH_SIZE):
                 puts = [
                     {"request_put": {"key": b"k%d" % n}} for n in range(start, start + BATCH_SIZE)
                 ]
                 client.call(TXN, success=puts)
             delete = pool.submit(client.call, DELETE_RANGE, key=b"k", range_end=b"l")
             for _ in range(3):
-                client.call(PUT, key=b"k%d" % rng.randrange(2 * THROTTLE_MIN_KEYS))
+                client.call(PUT, key=b"k%d" % rng.randrange(2 * KEY_COUNT))
             if victim is not None:
                 time.sleep(rng.uniform(0, 0.05))
                 victim.kill()
                 victim.start()
             with suppress(*([RpcFailedError] if victim else [])):
-                assert delete.result().deleted >= THROTTLE_MIN_KEYS
+                assert delete.result().deleted >= KEY_COUNT
         wait_for(lambda: len(set(map(fetch_history_hash, cluster))) == 1, "equal histories")
         for member in a, b:
             with GrpcClient(member.endpoint).wait_connected() as client:
                 remaining = client.call(RANGE, key=b"k", range_end=b"l", count_only=True).count
-            assert remaining <= 3 or (delete.exception() and remaining >= THROTTLE_MIN_KEYS)
+            assert remaining <= 3 or (delete.exception() and remaining >= KEY_COUNT)
