@@ -1,0 +1,78 @@
+"""Starts the members that the heavy clients use, and checks their terms and memory."""
+
+from __future__ import annotations
+
+import subprocess
+import threading
+from collections.abc import Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+from typing import Final
+
+from bench.process_usage import read_memory_usage
+from tests.harness.free_ports import free_port
+from tests.harness.go_build import build_go_binary
+from tests.harness.grpc_client import STATUS
+from tests.harness.member_process import MemberProcess
+from tests.harness.process_cluster import call_member, sort_leader_first, start_members
+from tests.harness.server_binaries import is_kvorum_binary
+
+MEMORY_LIMIT_MIB: Final = 256 + 200e6 / 2**20
+"""The default memory budget plus 200 MB, as promised in docs/operations/memory.md."""
+SAMPLE_SECONDS: Final = 0.05
+CLIENT_TIMEOUT_SECONDS: Final = 500.0
+"""Only stops a client that hangs, before pytest's own timeout does."""
+
+
+def build_heavyload() -> Path:
+    return build_go_binary(Path(__file__).with_name("heavyload"), "heavyload")
+
+
+@contextmanager
+def start_distant_cluster(
+    cluster: Sequence[MemberProcess], round_trip_ms: int
+) -> Iterator[list[MemberProcess]]:
+    """Start members that reach each other through delaying relays. Yield them, leader first."""
+    relays = {member: f"127.0.0.1:{free_port()}" for member in cluster}
+    initial_cluster = ",".join(f"{one.name}=http://{relay}" for one, relay in relays.items())
+    command = [str(build_heavyload()), "relay", f"{round_trip_ms / 2}ms"]
+    with ExitStack() as stack:
+        for member, relay in relays.items():
+            process = subprocess.Popen([*command, relay, f"127.0.0.1:{member.peer_port}"])
+            stack.enter_context(process)
+            stack.callback(process.kill)
+            member.initial_cluster = initial_cluster
+            member.flags.append(f"--initial-advertise-peer-urls=http://{relay}")
+        start_members(cluster)
+        yield sort_leader_first(cluster)
+
+
+@contextmanager
+def assert_stable(*cluster: MemberProcess) -> Iterator[None]:
+    """Check that the block causes no election, and that Kvorum stays within its memory limit."""
+    terms = _get_terms(cluster)
+    done = threading.Event()
+    with ThreadPoolExecutor(1) as pool:
+        peak = pool.submit(_measure_peak_memory_mib, cluster, done)
+        try:
+            yield
+        finally:
+            done.set()
+            print(f"peak anonymous memory of a member: {peak.result():.0f} MiB")
+    assert _get_terms(cluster) == terms, "the load caused an election"
+    if is_kvorum_binary(cluster[0].binary):
+        assert peak.result() <= MEMORY_LIMIT_MIB
+
+
+def _get_terms(cluster: Sequence[MemberProcess]) -> list[int]:
+    return [call_member(member, STATUS).raftTerm for member in cluster]
+
+
+def _measure_peak_memory_mib(cluster: Sequence[MemberProcess], done: threading.Event) -> float:
+    pids = [member.process.pid for member in cluster if member.process]
+    peak = 0.0
+    while True:
+        peak = max(peak, *(read_memory_usage(pid).anonymous for pid in pids))
+        if done.wait(SAMPLE_SECONDS):
+            return peak

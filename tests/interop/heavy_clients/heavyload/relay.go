@@ -1,0 +1,48 @@
+package main
+
+import (
+	"bytes"
+	"net"
+	"time"
+)
+
+// relay forwards TCP connections until it is killed. It adds latency without limiting throughput.
+func relay(delay time.Duration, address, target string) {
+	listener := must(net.Listen("tcp", address))
+	for {
+		near := must(listener.Accept())
+		go func() {
+			far, err := net.Dial("tcp", target)
+			if err != nil { // the member has not started yet
+				near.Close()
+				return
+			}
+			go forward(near, far, delay)
+			forward(far, near, delay)
+		}()
+	}
+}
+
+func forward(source, target net.Conn, delay time.Duration) {
+	type chunk struct {
+		due  time.Time
+		data []byte
+	}
+	inFlight := make(chan chunk, 1024)
+	go func() {
+		defer close(inFlight)
+		buffer := make([]byte, 32<<10)
+		for {
+			n, err := source.Read(buffer)
+			if err != nil {
+				return
+			}
+			inFlight <- chunk{time.Now().Add(delay), bytes.Clone(buffer[:n])}
+		}
+	}()
+	defer target.Close()
+	for next := range inFlight {
+		time.Sleep(time.Until(next.due))
+		target.Write(next.data) // if this fails, so does the read in the other direction
+	}
+}

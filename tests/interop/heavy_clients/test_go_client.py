@@ -1,0 +1,118 @@
+"""Heavy but well-behaved clients that use etcd's Go client. The scenarios are in ``heavyload``.
+
+The sizes for CI just exceed limits that Kvorum once had. Short TTLs and time limits need a machine
+that is not overloaded, so only the variants for ``--long`` have them.
+"""
+
+from __future__ import annotations
+
+import shutil
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from tests.harness.member_process import MemberFactory, MemberProcess
+from tests.harness.prerequisites import require_prerequisite
+from tests.harness.server_binaries import is_kvorum_binary
+from tests.interop.heavy_clients.deployment import (
+    CLIENT_TIMEOUT_SECONDS,
+    assert_stable,
+    build_heavyload,
+    start_distant_cluster,
+)
+
+pytestmark = pytest.mark.slow
+
+LOADS = [
+    "streams --size=2000",
+    "watches --size=2000",
+    "watch-cancels --size=8000",
+    "keep-alive-once --size=6000",
+    "reads --size=11000",
+    "puts-one-connection --size=100",
+    "puts-own-connections --size=100",
+    "paused-readers --size=2 --hold=4s",
+    "slow-readers --size=10",
+    "leases-on-one-stream --size=2000",
+    "clients --size=300",
+    "nested-txn --size=24",
+    "snapshots --size=8",
+    "hashes --size=1100",
+    "delete --size=101000",
+    "revoke --size=101000",
+]
+LONG_LOADS = [
+    "streams --size=20000",
+    "watches --size=100000",
+    "watch-cancels --size=200000",
+    "keep-alive-once --size=200000",
+    "reads --size=110000",
+    "puts-one-connection --size=1000",
+    "puts-own-connections --size=1000",
+    "paused-readers --size=10 --hold=66s",
+    "slow-readers --size=100",
+    "leases-on-one-stream --size=20000 --ttl=15 --hold=20s",
+    "clients --size=6000",
+    "nested-txn --size=42",
+    "snapshots --size=80",
+    "hashes --size=10000",
+    "delete --size=1000000 --ttl=10",
+    "revoke --size=1000000 --ttl=10",
+    "expire --size=1000000 --ttl=10",
+]
+LONG_CLUSTER_LOADS = [
+    (1, "leases-on-own-streams --size=1200 --ttl=10 --hold=15s"),
+    (50, "leases-on-own-streams --size=1200 --ttl=10 --hold=15s"),
+    (400, "leases-on-own-streams --size=1200 --ttl=10 --hold=15s"),
+    (400, "leases-on-own-streams --size=6000 --ttl=45 --hold=50s"),
+    (1, "puts-own-connections --size=300"),
+    (50, "puts-one-connection --size=100"),
+    (1, "delete --size=1000000 --ttl=10"),
+    (1, "nested-txn --size=42"),
+]
+"""The round trip between members in milliseconds, and the load on a follower."""
+
+MAX_READ_WAIT_FLAG = "--max-wait=3s"
+"""Kvorum promises that serializable reads do not wait for a large delete. etcd does not."""
+
+
+@pytest.fixture(autouse=True)
+def _require_go() -> None:
+    require_prerequisite(shutil.which("go") is not None, "Go toolchain not found")
+
+
+def run_load(load: str, member: MemberProcess, *, is_timed: bool = False) -> None:
+    scenario, *flags = load.split()
+    if is_timed and is_kvorum_binary(member.binary):
+        flags.append(MAX_READ_WAIT_FLAG)
+    command = [str(build_heavyload()), scenario, member.endpoint, *flags]
+    result = subprocess.run(command, capture_output=True, text=True, timeout=CLIENT_TIMEOUT_SECONDS)
+    assert result.returncode == 0, result.stderr[:2000]
+
+
+@pytest.mark.parametrize(
+    "load", [*LOADS, *(pytest.param(load, marks=pytest.mark.long) for load in LONG_LOADS)]
+)
+def test_member_serves_load(members: MemberFactory, server: Path, load: str) -> None:
+    member = members(server).start()
+    with assert_stable(member):
+        run_load(load, member, is_timed=load in LONG_LOADS)
+
+
+def test_distant_follower_renews_leases(members: MemberFactory, server: Path) -> None:
+    # With the default election timeout, an overloaded CI machine would cause elections by itself.
+    flags = ["--heartbeat-interval=400", "--election-timeout=4000"]
+    planned = [members(server, name=name, flags=flags) for name in "abc"]
+    with start_distant_cluster(planned, 400) as cluster, assert_stable(*cluster):
+        run_load("leases-on-own-streams --size=600", cluster[-1])
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(("round_trip_ms", "load"), LONG_CLUSTER_LOADS)
+def test_follower_serves_load(
+    members: MemberFactory, server: Path, round_trip_ms: int, load: str
+) -> None:
+    planned = [members(server, name=name) for name in "abc"]
+    with start_distant_cluster(planned, round_trip_ms) as cluster, assert_stable(*cluster):
+        run_load(load, cluster[-1], is_timed=True)
