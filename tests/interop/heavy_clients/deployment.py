@@ -62,7 +62,7 @@ def assert_stable(*cluster: MemberProcess) -> Iterator[None]:
             print(f"peak anonymous memory of a member: {peak.result():.0f} MiB")
     assert _get_terms(cluster) == terms, "the load caused an election"
     if is_kvorum_binary(cluster[0].binary):
-        assert peak.result() <= MEMORY_LIMIT_MIB
+        assert peak.result() <= MEMORY_LIMIT_MIB, f"a member used {peak.result():.0f} MiB"
 
 
 def _get_terms(cluster: Sequence[MemberProcess]) -> list[int]:

@@ -38,7 +38,7 @@ LOADS = [
     "clients --size=300",
     "nested-txn --size=24",
     "snapshots --size=8",
-    "hashes --size=1100",
+    "hashes-one-connection --size=1100",
     "delete --size=101000",
     "revoke --size=101000",
 ]
@@ -56,7 +56,8 @@ LONG_LOADS = [
     "clients --size=6000",
     "nested-txn --size=42",
     "snapshots --size=80",
-    "hashes --size=10000",
+    "hashes-one-connection --size=10000",
+    "hashes-own-connections --size=5000",
     "delete --size=1000000 --ttl=10",
     "revoke --size=1000000 --ttl=10",
     "expire --size=1000000 --ttl=10",

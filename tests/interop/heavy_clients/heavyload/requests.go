@@ -75,13 +75,25 @@ func downloadSnapshots(client *clientv3.Client) {
 	})
 }
 
+func hashOnOneConnection(client *clientv3.Client) {
+	requestHashes(client, func() *clientv3.Client { return client })
+}
+
+func hashOnOwnConnections(client *clientv3.Client) {
+	requestHashes(client, connect)
+}
+
 // requestHashes bypasses clientv3.Maintenance, which opens a connection for each call.
-func requestHashes(client *clientv3.Client) {
-	fill(client, 1000)
-	maintenance := pb.NewMaintenanceClient(client.ActiveConnection())
-	expected := must(maintenance.HashKV(ctx, &pb.HashKVRequest{})).Hash
-	allAtOnce(*size, func(int) {
-		hash := must(maintenance.HashKV(ctx, &pb.HashKVRequest{})).Hash
-		require(hash == expected, "expected the hash %d, got %d", expected, hash)
+func requestHashes(client *clientv3.Client, getClient func() *clientv3.Client) {
+	getHash := func(caller *clientv3.Client) uint32 {
+		return must(pb.NewMaintenanceClient(caller.ActiveConnection()).HashKV(ctx, &pb.HashKVRequest{})).Hash
+	}
+	fill(client, maxTxnOps)
+	expected := getHash(client)
+	callers := make([]*clientv3.Client, *size)
+	inParallel(*size, 200, func(n int) {
+		callers[n] = getClient()
+		must(callers[n].Get(ctx, "key"))
 	})
+	allAtOnce(*size, func(n int) { require(getHash(callers[n]) == expected, "the hashes differ") })
 }
