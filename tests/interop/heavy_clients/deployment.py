@@ -26,7 +26,7 @@ CLIENT_TIMEOUT_SECONDS: Final = 500.0
 
 
 def build_heavyload() -> Path:
-    return build_go_binary(Path(__file__).with_name("heavyload"), "heavyload")
+    return Path(build_go_binary(Path(__file__).with_name("heavyload"), "heavyload"))
 
 
 @contextmanager

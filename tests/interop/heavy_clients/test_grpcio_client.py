@@ -34,7 +34,7 @@ pytestmark = pytest.mark.slow
 SNAPSHOT_PATH = "/etcdserverpb.Maintenance/Snapshot"
 LARGE_VALUE = os.urandom(1_000_000)
 LARGE_EVENTS = 6
-CREATE_WATCH = pb.WatchRequest(create_request={"key": b"key"}).SerializeToString()
+CREATE_WATCH = pb.WatchRequest(create_request=pb.WatchCreateRequest(key=b"key")).SerializeToString()
 
 
 def run_in_threads(count: int, threads: int, action: Callable[[int], object]) -> None:
@@ -102,7 +102,9 @@ def leases_on_one_stream(client: GrpcClient, count: int) -> None:
 
 def paused_reader(client: GrpcClient, seconds: int) -> None:
     with closing(client.open_stream(WATCH_PATH)) as stream:
-        request = pb.WatchRequest(create_request={"key": b"key", "start_revision": 1})
+        request = pb.WatchRequest(
+            create_request=pb.WatchCreateRequest(key=b"key", start_revision=1)
+        )
         stream.send(request.SerializeToString())
         for _ in range(LARGE_EVENTS):
             put_large_value(client)
