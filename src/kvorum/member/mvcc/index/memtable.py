@@ -6,7 +6,6 @@ The entries of a layer take precedence over those below it, in older layers or i
 from __future__ import annotations
 
 from array import array
-from bisect import bisect_left
 from itertools import accumulate, pairwise
 
 from kvorum.common.types import RevKey
@@ -127,6 +126,17 @@ class PackedBytes:
     def __getitem__(self, i: int) -> bytes:
         return bytes(self._data[self._offsets[i] : self._offsets[i + 1]])
 
+    def bisect_left(self, item: bytes) -> int:
+        """Like the function in `bisect`, which rejects this class when it is compiled."""
+        low, high = 0, len(self)
+        while low < high:
+            middle = (low + high) // 2
+            if self[middle] < item:
+                low = middle + 1
+            else:
+                high = middle
+        return low
+
     def unpack(self, first: int, stop: int) -> list[bytes]:
         base = self._offsets[first]
         data = bytes(self._data[base : self._offsets[stop]])
@@ -196,7 +206,7 @@ class TombstoneRun(IndexLayer):
     def _count_below(self, key: bytes | None) -> int:
         if key is None or key > self.last_key:
             return len(self.keys)
-        return 0 if key <= self.first_key else bisect_left(self.keys, key)
+        return 0 if key <= self.first_key else self.keys.bisect_left(key)
 
     def to_memtable(self) -> Memtable:
         memtable, count = Memtable(), len(self.keys)
