@@ -184,6 +184,7 @@ class PeerTransportHarness:
             report=lambda _, error: self.errors.append(error),
             wants_body_stream=should_stream_body,
             accepts_upgrade=is_reverse_dial_upgrade,
+            serves_peers=True,
         )
         self.service.set_reverse_dial_listener(server)
         await server.listen(socket.create_server(("127.0.0.1", self.port)))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import random
 import shutil
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Any
 from unittest.mock import Mock
@@ -112,12 +112,16 @@ class ApplierHarness:
         self.applier = Applier(
             self.state_machine, self.cluster, store=self.state.store, proposer=self.proposer
         )
+        self._scheduled: list[Callable[[], None]] = []
         self.responder = AppliedRequestResponder(
             self.proposer,
             self.header,
             latency=WriteLatencyRecorder(MemberMetricGroups().server, lambda: 0.0),
             long_reads=ChunkedReadScheduler(
-                self.state.store, self.header, FairScheduler(Mock()), lambda _, done: done(False)
+                self.state.store,
+                self.header,
+                FairScheduler(Mock(call_soon=self._scheduled.append)),
+                lambda _, done: done(False),
             ),
             reject_no_space=self._reject_with_nospace,
             report_error=self._fail_test,
@@ -145,6 +149,8 @@ class ApplierHarness:
             batch = self.applier.apply(remaining, fake_apply_conf_change)
             self.state.lessor.on_batch_applied(self.clock)
             self.responder.on_applied(batch)
+            while self._scheduled:  # on a busy machine, a response may not be read at once
+                self._scheduled.pop()()
             self.batches.append(batch)
             remaining = [entry for entry in remaining if entry.index > batch.index]
             if not remaining or batch.blocked_by is not None:
