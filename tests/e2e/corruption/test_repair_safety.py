@@ -142,7 +142,13 @@ def test_apply_waits_for_record_after_failed_repair(three_members: list[MemberPr
 
 
 def test_single_member_exits_if_txn_needs_lost_record(members: MemberFactory, kvorum: Path) -> None:
+    """Normally, the check of its cost finds the damage before the transaction enters the log."""
     member = start_member_with_lost_record(members(kvorum), 7)
+    with pytest.raises(RpcFailedError, match="DATA_LOSS"):
+        call_member(member, TXN, **make_cas_txn(7, b"new"))
+    member.stop()
+    member.flags.append("--max-txn-read-bytes=0")
+    member.start()
     with pytest.raises(RpcFailedError, match="UNAVAILABLE"):
         call_member(member, TXN, **make_cas_txn(7, b"new"))
     assert "these revisions: 9." in run_suggested_command(wait_for_fatal_error(member))

@@ -277,7 +277,7 @@ class KVService:
                 self._run_read_only_txn(request, call)
             else:
                 self._reads.read(self._run_read_only_txn, request, call)
-        elif has_stored_input(request):
+        elif self._max_txn_read_bytes and has_stored_input(request):
             self._check_cost_and_propose(kind, request, call)
         else:
             self._proposer.propose(kind, request, call)
