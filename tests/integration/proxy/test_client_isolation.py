@@ -99,8 +99,9 @@ async def test_expensive_writes_do_not_delay_other_calls(members: MemberFactory)
         for start in range(0, 10_000, 100):
             puts = [{"request_put": {"key": b"k%d" % n}} for n in range(start, start + 100)]
             await direct("Txn", success=puts)
-        unused = [{"request_delete_range": {"key": b"k", "range_end": b"l"}}] * 4
-        txns = [asyncio.ensure_future(attacker("Txn", failure=unused)) for _ in range(900)]
+        compare = {"key": b"k", "range_end": b"l", "result": "LESS", "version": 2}
+        fields = {"compare": [compare], "success": [{"request_put": {"key": b"a"}}]}
+        txns = [asyncio.ensure_future(attacker("Txn", **fields)) for _ in range(900)]
         await txns[0]
         await other("Range", key=b"k0")
         assert sum(txn.done() for txn in txns) < 800
