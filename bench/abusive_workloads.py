@@ -293,7 +293,7 @@ def watch_full_history(client: GrpcClient, dataset: NoisyNeighborDataset) -> Non
 
 def stall_snapshot_streams(client: GrpcClient, dataset: NoisyNeighborDataset) -> None:
     """Request snapshots on several connections and leave the responses unread for a while. Then
-    read once from each connection and close it."""
+    read until the first one has begun, and close all connections."""
     port = client.channel.sock.getpeername()[1]
     clients = [GrpcClient(port) for _ in range(CONCURRENT_SNAPSHOTS)]
     bodies = [ByteCountingSink() for _ in clients]
@@ -305,6 +305,8 @@ def stall_snapshot_streams(client: GrpcClient, dataset: NoisyNeighborDataset) ->
         time.sleep(SNAPSHOT_HOLD_SECONDS)
         for stalled_client in clients:
             stalled_client.complete_calls(stalled_client.channel.receive())
+        while not (any(body.size for body in bodies) or calls[0].failure is not None):
+            clients[0].complete_calls(clients[0].channel.receive())
     finally:
         for stalled_client in clients:
             stalled_client.close()
