@@ -43,14 +43,9 @@ def encode_key_value(
     )
 
 
-def encode_tombstone_prefix(size: int) -> bytes:
-    """Return the bytes that precede a key of ``size`` bytes in a tombstone."""
-    return b"\x0a" + encode_varint(size)
-
-
 def encode_tombstone(key: bytes) -> bytes:
     """Encode the record for deleting ``key``."""
-    return encode_tombstone_prefix(len(key)) + key
+    return b"\x0a" + encode_varint(len(key)) + key
 
 
 def decode_key(record: bytes) -> bytes:

@@ -248,9 +248,8 @@ class KVService:
         return True
 
     def _authorize_and_execute(self, kind: str, request: KvRequest, call: ServerCall) -> None:
-        """Call `_execute` if the caller has permission. Its errors and delays
-        depend on the stored keys, so an unauthorized caller could discover key names by bisection.
-        """
+        """Call `_execute` if the caller has permission. Its errors and delays depend on the stored
+        keys, so an unauthorized caller could discover key names by bisection."""
         try:
             self._authenticator.check_permission(kind, request, call)
         except EtcdError:

@@ -280,9 +280,7 @@ class Proposer:
             return Proposal(0, kind, request, caller, data, 0.0)
         # The leader has encoded the entry differently, so its bytes did not match the proposal.
         self.forwarded.pop(pending.data, None)
-        proposal = Proposal(request_id, kind, request, pending.caller, data, 0.0)
-        proposal.pinned_call = pending.pinned_call
-        return proposal
+        return Proposal(request_id, kind, request, pending.caller, data, 0.0)
 
     def pop_pending(self, request_id: int) -> Proposal | None:
         """Return the proposal of a request that was applied, or None if no caller is waiting for
