@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
+from itertools import chain
 from typing import Any, Final
 
 from kvorum.common import errors
@@ -714,7 +715,8 @@ def _inject_nonatomic_lease_revoke(patcher: MonkeyPatcher) -> None:
     """Delete each key of a revoked lease in a separate revision."""
 
     def revoke(self: StateMachine, request: Any) -> bytes:
-        for key in self.lessor.revoke(LeaseID(request.ID)):
+        self.lessor.revoke(LeaseID(request.ID))
+        for key in sorted(chain.from_iterable(self.store.index.iter_lease_keys(request.ID))):
             write = self.store.begin_write()
             write.delete_key(key)
             write.end()

@@ -27,7 +27,7 @@ ROOT = Path(__file__).resolve().parent
 PACKAGE_DIR = ROOT / "src" / "kvorum"
 
 COMPILED_MODULES = {
-    "common": "fair_queue key_ranges",
+    "common": "fair_queue key_ranges sorting",
     "common/metrics": "definitions types",
     "http2/client": "connection",
     "http2/core": (

@@ -56,7 +56,6 @@ from tests.harness.grpc_client import (
     RpcFailedError,
     make_rpc_method,
 )
-from tests.harness.lessor_helpers import FakeLessor
 from tests.harness.member_process import MemberFactory, MemberProcess
 from tests.harness.operator_advice import (
     replace_as_advised,
@@ -362,7 +361,7 @@ def test_stale_index_does_not_resurrect_deleted_key(members: MemberFactory, kvor
 def test_scrub_detects_stale_free_list(tmp_path: Path) -> None:
     path, versions = tmp_path / "kvorum.mdb", []
     with closing(Backend(path)) as backend:
-        store = Store(backend, FakeLessor(5))
+        store = Store(backend)
         store.restore()
         for size in range(10):
             store.put(b"key", bytes(size % 3 * 3 * PAGE_BYTES), LeaseID(0))

@@ -1,6 +1,6 @@
-"""The lessor: all leases of a member, the keys attached to them, and when they expire.
+"""The lessor: all leases of a member, and when they expire. The store's index knows their keys.
 
-Every member has all leases and their keys, because grants, revocations and puts come from the log.
+Every member has all leases, because grants and revocations come from the log.
 Only the *primary*, which is the leader's lessor, keeps track of time: it renews leases and reports
 those that have expired. An expired lease is deleted when its revocation has gone through the log.
 On the other members, leases never expire. Callers pass in the time, in seconds on a monotonic
@@ -14,15 +14,14 @@ members, so they do not use a clock. Their consequences on the primary follow in
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Collection, Iterable, Iterator
-from heapq import merge
-from itertools import islice
+from collections.abc import Callable, Iterable, Iterator
 from operator import attrgetter
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
 from kvorum.common import errors
 from kvorum.common.metrics.definitions import LeaseMetrics
 from kvorum.common.metrics.types import MetricRegistry
+from kvorum.common.sorting import sort_in_batches
 from kvorum.common.types import LeaseID
 from kvorum.member.lease.expiry_queue import LeaseDeadlineQueue
 from kvorum.member.lease.record_codec import decode_record, encode_record, encode_record_key
@@ -31,10 +30,6 @@ MAX_TTL_SECONDS: Final = 9_000_000_000
 """etcd's longest lease, in seconds. In nanoseconds, it still fits into 64 bits."""
 
 NO_LEASE: Final = LeaseID(0)
-
-LeaseKeyLoader = Callable[[int, bytes], tuple[list[bytes], bytes | None]]
-"""Returns some of the keys that were attached to a lease before the last restart, and still are.
-It takes a position, which is empty at first, and returns the next one, or None at the end."""
 
 
 class NotPrimaryError(Exception):
@@ -111,10 +106,6 @@ class Lease:
         self.renewed = False  # since this member became the primary
         self.is_ending = False  # its revocation has begun, so it cannot be renewed
         self.has_pending_checkpoint = False  # proposed by this primary, but not applied yet
-        self.keys: set[bytes] | None = None  # created with the first key; many leases have none
-        self.load_position: bytes | None = None
-        """Set if the lease existed before the last restart, and some of its keys have not been
-        loaded since: see `LeaseKeyLoader`."""
 
     def effective_ttl(self) -> int:
         """Return how many seconds the lease gets from a new primary."""
@@ -156,9 +147,6 @@ class Lessor:
         self._checkpoints_enabled = checkpoints
         self._should_persist = persist
         self._leases: dict[LeaseID, Lease] = {}
-        self._lease_by_key: dict[bytes, Lease] = {}
-        """The lease of each attached key. Invariant: the key is in the ``keys`` of that lease."""
-        self._key_loader: LeaseKeyLoader = lambda lease, position: ([], None)
         self._expiries = LeaseDeadlineQueue()
         self._checkpoint_times = LeaseDeadlineQueue()
         """When the next checkpoint of each lease is due.
@@ -210,23 +198,14 @@ class Lessor:
             raise errors.LeaseNotFound
         lease.is_ending = True
 
-    def revoke(self, id: LeaseID) -> list[bytes]:
-        """Delete a lease and its record, and return the keys that were attached to it.
-
-        There are none if the caller has deleted them since `begin_revoke`. Raises
-        errors.LeaseNotFound if the lease does not exist.
-        """
+    def revoke(self, id: LeaseID) -> None:
+        """Delete a lease and its record. Raises errors.LeaseNotFound if it does not exist."""
         self.begin_revoke(id)
-        keys = sorted(self.get_keys(id))
-        lease = self._leases.pop(id)
-        for key in keys:
-            attached = self._lease_by_key.pop(key)
-            assert attached is lease, (key, attached.id, id)
+        del self._leases[id]
         self._expiries.discard(id)
         self._checkpoint_times.discard(id)
         self._delete(encode_record_key(id))
         self._metrics.revoked.value += 1
-        return keys
 
     def on_batch_applied(self, now: float) -> None:
         """On the primary, start the clock for the leases that were granted or checkpointed since
@@ -301,28 +280,7 @@ class Lessor:
         return id in self._leases
 
     def get(self, id: LeaseID) -> Lease | None:
-        """Return a lease, whose ``keys`` may be incomplete."""
         return self._leases.get(id)
-
-    def get_keys(self, id: LeaseID) -> Collection[bytes]:
-        """Return all keys of a lease, or none if it does not exist."""
-        while self._load_more_keys(id):
-            pass
-        lease = self._leases.get(id)
-        return () if lease is None else lease.keys or ()
-
-    def iter_key_batches(
-        self, id: LeaseID, batch_size: int, must_wait: Callable[[], bool] = bool
-    ) -> Iterator[list[bytes]]:
-        """Iterate over the keys attached to a lease, sorted, as of a moment at which ``must_wait``
-        returns false.
-
-        If the lease does not exist, there are none. As in `iter_id_batches`, this processes
-        `batch_size` keys at a time, and some of the lists are empty.
-        """
-        while self._load_more_keys(id) or must_wait():
-            yield []
-        yield from _sort_in_batches(list(self.get_keys(id)), None, batch_size)
 
     def time_to_live(self, id: LeaseID, now: float) -> TimeToLive | None:
         """Return the remaining time of a lease, or None if it does not exist.
@@ -347,58 +305,9 @@ class Lessor:
         leases, primary = list(self._leases.values()), self.primary
         # Keeping a tuple for each lease would make the garbage collector block the event loop.
         sort_key = attrgetter("expiry", "id") if primary else attrgetter("id")
-        for batch in _sort_in_batches(leases, sort_key, batch_size):
+        pages = (leases[i : i + batch_size] for i in range(0, len(leases), batch_size))
+        for batch in sort_in_batches(pages, batch_size, sort_key):
             yield [lease.id for lease in batch]
-
-    # Keys
-
-    def attach(self, id: LeaseID, key: bytes) -> None:
-        """Attach a key to a lease, and detach it from its previous one.
-
-        Raises errors.LeaseNotFound if the lease does not exist.
-        """
-        lease = self._leases.get(id)
-        if lease is None:
-            raise errors.LeaseNotFound
-        previous = self._lease_by_key.get(key)
-        # Like most puts, this one keeps the lease of its key.
-        if previous is lease:
-            return
-        if previous is not None and previous.keys is not None:
-            previous.keys.discard(key)
-        self._add_key(lease, key)
-
-    def _add_key(self, lease: Lease, key: bytes) -> None:
-        if lease.keys is None:
-            lease.keys = set()
-        lease.keys.add(key)
-        self._lease_by_key[key] = lease
-
-    def _load_more_keys(self, id: LeaseID) -> bool:
-        """Load some keys of a lease, and return whether more are left.
-
-        They are not read at startup, because there may be millions.
-        """
-        lease = self._leases.get(id)
-        if lease is None or lease.load_position is None:
-            return False
-        keys, lease.load_position = self._key_loader(id, lease.load_position)
-        for key in keys:
-            self._add_key(lease, key)
-        return lease.load_position is not None
-
-    def detach(self, key: bytes) -> None:
-        """Detach a key from its lease, if it has one."""
-        lease = self._lease_by_key.pop(key, None)
-        if lease is not None and lease.keys is not None:
-            lease.keys.discard(key)
-
-    def detach_all(self, keys: Iterable[bytes]) -> None:
-        """Detach many keys from their leases."""
-        # Usually no key has a lease. In this case, a million keys need not be looked up.
-        if self._lease_by_key:
-            for key in filter(self._lease_by_key.__contains__, keys):
-                self.detach(key)
 
     # The role of the primary
 
@@ -536,37 +445,10 @@ class Lessor:
     def restore(self, records: Iterable[bytes]) -> None:
         """Replace all leases with the stored ``records``, and stop being the primary.
 
-        The records do not contain the attached keys, which `set_key_loader` provides. Raises
-        google.protobuf.message.DecodeError if a record is invalid.
+        Raises google.protobuf.message.DecodeError if a record is invalid.
         """
         self.demote()
         self._leases = {}
-        self._lease_by_key = {}
         for value in records:
             id, ttl, remaining = decode_record(value)
             self._leases[id] = Lease(id, max(ttl, self.limits.min_ttl), remaining)
-
-    def set_key_loader(self, load_keys: LeaseKeyLoader) -> None:
-        """Discard all attached keys after the store was restored. ``load_keys`` returns the keys of
-        a lease when they are first needed."""
-        self._key_loader = load_keys
-        self._lease_by_key = {}
-        for lease in self._leases.values():
-            lease.keys, lease.load_position = None, b""
-
-
-def _sort_in_batches(
-    items: list[Any], key: Callable[[Any], Any] | None, batch_size: int
-) -> Iterator[list[Any]]:
-    """Iterate over the items, sorted by ``key``, ``batch_size`` at a time.
-
-    Sorting everything at once would block the event loop, so this sorts parts and merges them.
-    While it sorts the parts, it yields empty lists.
-    """
-    runs = []
-    for start in range(0, len(items), batch_size):
-        runs.append(sorted(items[start : start + batch_size], key=key))
-        yield []
-    ordered = merge(*runs, key=key)
-    while batch := list(islice(ordered, batch_size)):
-        yield batch

@@ -8,15 +8,15 @@ memory are read from LMDB's memory map.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Generator, Iterable, Iterator
-from contextlib import suppress
+from collections.abc import Generator, Iterable, Iterator
 from functools import partial
-from typing import Final, Protocol
+from typing import Final
 
 from google_crc32c import value as crc32c
 
 from kvorum.common import errors, failpoint
 from kvorum.common.key_ranges import KeyRangeSet
+from kvorum.common.sorting import sort_in_batches
 from kvorum.common.types import LeaseID, Revision
 from kvorum.member.backend import (
     Backend,
@@ -58,44 +58,6 @@ MAX_HASHES: Final = 10
 """How many hashes of compactions are saved, as in etcd."""
 
 
-LeaseKeyLoader = Callable[[int, bytes], tuple[list[bytes], bytes | None]]
-"""See `LayeredIndex.flushed_keys_for_lease`."""
-
-
-class LeaseAttacher(Protocol):
-    """Manages which keys are attached to which lease. The lessor implements this."""
-
-    def attach(self, lease: LeaseID, key: bytes) -> None:
-        """Record that a key was put with a lease.
-
-        The key may already be attached to this lease or to another one. Raises errors.LeaseNotFound
-        if the lease does not exist.
-        """
-
-    def detach(self, key: bytes) -> None:
-        """Record that a key was deleted, or put without a lease.
-
-        The key may not have been attached to a lease.
-        """
-
-    def detach_all(self, keys: Iterable[bytes]) -> None:
-        """Record that many keys were deleted."""
-
-    def set_key_loader(self, load_keys: LeaseKeyLoader) -> None:
-        """Discard all attachments after the store was restored. ``load_keys`` returns the keys that
-        the index file lists under a lease, and is called when they are needed."""
-
-
-class NullLeaseAttacher:
-    """Replaces the lessor in a store without leases."""
-
-    def attach(self, lease: LeaseID, key: bytes) -> None: ...
-
-    def detach(self, key: bytes) -> None: ...
-    def detach_all(self, keys: Iterable[bytes]) -> None: ...
-    def set_key_loader(self, load_keys: LeaseKeyLoader) -> None: ...
-
-
 class OperationCounters:
     """Counts operations since startup for the metrics, according to etcd's rules.
 
@@ -131,10 +93,9 @@ class Store(StoreReader):
     """All keys with their history. ``changes`` and ``bulk_deletes`` collect all changes for the
     watchers until `take_changes` is called."""
 
-    def __init__(self, backend: Backend, leases: LeaseAttacher | None = None) -> None:
+    def __init__(self, backend: Backend) -> None:
         super().__init__(backend)
         self.backend = backend
-        self.leases: LeaseAttacher = NullLeaseAttacher() if leases is None else leases
         self.changes: list[KeyChange] = []
         self.bulk_deletes: list[BulkDelete] = []
         self.operations = OperationCounters()
@@ -164,22 +125,13 @@ class Store(StoreReader):
     def restore(self) -> None:
         """Read the state from the backend, at startup or after its content was replaced.
 
-        The lessor must already have its leases, because this attaches keys to them. If a compaction
-        did not finish, it is scheduled again.
+        If a compaction did not finish, it is scheduled again.
         """
         self._reset()
         finished, scheduled = self.load_compaction_markers()
         self.index_manager.restore(finished, scheduled)
-        # If the last compaction did not finish, it is scheduled again.
         if scheduled > max(finished, 0):  # etcd does not resume a compaction at 0
             self.compact(scheduled)
-
-    def attach_keys_to_leases(self) -> None:
-        """Tell the lessor which keys have leases, after reading the index."""
-        self.leases.set_key_loader(self.index.flushed_keys_for_lease)
-        for key, lease in self.index.unflushed_leased_keys():
-            with suppress(errors.LeaseNotFound):  # etcd also starts if a lease is missing
-                self.leases.attach(LeaseID(lease), key)
 
     # Writing
 
@@ -200,13 +152,6 @@ class Store(StoreReader):
         record = encode_key_value(key, create_rev, main, version, value, lease)
         self.backend.put_revision(rev, record)
         self.operations.put_bytes += len(key) + len(value)
-        # The attachment is not stored, because it follows from the put in the same way on every
-        # member.
-        if lease:
-            self.leases.attach(lease, key)
-        elif previous is not None:
-            # A key that did not exist cannot be attached to a lease.
-            self.leases.detach(key)
         return rev, key, record, previous
 
     def take_changes(self) -> tuple[list[KeyChange], list[BulkDelete]]:
@@ -375,9 +320,11 @@ class WriteTxn:
             self._emptied = KeyRangeSet()
         return self._delete_in_steps(self.store.index.iter_live_keys(key, end, self._emptied))
 
-    def delete_keys(self, batches: Iterable[list[bytes]]) -> Generator[None, None, int]:
-        """Delete keys that are given in ascending order, in steps. Return how many were live."""
-        deleted = yield from self._delete_in_steps(map(self.store.index.find_live_keys, batches))
+    def delete_lease_keys(self, lease: LeaseID) -> Generator[None, None, int]:
+        """Delete the keys of a lease, in key order and in steps. Return their number."""
+        index = self.store.index
+        batches = sort_in_batches(index.iter_lease_keys(lease), KEYS_PER_PAGE)
+        deleted = yield from self._delete_in_steps(map(index.find_live_keys, batches))
         self._deletes += deleted  # as in etcd, each key counts as an operation
         return deleted
 
@@ -402,7 +349,6 @@ class WriteTxn:
         tombstones = store.index.delete(live, self._main, self._sub, as_run=bulk is not None)
         records = [encode_tombstone(key) for key in keys]
         store.backend.put_tombstones(tombstones, records)
-        store.leases.detach_all(keys)
         if bulk is None:
             for i, previous in enumerate(live_revisions(live[1])):
                 self._changes.append((tombstones[i], keys[i], records[i], previous))

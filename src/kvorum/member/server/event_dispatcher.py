@@ -338,7 +338,6 @@ class ServerEventDispatcher:
         state.store.restore()
         state.alarms.restore()
         state.auth.restore()
-        state.permissions.clear_cache()
         # A skipped entry may have changed a password or deleted a user, which invalidates their
         # tokens.
         state.token_config.tokens.invalidate()

@@ -208,10 +208,9 @@ def make_member_state(
         persist=lambda: _should_persist_lease_checkpoints(config, cluster),
         metrics=deps.telemetry.lease,
     )
-    store, alarms = Store(backend, lessor), AlarmStore(backend)
+    store, alarms = Store(backend), AlarmStore(backend)
     with wrap_corruption_errors(backend):
         digest = BackendTableDigestTracker(backend)
-        # Leases before keys: the store attaches each key to its lease as it reads it.
         lessor.restore(value for _, value in backend.range("lease", b"", None))
         store.restore()
         check_index_if_store_is_small(store)
@@ -238,7 +237,7 @@ def make_member_state(
         store=store,
         auth=auth,
         token_config=ReloadingTokenProvider(config, deps.loop.time),
-        permissions=PermissionChecker(auth, lessor),
+        permissions=PermissionChecker(auth, store),
         alarms=alarms,
         quota=BackendQuota(backend, config.quota_backend_bytes),
         header=header,
@@ -524,7 +523,7 @@ def make_cluster_coordinator(
             apply_waiter=apply_waiter,
             forwarder=forwarder,
             fast_keep_alive=config.feature_gates.is_enabled("FastLeaseKeepAlive"),
-            is_mid_revision=lambda: state.store.in_write_txn,
+            store=state.store,
             clock=loop.time,
             spawn=spawn,
         ),

@@ -17,7 +17,6 @@ from kvorum.common.types import LeaseID
 from kvorum.embed import Member
 from kvorum.member.mvcc import store
 from kvorum.member.mvcc.index import layered_index
-from kvorum.member.server.apply import state_machine
 from kvorum.member.server.kv.request_limits import TxnReadsTooMuchError
 from kvorum.pb import etcdserverpb as pb
 from tests.harness.async_runner import poll_until
@@ -41,7 +40,6 @@ def small_steps(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(layered_index, "KEYS_PER_PAGE", 10)
     monkeypatch.setattr(layered_index, "KEYS_PER_RUN", 25)
     monkeypatch.setattr(store, "KEYS_PER_PAGE", 10)
-    monkeypatch.setattr(state_machine, "KEYS_PER_STEP", 10)
 
 
 @contextmanager
@@ -152,6 +150,25 @@ async def test_lease_from_before_restart_deletes_all_its_keys(tmp_path: Path) ->
         await client.call(TXN, success=[puts[0], txn_op("put", key=b"k050")])
         await client.call(LEASE_REVOKE, ID=LEASE)
         assert [kv.key for kv in (await client.call(RANGE, **PREFIX)).kvs] == [b"k050"]
+
+
+@async_test
+async def test_keys_of_large_lease_are_listed_at_one_revision(tmp_path: Path) -> None:
+    async with run_embedded_member(tmp_path) as (member, client):
+        store, keys = member.server.state.store, [b"k%04d" % number for number in range(2000)]
+        await client.call(LEASE_GRANT, ID=LEASE, TTL=600)
+        for start in range(0, len(keys), 100):
+            batch = keys[start : start + 100]
+            await client.call(TXN, success=[txn_op("put", key=key, lease=LEASE) for key in batch])
+            if start == 1500:
+                await store.index_manager.flush()
+        listing = pb.LeaseTimeToLiveResponse(ID=LEASE, TTL=1)
+        listed = asyncio.ensure_future(member.server.coordinator.leases.add_attached_keys(listing))
+        moves = [txn_op("put", key=keys[i]) for i in (0, 1599, 1999)]
+        await client.call(TXN, success=[*moves, txn_op("put", key=b"z", lease=LEASE)])
+        assert not listed.done()
+        await asyncio.gather(listed, store.index_manager.flush())
+        assert list(listing.keys) == keys
 
 
 @async_test

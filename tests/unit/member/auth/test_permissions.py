@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -14,7 +15,8 @@ from kvorum.common.types import (
     Principal,
 )
 from kvorum.member.auth import AuthStore
-from kvorum.member.lease.lessor import Lessor
+from kvorum.member.mvcc.index.layered_index import LayeredIndex
+from kvorum.member.mvcc.revision import encode_rev_key
 from kvorum.member.server.consensus.request_codec import REQUEST_TAGS
 from kvorum.member.server.kv.key_access import KV_REQUEST_KINDS, get_key_accesses
 from kvorum.member.server.kv.permissions import PermissionChecker
@@ -99,12 +101,15 @@ class PermissionHarness:
         add_role(self.auth, "r", (READ, b"a", b"b"), (READWRITE, b"b", b"m"), (WRITE, b"x", b""))
         add_user(self.auth, "ann", "r")
         add_user(self.auth, "bob")
-        self.lessor = Lessor(lambda key, value: None, lambda key: None)
-        for lease in (OWN_LEASE, OTHER_LEASE):
-            self.lessor.grant(lease, 100)
-        self.lessor.attach(OWN_LEASE, b"b")
-        self.lessor.attach(OTHER_LEASE, b"z")
-        self.permissions = PermissionChecker(self.auth, self.lessor)
+        self.index, self._main = LayeredIndex(), 1
+        self.put(b"b", OWN_LEASE)
+        self.put(b"z", OTHER_LEASE)
+        store: Any = SimpleNamespace(index=self.index)
+        self.permissions = PermissionChecker(self.auth, store)
+
+    def put(self, key: bytes, lease: int) -> None:
+        self._main += 1
+        self.index.put(key, encode_rev_key(self._main), self._main, lease)
 
     def get_principal(self, name: str) -> Principal:
         return Principal(name, self.auth.revision)
@@ -186,36 +191,18 @@ def test_lease_use_requires_write_access_to_all_attached_keys(harness: Permissio
     assert not harness.is_allowed("put", pb.PutRequest(key=b"c", lease=OTHER_LEASE))
 
 
-@pytest.mark.interpreted_only
-def test_lease_permission_is_cached_until_keys_or_roles_change(
-    harness: PermissionHarness, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    lookups: list[LeaseID] = []
-    get_keys = harness.permissions._lessor.get_keys
-    monkeypatch.setattr(
-        harness.permissions._lessor, "get_keys", lambda id: lookups.append(id) or get_keys(id)
-    )
+def test_lease_permission_follows_keys_and_roles(harness: PermissionHarness) -> None:
     attach = pb.PutRequest(key=b"c", lease=OWN_LEASE)
     assert harness.is_allowed("put", attach)
-    assert harness.is_allowed("put", attach)
-    assert lookups == [OWN_LEASE]
     # Root attaches a key to the lease, and ann has no permission to write to that key.
     assert harness.is_allowed("put", pb.PutRequest(key=b"z", lease=OWN_LEASE), "root")
-    harness.lessor.attach(OWN_LEASE, b"z")
+    # The write takes many steps, and ann renews the lease in between.
+    harness.permissions.check_lease(OWN_LEASE, harness.get_principal("ann"))
+    harness.put(b"z", OWN_LEASE)
     assert not harness.is_allowed("put", attach)
-    harness.lessor.detach(b"z")
+    harness.put(b"z", 0)
     assert harness.is_allowed("put", attach)
     # Ann's role loses access to the attached key.
     harness.auth.revoke_permission("r", b"b", b"m")
     harness.auth.grant_permission("r", make_permission(READWRITE, b"c"))
-    assert not harness.is_allowed("put", attach)
-
-
-def test_cache_reset_detects_keys_attached_without_check(harness: PermissionHarness) -> None:
-    attach = pb.PutRequest(key=b"c", lease=OWN_LEASE)
-    assert harness.is_allowed("put", attach)
-    # This key bypasses the permission check, as it would if it had been attached while auth was
-    # disabled.
-    harness.lessor.attach(OWN_LEASE, b"z")
-    harness.permissions.clear_cache()
     assert not harness.is_allowed("put", attach)

@@ -284,38 +284,13 @@ def test_lease_is_checkpointed_at_most_once_per_interval(checkpoint_lessor: Less
 
 def test_restore_replaces_all_state(bucket: FakeLeaseBucket, primary: Lessor) -> None:
     grant_leases(primary, 5, 5)
-    primary.attach(LeaseID(1), b"k")
     other = FakeLeaseBucket()
     apply_lease_grant(other.make_lessor(), A, 1000, 0.0)
     primary.restore(other.values())
     assert not primary.primary
     assert flatten_chunks(primary.iter_id_batches(2)) == [A]
-    assert flatten_chunks(primary.iter_key_batches(LeaseID(1), 2)) == []
     primary.promote(0.0, 0.0)
     assert primary.take_expired(999.0) == []
-
-
-def test_restored_leases_load_keys_lazily(bucket: FakeLeaseBucket) -> None:
-    grant_leases(bucket.make_lessor(), 5, 5, 5)
-    stored, loaded = {1: [b"b", b"a"], 2: [b"c"]}, []
-
-    def load_keys(lease: int, position: bytes) -> tuple[list[bytes], bytes | None]:
-        """Return one key at a time."""
-        loaded.append(lease)
-        keys = stored.get(lease, [])[len(position) :]
-        return keys[:1], position + b"." if keys[1:] else None
-
-    lessor = bucket.make_lessor()
-    lessor.restore(bucket.values())
-    lessor.set_key_loader(load_keys)
-    lessor.attach(LeaseID(2), b"d")
-    assert loaded == []
-    assert lessor.revoke(LeaseID(2)) == [b"c", b"d"]
-    assert flatten_chunks(lessor.iter_key_batches(LeaseID(1), 1)) == [b"a", b"b"]
-    lessor.attach(LeaseID(3), b"a")
-    assert lessor.revoke(LeaseID(1)) == [b"b"]
-    assert lessor.revoke(LeaseID(3)) == [b"a"]
-    assert loaded == [2, 1, 1, 3]
 
 
 def test_restore_raises_short_ttls_to_minimum(bucket: FakeLeaseBucket) -> None:
@@ -343,9 +318,7 @@ def test_revoked_leases_do_not_leak_memory(checkpoint_lessor: Lessor) -> None:
         id = LeaseID(n + 1)
         apply_lease_grant(checkpoint_lessor, id, MAX_TTL_SECONDS, float(n))
         checkpoint_lessor.renew(id, float(n))
-        checkpoint_lessor.attach(id, b"k%d" % n)
         apply_lease_checkpoint(checkpoint_lessor, id, 5000, float(n))
         checkpoint_lessor.revoke(id)
     assert len(checkpoint_lessor._expiries._heap) < 100
     assert len(checkpoint_lessor._checkpoint_times._heap) < 100
-    assert not checkpoint_lessor._lease_by_key

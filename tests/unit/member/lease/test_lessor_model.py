@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import random
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 
 import pytest
 
@@ -24,7 +24,6 @@ from tests.harness.random_seeds import parametrize_seeds
 MIN_TTL_SECONDS = 3
 RETRY_INTERVAL_SECONDS = 7.0
 LEASE_IDS = [LeaseID(n) for n in range(1, 25)]
-KEYS = [b"k%d" % n for n in range(30)]
 
 
 @dataclass(slots=True)
@@ -36,7 +35,6 @@ class ModelLease:
     remaining: int = 0
     has_pending_checkpoint: bool = False
     reported_at: float = -math.inf
-    keys: set[bytes] = field(default_factory=set)
 
 
 class LessorModelChecker:
@@ -81,7 +79,7 @@ class LessorModelChecker:
             with pytest.raises(errors.LeaseNotFound):
                 self.lessor.revoke(id)
             return
-        assert self.lessor.revoke(id) == sorted(lease.keys)
+        self.lessor.revoke(id)
         self.revoked += 1
 
     def renew(self) -> None:
@@ -103,21 +101,6 @@ class LessorModelChecker:
                 self.now + lease.ttl, min(lease.expiry, self.extended_until + lease.ttl)
             )
             assert self.lessor.renew(id, self.now) == lease.ttl
-
-    def attach_key(self) -> None:
-        id, key = self.pick_lease_id(), self.rng.choice(KEYS)
-        if id not in self.model:
-            return
-        for lease in self.model.values():
-            lease.keys.discard(key)
-        self.model[id].keys.add(key)
-        self.lessor.attach(id, key)
-
-    def detach_key(self) -> None:
-        key = self.rng.choice(KEYS)
-        for lease in self.model.values():
-            lease.keys.discard(key)
-        self.lessor.detach(key)
 
     def checkpoint(self) -> None:
         id, remaining = self.pick_lease_id(), self.rng.choice([0, 4])
@@ -156,10 +139,8 @@ class LessorModelChecker:
     def restart(self) -> None:
         self.lessor = self._make_lessor()
         self.lessor.restore(list(self.bucket.values()))
-        for id, lease in self.model.items():
+        for lease in self.model.values():
             lease.expiry, lease.reported_at = math.inf, -math.inf
-            for key in lease.keys:
-                self.lessor.attach(id, key)
 
     def assert_matches_model(self) -> None:
         lessor, model = self.lessor, self.model
@@ -169,7 +150,6 @@ class LessorModelChecker:
         stored = {id: (ttl, remaining) for id, ttl, remaining in records}
         assert stored == {id: (lease.ttl, lease.remaining) for id, lease in model.items()}
         for id, lease in model.items():
-            assert flatten_chunks(lessor.iter_key_batches(id, 2)) == sorted(lease.keys)
             if lessor.primary:
                 actual_ttl = lessor.time_to_live(id, self.now)
                 assert actual_ttl == (int(lease.expiry - self.now), lease.ttl)
@@ -182,8 +162,6 @@ OPERATION_WEIGHTS = {
     LessorModelChecker.grant: 12,
     LessorModelChecker.revoke: 3,
     LessorModelChecker.renew: 15,
-    LessorModelChecker.attach_key: 20,
-    LessorModelChecker.detach_key: 8,
     LessorModelChecker.checkpoint: 5,
     LessorModelChecker.advance_time: 12,
     LessorModelChecker.toggle_primary: 2,

@@ -32,7 +32,7 @@ from kvorum.member.mvcc.index.layered_index import LayeredIndex
 from kvorum.member.mvcc.revision import encode_rev_key
 from kvorum.member.mvcc.store import Store
 from tests.harness.compaction_runner import run_compaction, run_compaction_sync
-from tests.harness.lessor_helpers import FakeLessor
+from tests.harness.lessor_helpers import list_lease_keys
 from tests.harness.random_seeds import parametrize_seeds
 from tests.harness.store_steps import (
     list_revisions,
@@ -44,7 +44,7 @@ KEYS: Final = [*(b"%03d" % number for number in range(200)), b"long" * 200, b"lo
 
 
 def open_store(data_dir: Path) -> Store:
-    store = Store(Backend(data_dir / "kvorum.mdb"), FakeLessor(5))
+    store = Store(Backend(data_dir / "kvorum.mdb"))
     store.restore()
     return store
 
@@ -69,11 +69,10 @@ def flush_index(store: Store) -> None:
 def dump_index(store: Store) -> list[object]:
     """Return the contents of the index at every readable revision."""
     index = store.index
-    assert isinstance(store.leases, FakeLessor)
     revs = range(max(store.compact_rev, 1), store.rev + 1)
     return [
         store.rev,
-        store.leases.lease_by_key,
+        list_lease_keys(store, 5),
         list_revisions(index, *FULL_RANGE),
         index.count(*FULL_RANGE),
         *(list_revisions(index, *FULL_RANGE, rev) for rev in revs),
@@ -439,7 +438,7 @@ async def _replace_database(data_dir: Path) -> None:
     other = data_dir.with_name("other")
     shutil.copytree(data_dir, other)
     backend = Backend(data_dir / "kvorum.mdb", loop=asyncio.get_running_loop())
-    store = Store(backend, FakeLessor(5))
+    store = Store(backend)
     backend.on_replace = store.restore
     store.restore()
     store.index_manager.enable_subprocess()
@@ -476,7 +475,7 @@ def test_compaction_survives_subprocess_failure(
 
 
 async def _compact_in_subprocess(data_dir: Path) -> None:
-    store = Store(Backend(data_dir / "kvorum.mdb", loop=asyncio.get_running_loop()), FakeLessor(5))
+    store = Store(Backend(data_dir / "kvorum.mdb", loop=asyncio.get_running_loop()))
     store.restore()
     store.index_manager.enable_subprocess()
     await run_compaction(store.compact(store.rev - 5), batch_limit=20, sleep=0)
@@ -485,7 +484,7 @@ async def _compact_in_subprocess(data_dir: Path) -> None:
 
 async def _flush_in_subprocess(data_dir: Path) -> None:
     """Flush more than two batches of keys in the subprocess."""
-    store = Store(Backend(data_dir / "kvorum.mdb", loop=asyncio.get_running_loop()), FakeLessor(5))
+    store = Store(Backend(data_dir / "kvorum.mdb", loop=asyncio.get_running_loop()))
     store.restore()
     store.index_manager.enable_subprocess()
     txn = store.begin_write()

@@ -10,16 +10,19 @@ from __future__ import annotations
 import random
 from collections.abc import Callable
 from contextlib import suppress
+from itertools import islice
 from pathlib import Path
 from typing import Any, Final
 from unittest.mock import patch
 
 import pytest
 
+from kvorum.common.key_ranges import KeyRangeSet
 from kvorum.common.types import LeaseID
 from kvorum.member.backend import Backend, derived_index_file
 from kvorum.member.mvcc import store as store_module
 from kvorum.member.mvcc.index import disk_index, key_index, layered_index
+from kvorum.member.mvcc.index.disk_index import DiskIndex
 from kvorum.member.mvcc.revision import (
     encode_rev_key,
     encode_tombstone_key,
@@ -29,7 +32,7 @@ from kvorum.member.mvcc.revision import (
 from kvorum.member.mvcc.store import Store
 from kvorum.member.mvcc.store_reader import KeyChange
 from tests.harness.compaction_runner import prune_index_sync, run_compaction_sync
-from tests.harness.lessor_helpers import FakeLessor
+from tests.harness.lessor_helpers import list_lease_keys
 from tests.harness.random_seeds import parametrize_seeds
 from tests.harness.store_steps import (
     list_revisions,
@@ -42,7 +45,7 @@ KEYS: Final = [
     b"\x00",
     b"\x00\x00",
     *(b"%d" % number for number in range(60)),
-    *(b"a" * length for length in (1, 2, 509, 510, 511, 512, 513, 5000)),
+    *(b"a" * length for length in (1, 2, 471, 472, 502, 503, 509, 510, 511, 512, 513, 5000)),
     *(LONG_PREFIX + b"%d" % number for number in range(5)),
     b"\xff" * 511,
     b"\xff" * 600,
@@ -56,6 +59,7 @@ def small_batches(monkeypatch: pytest.MonkeyPatch) -> None:
     for module, name, value in (
         (layered_index, "KEYS_PER_PAGE", 3),
         (layered_index, "KEYS_PER_RUN", 4),
+        (layered_index, "_FIRST_LEASE_PAGE_KEYS", 1),
         (store_module, "KEYS_PER_PAGE", 3),
         (disk_index, "MAX_ROWS_PER_FENCE", 6),
         (disk_index, "MAX_DIRECT_COUNT", 2),
@@ -102,8 +106,7 @@ class IndexModelChecker:
         self.open_store()
 
     def open_store(self) -> None:
-        self.attached = FakeLessor(7)
-        self.store = Store(Backend(self.path), self.attached)
+        self.store = Store(Backend(self.path))
         self.store.restore()
 
     def pick_range(self) -> tuple[bytes, bytes]:
@@ -163,8 +166,40 @@ class IndexModelChecker:
             assert index.count(key, end) == len(self.history.get_revisions(key, end, store.rev))
             assert index.current_revision(key) == index.revision_at(key, store.rev)
         assert len(index) == index.count(*FULL_RANGE)
-        assert self.attached.lease_by_key == self.leases
+        self.check_lease_keys()
         assert {key: 7 for key in self.keys if index.get_lease_id(key)} == self.leases
+
+    def check_lease_keys(self) -> None:
+        assert list_lease_keys(self.store, 7) == sorted(self.leases)
+        excluded = KeyRangeSet()
+        for _ in range(self.rng.randint(1, 4)):
+            excluded.add(self.rng.choice(KEYS), self.rng.choice([None, *KEYS]))
+        expected = sorted(key for key in self.leases if key not in excluded)
+        assert list_lease_keys(self.store, 7, excluded) == expected
+
+    def revoke_lease(self) -> None:
+        """Delete the keys of the lease, while a flush that began earlier finishes."""
+        store, index = self.store, self.store.index
+        if not self.leases:
+            return
+        store.backend.commit_now()
+        checkpoint, layers = store.index_manager._current_checkpoint(), index.begin_flush()
+        txn, before = store.begin_write(), store.rev
+        steps = txn.delete_lease_keys(LeaseID(7))
+        for layer in layers:
+            for _ in islice(steps, self.rng.randrange(3)):
+                pass
+            store.index_manager._write_memtable(layer.to_memtable(), checkpoint, paced=False)
+            index.finish_flush(
+                layer.to_memtable(), DiskIndex(store.backend.index_file.refresh_view())
+            )
+        for _ in steps:
+            pass
+        changes = list(store.history(before + 1, txn.end()))
+        assert [key for _, key, _, _ in changes] == sorted(self.leases)
+        store.take_changes()
+        self.history.changes += changes
+        self.leases.clear()
 
     def check_history(self, rev: int) -> None:
         index = self.store.index
@@ -205,6 +240,7 @@ def test_index_matches_write_history(tmp_path: Path, seed: int) -> None:
         checker.crash_during_flush,
         checker.restart,
         checker.compact,
+        checker.revoke_lease,
     ]
     for _ in range(120):
         checker.rng.choice(steps)()

@@ -21,7 +21,6 @@ from kvorum.member.mvcc.revision import encode_rev_key
 from kvorum.member.mvcc.store import Store
 from kvorum.member.server.repair.scrub_subprocess import scrub_database
 from tests.harness.compaction_runner import run_compaction_sync
-from tests.harness.lessor_helpers import FakeLessor
 from tests.harness.random_seeds import parametrize_seeds
 
 
@@ -42,7 +41,7 @@ def apply_random_writes(store: Store, rng: random.Random, count: int) -> None:
 def store(tmp_path: Path) -> Iterator[Store]:
     """Yield a store whose index has been flushed to disk."""
     with closing(Backend(tmp_path / "kvorum.mdb")) as backend:
-        store = Store(backend, FakeLessor(5))
+        store = Store(backend)
         store.restore()
         apply_random_writes(store, random.Random(0), 200)
         store.index_manager.flush_blocking()
@@ -66,7 +65,7 @@ def test_concurrent_writes_and_compactions_are_not_reported_as_corruption(
 def test_unfinished_first_write_of_index_is_not_reported_as_corruption(tmp_path: Path) -> None:
     path = tmp_path / "kvorum.mdb"
     with closing(Backend(path)) as backend:
-        store = Store(backend, FakeLessor(5))
+        store = Store(backend)
         store.restore()
         for number in range(2 * KEYS_PER_TXN):
             store.put(b"%06d" % number, b"", LeaseID(0))

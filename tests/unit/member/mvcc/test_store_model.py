@@ -23,7 +23,7 @@ from kvorum.member.mvcc.store import Store
 from kvorum.pb import mvccpb
 from tests.harness.async_runner import async_test
 from tests.harness.compaction_runner import run_compaction
-from tests.harness.lessor_helpers import FakeLessor
+from tests.harness.lessor_helpers import list_lease_keys
 from tests.harness.random_seeds import parametrize_seeds
 from tests.harness.store_steps import (
     count_keys,
@@ -173,9 +173,8 @@ class StoreModelChecker:
         self.open_store()
 
     def open_store(self) -> None:
-        self.leases = FakeLessor(5, 7, -1, 2**62)
         backend = Backend(self.path, loop=asyncio.get_running_loop())
-        self.store = Store(backend, self.leases)
+        self.store = Store(backend)
         self.store.restore()
 
     # Operations
@@ -291,7 +290,9 @@ class StoreModelChecker:
         naive, store = self.naive, self.store
         assert (store.rev, store.compact_rev) == (naive.rev, naive.compact_rev)
         assert len(store.index) == len(naive.range(b"\x00", b"\x00", naive.rev))
-        assert self.leases.lease_by_key == naive.leased
+        for lease in (5, 7, -1, 2**62):
+            expected_keys = sorted(key for key in naive.leased if naive.leased[key] == lease)
+            assert list_lease_keys(self.store, lease) == expected_keys
         oldest = max(naive.compact_rev, 1)
         for at_rev in {oldest, naive.rev, self.rng.randint(oldest, naive.rev)}:
             self.compare_ranges(at_rev, naive.rev)

@@ -40,6 +40,7 @@ from kvorum.pb.varint import encode_varint
 from kvorum.pb.wire_encoding import encode_delimited, encode_tag
 from tests.harness.compaction_runner import run_compaction_sync
 from tests.harness.flatten_chunks import flatten_chunks
+from tests.harness.lessor_helpers import list_lease_keys
 from tests.harness.store_steps import (
     list_records,
 )
@@ -107,7 +108,7 @@ class ApplierHarness:
                 clock=lambda: self.clock,
                 on_auth_toggled=lambda: self.applier.refresh_auth_state(),
             ),
-            permissions=PermissionChecker(self.auth, self.state.lessor),
+            permissions=PermissionChecker(self.auth, self.state.store),
         )
         self.applier = Applier(
             self.state_machine, self.cluster, store=self.state.store, proposer=self.proposer
@@ -196,7 +197,7 @@ class ApplierHarness:
         """Return the in-memory state as a tuple, so that tests can compare it between members."""
         state, lessor = self.state, self.state.lessor
         leases = [
-            (lease, flatten_chunks(lessor.iter_key_batches(lease, 2)))
+            (lease, list_lease_keys(state.store, lease))
             for lease in sorted(flatten_chunks(lessor.iter_id_batches(2)))
         ]
         alarms = [(alarm.memberID, alarm.alarm) for alarm in self.alarms.get()]

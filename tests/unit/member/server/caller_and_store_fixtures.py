@@ -71,7 +71,7 @@ class StoreFixture:
             lambda key: self.backend.delete("lease", key),
         )
         self.lessor.restore(value for _, value in self.backend.range("lease", b"", None))
-        self.store = Store(self.backend, self.lessor)
+        self.store = Store(self.backend)
         self.store.restore()
 
 

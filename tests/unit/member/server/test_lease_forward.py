@@ -62,7 +62,7 @@ class LeaseForwardHarness(MembershipHarness):
             fast_keep_alive=fast,
             clock=lambda: self.clock,
             spawn=self.loop.create_task,
-            is_mid_revision=bool,
+            store=None,  # type: ignore[arg-type]
         )
 
     def become_leader(self) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -12,6 +13,8 @@ from kvorum.common.types import Index, LeaseID
 from kvorum.http2.server.http_messages import HttpRequest, HttpResponse
 from kvorum.member.lease.lessor import Lessor
 from kvorum.member.membership import conf_change_codec
+from kvorum.member.mvcc.index.layered_index import LayeredIndex
+from kvorum.member.mvcc.revision import encode_rev_key
 from kvorum.member.server.cluster.lease_forward import (
     BATCH_PATH,
     BATCH_SIZE,
@@ -41,6 +44,7 @@ class PeerRoutesHarness(MembershipHarness):
     def __init__(self, **settings: Any) -> None:
         super().__init__([make_member(LOCAL_ID), make_member(SECOND_ID, learner=True)], **settings)
         self.lessor = Lessor(lambda key, value: None, lambda key: None)
+        self.index = LayeredIndex()
         self.leases = LeaseForwarder(
             lessor=self.lessor,
             proposer=self.proposer,
@@ -50,7 +54,7 @@ class PeerRoutesHarness(MembershipHarness):
             fast_keep_alive=True,
             clock=lambda: 0.0,
             spawn=self.loop.create_task,
-            is_mid_revision=bool,
+            store=SimpleNamespace(index=self.index, in_write_txn=False),  # type: ignore[arg-type]
         )
         handlers = PeerHttpHandlers(
             cluster=self.cluster,
@@ -191,8 +195,8 @@ async def test_promotion_is_forwarded_with_auth_token() -> None:
 def make_primary_with_lease() -> PeerRoutesHarness:
     harness = PeerRoutesHarness()
     apply_lease_grant(harness.lessor, LeaseID(LEASE_ID), 30, 0.0)
-    harness.lessor.attach(LeaseID(LEASE_ID), b"k2")
-    harness.lessor.attach(LeaseID(LEASE_ID), b"k1")
+    harness.index.put(b"k2", encode_rev_key(2), 2, LEASE_ID)
+    harness.index.put(b"k1", encode_rev_key(3), 3, LEASE_ID)
     harness.lessor.promote(0.0, 1.0)
     return harness
 

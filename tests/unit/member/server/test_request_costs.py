@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 
+from kvorum.common.key_ranges import KeyRangeSet
 from kvorum.common.types import LeaseID
 from kvorum.member.mvcc.index.layered_index import KEYS_PER_PAGE
 from kvorum.member.mvcc.store import Store
@@ -223,3 +224,15 @@ def test_large_writes_take_many_steps(meter: CostMeter) -> None:
     for number in range(20):
         meter.store.put(b"k%d" % number + bytes(LARGE_BYTES), b"", LeaseID(0))
     assert meter.measure_write(make_txn(delete_op(b"k", b"l"))).steps >= 10
+
+
+def test_check_of_lease_skips_permitted_keys(meter: CostMeter) -> None:
+    store, permitted = meter.store, KeyRangeSet()
+    permitted.add(b"k", b"l")
+    for number in range(5000):
+        store.put(b"k%06d" % number, b"", LeaseID(7))
+        if number == 2500:
+            meter.flush()
+    assert list(store.index.iter_lease_keys(7, permitted)) == [[], []]  # the file and the memory
+    store.put(b"z", b"", LeaseID(7))
+    assert list(store.index.iter_lease_keys(7, permitted)) == [[], [], [b"z"]]

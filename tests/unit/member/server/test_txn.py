@@ -19,7 +19,7 @@ from kvorum.member.server.kv.txn import DeferredResponse, execute_read_txn, exec
 from kvorum.member.server.kv.validate import validate_request
 from kvorum.pb import etcdserverpb as pb
 from kvorum.pb import mvccpb
-from tests.harness.flatten_chunks import flatten_chunks
+from tests.harness.lessor_helpers import list_lease_keys
 from tests.harness.store_steps import (
     delete_range,
     list_records,
@@ -296,9 +296,7 @@ def test_random_txns_match_model(tmp_path: Path) -> None:
         kvs = list_records(state.store, b"\0", b"\0")
         live = model.kvs_by_revision[model.rev]
         assert [mvccpb.KeyValue.FromString(kv) for kv in kvs] == [live[k] for k in sorted(live)]
-        attached = {
-            k for i in (7, -3) for k in flatten_chunks(state.lessor.iter_key_batches(LeaseID(i), 2))
-        }
+        attached = {k for i in (7, -3) for k in list_lease_keys(state.store, i)}
         assert attached == {key for key, kv in live.items() if kv.lease}
         assert model.rev > 200
         assert 100 < rejected < 1000

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator
 
 from kvorum.common import failpoint
 from kvorum.common.fair_queue import identify_client
@@ -107,14 +106,11 @@ class LeaseService:
         for ids in self._lessor.iter_id_batches(LEASES_PER_STEP):
             if reader is not None:
                 for lease in ids:
-                    yield from self._check_key_read_permissions(lease, reader)
+                    principal = self._authenticator.identify_caller(reader)
+                    self._permissions.check_lease(lease, principal, write=False)
+                    yield None
             parts.append(
                 b"".join(encode_delimited(2, encode_int64_field(1, lease)) for lease in ids)
             )
             yield len(parts[-1])
         return parts
-
-    def _check_key_read_permissions(self, lease: LeaseID, reader: ServerCall) -> Iterator[None]:
-        for keys in self._lessor.iter_key_batches(lease, KEYS_PER_STEP):
-            self._permissions.check_keys_readable(keys, self._authenticator.identify_caller(reader))
-            yield

@@ -47,10 +47,15 @@ from kvorum.member.backend import (
     Throttle,
     split_into_chunks,
 )
-from kvorum.member.backend.bucket import decode_lmdb_item, encode_lmdb_item, encode_lmdb_key
+from kvorum.member.backend.bucket import (
+    LONG_KEY_PREFIX_BYTES,
+    decode_lmdb_item,
+    encode_lmdb_item,
+    encode_lmdb_key,
+)
 from kvorum.member.mvcc.index.database_index_pairing import NO_DATABASE_ID
 from kvorum.member.mvcc.index.key_index import KeyIndex, entry_revision, is_deleted_entry
-from kvorum.member.mvcc.index.memtable import Memtable
+from kvorum.member.mvcc.index.memtable import LeaseKeyPage, Memtable, encode_lease_id
 from kvorum.member.mvcc.revision import is_tombstone, rev_lower_bound
 
 LIVE_TABLE: Final = "live"
@@ -83,6 +88,8 @@ KEYS_PER_TXN: Final = 5000
 releases it, which takes 20 MB if the keys are far apart."""
 COMPACTION_STEP_ROWS: Final = 10_000
 """How many rows a compaction processes before others can write to the file."""
+ORDERED_LEASE_KEY_BYTES: Final = LONG_KEY_PREFIX_BYTES - len(encode_lease_id(0))
+"""In the table ``held``, the rest of a longer key may be replaced by a hash."""
 _KEYS_PER_SORT: Final = 2000
 """How many keys are sorted at a time.
 
@@ -197,19 +204,17 @@ class DiskIndex:
             self._rank_cache[key] = rank
         return rank
 
-    def keys_for_lease(
-        self, lease: int, position: bytes, size: int
-    ) -> tuple[list[bytes], bytes | None]:
-        """Return up to ``size`` keys that are attached to a lease, and where to continue (None: at
-        the end). ``position`` is empty at first."""
-        prefix = _encode_lease_id(lease)
+    def read_lease_keys(self, lease: int, position: bytes, size: int) -> LeaseKeyPage:
+        """Return up to ``size`` keys that are attached to a lease. ``position`` is empty at first.
+        The keys are in the order of their first `ORDERED_LEASE_KEY_BYTES`."""
+        prefix = encode_lease_id(lease)
         end = get_prefix_range_end(prefix)
         row_keys, values = self._tables[LEASE_TO_KEYS_TABLE].read_rows(
-            position or prefix, None if end == _MIN_KEY else end, size
+            prefix + position, None if end == _MIN_KEY else end, size
         )
         rows = zip(row_keys, values, strict=True)
         keys = [decode_lmdb_item(*row)[0][len(prefix) :] for row in rows]
-        return keys, row_keys[-1] + b"\0" if len(keys) == size else None
+        return keys, row_keys[-1][len(prefix) :] + b"\0" if len(keys) == size else None
 
     def get_lease_id(self, key: bytes) -> int:
         """Return the lease of a key, or 0 unless both tables of leases have it."""
@@ -286,10 +291,6 @@ def _encode_row(key: bytes, value: bytes) -> KeyValuePair:
 def _decode_row(row: KeyValuePair) -> KeyValuePair:
     """Return the key and value in a row. This is the inverse of `_encode_row`."""
     return (b"", row[1]) if row[0] == _EMPTY_KEY_PLACEHOLDER else decode_lmdb_item(*row)
-
-
-def _encode_lease_id(lease: int) -> bytes:
-    return lease.to_bytes(8, "big", signed=True)
 
 
 # Writing, in the file's thread
@@ -401,7 +402,7 @@ def _write_lease_changes(
         [encode_lmdb_key(lease + key) for lease, key in previous if lease is not None]
     )
     key_to_lease.delete([_encode_row_key(key) for key, lease in changes if not lease])
-    attached = [(key, _encode_lease_id(lease)) for key, lease in changes if lease]
+    attached = [(key, encode_lease_id(lease)) for key, lease in changes if lease]
     key_to_lease.put([(_encode_row_key(key), lease) for key, lease in attached])
     lease_to_keys.put([encode_lmdb_item(lease + key, b"") for key, lease in attached])
 

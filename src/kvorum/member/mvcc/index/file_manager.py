@@ -135,7 +135,6 @@ class IndexFileManager:
         self._replay_records_after(
             self._open_matching_index(finished_rev, identity), finished_rev, scheduled_rev
         )
-        self._store.attach_keys_to_leases()
         self._rotate_database_id()
 
     def _rotate_database_id(self) -> None:

@@ -22,7 +22,7 @@ from typing import Final
 from kvorum.common.key_ranges import KeyRangeSet
 from kvorum.common.types import KeyValuePair, RevKey
 from kvorum.member.backend import LMDB_MAX_KEY_BYTES, KeyValueColumns
-from kvorum.member.mvcc.index.disk_index import DiskIndex
+from kvorum.member.mvcc.index.disk_index import ORDERED_LEASE_KEY_BYTES, DiskIndex
 from kvorum.member.mvcc.index.key_index import (
     KIND_LEASED,
     KIND_PUT,
@@ -38,7 +38,7 @@ from kvorum.member.mvcc.index.key_index import (
     with_create_rev_and_version,
 )
 from kvorum.member.mvcc.index.memtable import IndexLayer, Memtable, TombstoneRun
-from kvorum.member.mvcc.index.sorted_set import add_sorted_keys
+from kvorum.member.mvcc.index.sorted_set import TreeSet, add_sorted_keys
 from kvorum.member.mvcc.kv_codec import decode_create_rev_and_version, decode_key, decode_lease_id
 from kvorum.member.mvcc.revision import (
     REV_KEY_LEN,
@@ -55,6 +55,8 @@ IndexPage = tuple[list[bytes], list[KeyIndex], bytes | None]
 OPEN_RANGE_END: Final = b"\x00"
 KEYS_PER_PAGE: Final = 1000
 """How many keys to read at a time if it is unknown how many are needed."""
+_FIRST_LEASE_PAGE_KEYS: Final = 8
+"""Most leases have few keys, and a check of permissions needs only one."""
 _MISSING_ENTRY: Final = new_entry(RevKey(bytes(REV_KEY_LEN)), TOMBSTONE_MARK, 0, 0)
 KEYS_PER_RUN: Final = 15_000
 """The size of a `TombstoneRun`. Each is written to the file separately, which bounds the memory of
@@ -92,22 +94,6 @@ class LayeredIndex:
         """The number of live keys."""
         on_disk = 0 if self.disk is None else self.disk.live_count
         return on_disk + sum([layer.count_change(b"", None) for layer in self._layers()])
-
-    def flushed_keys_for_lease(
-        self, lease: int, position: bytes
-    ) -> tuple[list[bytes], bytes | None]:
-        """Return a page of the keys that the file lists under a lease, except those that have since
-        been detached or moved to another lease. ``position`` is empty for the first page. Also
-        return that of the next page, or None."""
-        if self.disk is None:
-            return [], None
-        keys, next_position = self.disk.keys_for_lease(lease, position, KEYS_PER_PAGE)
-        return [k for k in keys if self._find_unflushed_lease(k) in (None, lease)], next_position
-
-    def unflushed_leased_keys(self) -> list[tuple[bytes, int]]:
-        """Return the keys that received a lease since the last write to the file started, with the
-        lease."""
-        return [(key, lease) for key, lease in self._active.leased.items() if lease]
 
     @property
     def unflushed_changes(self) -> int:
@@ -187,20 +173,6 @@ class LayeredIndex:
         indexed = self.live_entry_before(key, rev[:REV_KEY_LEN] + b"\xff")
         return is_delete if indexed is None else entry_revision(indexed) == rev
 
-    def get_lease_id(self, key: bytes) -> int:
-        """Return the lease of a key, or 0 if it has none."""
-        lease = self._find_unflushed_lease(key)
-        if lease is not None:
-            return lease
-        return 0 if self.disk is None else self.disk.get_lease_id(key)
-
-    def _find_unflushed_lease(self, key: bytes) -> int | None:
-        lease = self._active.leased.get(key)
-        for layer in reversed(self._frozen):
-            if lease is None:
-                lease = layer.find_lease(key)
-        return lease
-
     def is_recreated_in_txn(self, rev: RevKey) -> bool:
         """Whether a revision is a put of a key that was deleted earlier in the same transaction."""
         entry = self._find_previous_entry(rev)
@@ -209,6 +181,57 @@ class LayeredIndex:
             and is_deleted_entry(entry)
             and main_revision(entry) == main_revision(rev)
         )
+
+    # Leases
+
+    def get_lease_id(self, key: bytes) -> int:
+        """Return the lease of a key, or 0 if it has none."""
+        for layer in reversed(self._layers()):
+            lease = layer.find_lease(key)
+            if lease is not None:
+                return lease
+        return 0 if self.disk is None else self.disk.get_lease_id(key)
+
+    def iter_lease_keys(
+        self, lease: int, excluded: KeyRangeSet | None = None
+    ) -> Iterator[list[bytes]]:
+        """Iterate over the keys of a lease in no particular order, a page at a time. Pages may be
+        empty. Between pages, the index may be flushed, but nothing else may change.
+
+        Keys in ``excluded`` are omitted, and most of them are not even read.
+        """
+        layers = self._layers()
+        # -1 stands for the file. A key belongs to the highest layer that has changed its lease.
+        for level in range(-1, len(layers)):
+            above = layers[level + 1 :]
+            position: bytes | None = b""
+            size = _FIRST_LEASE_PAGE_KEYS
+            while position is not None:
+                source = self.disk if level < 0 else layers[level]
+                if not isinstance(source, (DiskIndex, Memtable)):
+                    break
+                keys, position = source.read_lease_keys(lease, position, size)
+                if not keys:
+                    break
+                size = min(4 * size, KEYS_PER_PAGE)
+                if excluded is not None:
+                    keys = [key for key in keys if key not in excluded]
+                    if not keys:
+                        size = _FIRST_LEASE_PAGE_KEYS
+                    if position is not None:
+                        position = _skip_lease_keys(position, excluded)
+                for layer in above:
+                    keys = [key for key in keys if layer.find_lease(key) is None]
+                yield keys
+
+    def copy_leases(self) -> LayeredIndex:
+        """Return an index on which `iter_lease_keys` is not affected by later writes. It is valid
+        until the file changes."""
+        copy = LayeredIndex()
+        copy.disk, copy._frozen = self.disk, list(self._frozen)
+        copy._active.leased = dict(self._active.leased)
+        copy._active.lease_keys = add_sorted_keys(TreeSet(), list(self._active.lease_keys))
+        return copy
 
     # Writing
 
@@ -230,7 +253,7 @@ class LayeredIndex:
                 layer.newest[key] = new_entry(rev, kind, main, 1) if lease else rev
                 layer.added.add(key)
                 if lease:
-                    layer.leased[key] = lease
+                    layer.set_lease(key, lease)
                 return main, 1, None
             was_deleted = is_deleted_entry(previous)
             if was_deleted:
@@ -244,7 +267,7 @@ class LayeredIndex:
         entry, create_rev, version = entry_after_put(previous, rev, main, kind)
         layer.newest[key] = entry
         if lease or has_lease(previous):
-            layer.leased[key] = lease
+            layer.set_lease(key, lease)
         return create_rev, version, None if was_deleted else entry_revision(previous)
 
     def find_live_keys(self, keys: list[bytes]) -> LiveKeys:
@@ -466,7 +489,7 @@ class LayeredIndex:
         layer.newest[key] = entry
         layer.added.add(key)
         if lease:
-            layer.leased[key] = lease
+            layer.set_lease(key, lease)
         if len(key) >= LMDB_MAX_KEY_BYTES or not key:
             layer.long_keys.add(key)
 
@@ -546,6 +569,14 @@ class LayeredIndex:
             del layer.newest[key]
             layer.added.remove(key)
             layer.deleted.remove(key)
+
+
+def _skip_lease_keys(position: bytes, excluded: KeyRangeSet) -> bytes | None:
+    """Move a position for ``read_lease_keys`` past keys that are in ``excluded``."""
+    start = position[:ORDERED_LEASE_KEY_BYTES]
+    if excluded.covers(start, None):
+        return None
+    return max(position, excluded.skip(start)[:ORDERED_LEASE_KEY_BYTES])
 
 
 def _filter_live_keys(keys: list[bytes], entries: list[KeyIndex]) -> LiveKeys:

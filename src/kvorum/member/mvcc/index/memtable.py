@@ -6,13 +6,20 @@ The entries of a layer take precedence over those below it, in older layers or i
 from __future__ import annotations
 
 from array import array
-from itertools import accumulate, pairwise
+from itertools import accumulate, islice, pairwise
 
 from kvorum.common.types import RevKey
 from kvorum.member.backend import LMDB_MAX_KEY_BYTES
 from kvorum.member.mvcc.index.key_index import KeyIndex, entry_after_delete, has_lease
 from kvorum.member.mvcc.index.sorted_set import TreeSet, add_sorted_keys
 from kvorum.member.mvcc.revision import REV_KEY_LEN, encode_tombstone_key, encode_tombstone_keys
+
+LeaseKeyPage = tuple[list[bytes], bytes | None]
+"""Some keys of a lease, and the position from which to read the next ones (None: at the end)."""
+
+
+def encode_lease_id(lease: int) -> bytes:
+    return lease.to_bytes(8, "big", signed=True)
 
 
 class IndexLayer:
@@ -72,6 +79,8 @@ class Memtable(IndexLayer):
         self.leased: dict[bytes, int] = {}
         """The new leases of keys whose lease has changed. 0 means that the key has no lease any
         more."""
+        self.lease_keys = TreeSet()
+        """The same in reverse: the encoded ID of a lease, followed by a key."""
         self.long_keys: set[bytes] = set()
         """The keys that are too long for the file."""
 
@@ -84,11 +93,30 @@ class Memtable(IndexLayer):
             self.newest[key] = entry_after_delete(entries[i], tombstones[i])
             self.older[tombstones[i]] = entries[i]
             if has_lease(entries[i]):
-                self.leased[key] = 0
+                self.set_lease(key, 0)
             if len(key) >= LMDB_MAX_KEY_BYTES or not key:
                 self.long_keys.add(key)
         self.deleted = add_sorted_keys(self.deleted, keys)
         self.last_rev = tombstones[-1]
+
+    def set_lease(self, key: bytes, lease: int) -> None:
+        """Attach a key to a lease, or to none if that is 0."""
+        previous = self.leased.get(key, 0)
+        self.leased[key] = lease
+        if previous and previous != lease:
+            self.lease_keys.remove(encode_lease_id(previous) + key)
+        if lease and previous != lease:
+            self.lease_keys.add(encode_lease_id(lease) + key)
+
+    def read_lease_keys(self, lease: int, position: bytes, size: int) -> LeaseKeyPage:
+        """Like `DiskIndex.read_lease_keys`."""
+        prefix = encode_lease_id(lease)
+        keys: list[bytes] = []
+        for row in islice(self.lease_keys.keys(prefix + position), size):
+            if not row.startswith(prefix):
+                break
+            keys.append(row[len(prefix) :])
+        return keys, keys[-1] + b"\0" if len(keys) == size else None
 
     def find_entry(self, key: bytes) -> KeyIndex | None:
         return self.newest.get(key)

@@ -24,7 +24,6 @@ from kvorum.member.server.consensus.applied_feed import AppliedBatch
 from kvorum.member.server.consensus.proposer import CONF_CHANGE
 from kvorum.member.server.kv.permissions import PermissionChecker
 from kvorum.member.server.kv.quota import LEASE_COST_BYTES, BackendQuota, compute_quota_cost
-from kvorum.member.server.kv.range_requests import KEYS_PER_STEP
 from kvorum.member.server.kv.request_types import DeleteOp, KvRequest, PutOp
 from kvorum.member.server.kv.txn import (
     DeferredResponse,
@@ -219,9 +218,8 @@ class StateMachine:
         # The lease and its keys are deleted in the same commit. Otherwise, a crash between the two
         # would leave keys that no lease ever deletes.
         write = self.store.begin_write()
-        yield from write.delete_keys(self.lessor.iter_key_batches(lease, KEYS_PER_STEP))
-        remaining = self.lessor.revoke(lease)
-        assert not remaining, remaining[0]  # the lessor forgets deleted keys
+        yield from write.delete_lease_keys(lease)
+        self.lessor.revoke(lease)
         write.end()
         return b""
 

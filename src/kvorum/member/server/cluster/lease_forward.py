@@ -16,13 +16,14 @@ from __future__ import annotations
 import asyncio
 import struct
 from collections.abc import Awaitable, Callable, Sequence
-from contextlib import nullcontext
 from dataclasses import dataclass
+from itertools import chain, islice
 from typing import Any, Final, NamedTuple
 
 from google.protobuf.message import DecodeError
 
 from kvorum.common import errors, failpoint
+from kvorum.common.sorting import sort_in_batches
 from kvorum.common.types import LeaseID, Term
 from kvorum.member.lease.lessor import (
     CheckpointResetRequiredError,
@@ -30,6 +31,7 @@ from kvorum.member.lease.lessor import (
     Lessor,
     NotPrimaryError,
 )
+from kvorum.member.mvcc.store import Store
 from kvorum.member.peer.handshake import CLUSTER_ID_HEADER
 from kvorum.member.server.cluster.leader_forward import LeaderForwarder, RetryableForwardError
 from kvorum.member.server.cluster.leader_tracker import LeaderTracker
@@ -62,6 +64,8 @@ BATCH_SIZE: Final = 1024
 BATCH_INTERVAL_SECONDS: Final = 0.02
 """Seconds that a batch waits for the previous one. With a distant leader, many are in flight."""
 
+_PAGES_LISTED_AT_ONCE: Final = 6
+"""A lease with fewer pages of keys is listed without a pause. That is about 2,000 keys."""
 _MAX_MESSAGE_BYTES: Final = (1 << 31) - 1
 """Protobuf's limit. There is no lower one, because a lease can have any number of keys."""
 _RENEWAL_FAILPOINTS: Final = ("beforeCheckpointInLeaseRenew", "beforeServeHTTPLeaseRenew")
@@ -99,8 +103,7 @@ class LeaseForwarder:
     apply_waiter: ApplyWaiter
     forwarder: LeaderForwarder
     fast_keep_alive: bool
-    is_mid_revision: Callable[[], bool]
-    """Whether a write is partly applied, so that only some of its keys are attached or detached."""
+    store: Store
     clock: Callable[[], float]
     spawn: Callable[[TaskCoroutine], asyncio.Future[None]]
 
@@ -354,20 +357,27 @@ class LeaseForwarder:
         return pb.LeaseTimeToLiveResponse(ID=lease, TTL=remaining.ttl, grantedTTL=remaining.granted)
 
     async def add_attached_keys(self, response: pb.LeaseTimeToLiveResponse) -> None:
-        """Add the keys of a lease to the result of `get_local_ttl`, a limited number per event loop
-        iteration."""
-        id = LeaseID(response.ID)
-        lease = self.lessor.get(id)
-        is_large = lease is not None and (
-            lease.load_position is not None or len(lease.keys or ()) > KEYS_PER_STEP
-        )
-        # A lease may have a million keys, and each listing that is in progress has a copy of them.
-        async with self._key_listing_lock if is_large else nullcontext():
-            for keys in self.lessor.iter_key_batches(id, KEYS_PER_STEP, self.is_mid_revision):
-                response.keys.extend(keys)
-                await asyncio.sleep(0)
+        """Add the keys of a lease to the result of `get_local_ttl`. All are from one revision."""
+        id, store = LeaseID(response.ID), self.store
+        await self._wait_for_write_txn()
+        pages = list(islice(store.index.iter_lease_keys(id), _PAGES_LISTED_AT_ONCE))
+        if len(pages) < _PAGES_LISTED_AT_ONCE:
+            response.keys.extend(sorted(chain.from_iterable(pages)))
+        else:
+            pages.clear()
+            # The index must not be flushed meanwhile. A flush has to wait for only one listing.
+            async with self._key_listing_lock, store.backend.index_file.lock:
+                await self._wait_for_write_txn()
+                index = store.index.copy_leases()
+                for keys in sort_in_batches(index.iter_lease_keys(id), KEYS_PER_STEP):
+                    response.keys.extend(keys)
+                    await asyncio.sleep(0)
         if not (response.keys or self.lessor.has_lease(id)):
             response.TTL, response.grantedTTL = -1, 0  # it was revoked in the meantime
+
+    async def _wait_for_write_txn(self) -> None:
+        while self.store.in_write_txn:  # noqa: ASYNC110 # it takes a step in each iteration
+            await asyncio.sleep(0)
 
     async def _forward_ttl_request(
         self, url: str, lease: LeaseID, keys: bool

@@ -8,12 +8,13 @@ writes.
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import Any, Final
+from typing import Any
 
 from kvorum.common import errors
+from kvorum.common.key_ranges import KeyRangeSet
 from kvorum.common.types import LeaseID, Principal
 from kvorum.member.auth import AuthStore, UserPermissions
-from kvorum.member.lease.lessor import Lessor
+from kvorum.member.mvcc.store_reader import StoreReader
 from kvorum.member.server.kv.key_access import (
     KV_REQUEST_KINDS,
     NO_LEASE,
@@ -21,30 +22,18 @@ from kvorum.member.server.kv.key_access import (
     get_key_accesses,
 )
 
-MAX_CACHED_LEASES: Final = 100_000
-"""Number of leases for which `PermissionChecker` caches a user who may write all their keys."""
-
 
 class PermissionChecker:
     """Checks requests against users and roles. While authentication is disabled, everything is
     allowed.
 
     A user who attaches a key to a lease, or revokes the lease, must be allowed to write all of its
-    keys. There may be very many, so the last user who passed this check is cached for each lease.
-    The result remains valid when another key is attached, because the user who attaches it is
-    checked first.
+    keys. The cost of that check depends on the number of permissions, and not on that of the keys.
     """
 
-    def __init__(self, auth: AuthStore, lessor: Lessor) -> None:
+    def __init__(self, auth: AuthStore, store: StoreReader) -> None:
         self._auth = auth
-        self._lessor = lessor
-        self._lease_writers: dict[LeaseID, tuple[str, int]] = {}
-        """For each lease, the user who may write all its keys, and the auth revision at which this
-        was checked."""
-
-    def clear_cache(self) -> None:
-        """Clear the cache, because a leader's snapshot has replaced the leases."""
-        self._lease_writers.clear()
+        self._store = store
 
     def check(self, kind: str, request: Any, principal: Principal) -> None:
         """Raise an `EtcdError` if the principal may not make a request of this kind."""
@@ -74,37 +63,29 @@ class PermissionChecker:
         for is_write, key, range_end, lease in accesses:
             permissions = self._auth.get_user_permissions(principal)
             if lease:
-                self._check_lease_keys_writable(lease, permissions, principal.user)
+                self._check_lease_keys(lease, permissions, permissions.write.keys)
             elif not permissions.allows(key, range_end, write=is_write):
                 raise errors.PermissionDenied
 
-    def _check_lease_keys_writable(
-        self, lease: LeaseID, permissions: UserPermissions, user: str
+    def _check_lease_keys(
+        self, lease: LeaseID, permissions: UserPermissions, allowed: KeyRangeSet
     ) -> None:
-        writers, writer = self._lease_writers, (user, self._auth.revision)
-        if permissions.is_root:
-            # Root may attach keys that the cached user must not write, so that user must be checked
-            # again.
-            writers.pop(lease, None)
-        elif writers.get(lease) != writer:
-            if not all(key in permissions.write.keys for key in self._lessor.get_keys(lease)):
-                raise errors.PermissionDenied
-            # Clearing the cache is simpler than finding the oldest entry, and costs one more check
-            # per lease.
-            if len(writers) >= MAX_CACHED_LEASES:
-                writers.clear()
-            writers[lease] = writer
+        if not permissions.is_root and any(self._store.index.iter_lease_keys(lease, allowed)):
+            raise errors.PermissionDenied
 
-    def check_lease(self, lease: LeaseID, principal: Principal) -> None:
-        """Raise an `EtcdError` unless the principal may write every key attached to a lease. This
-        is required because revoking or renewing a lease determines when its keys are deleted."""
+    def check_lease(self, lease: LeaseID, principal: Principal, *, write: bool = True) -> None:
+        """Raise an `EtcdError` unless the principal may write (or read) every key attached to a
+        lease. Revoking or renewing a lease determines when its keys are deleted."""
+        auth = self._auth
         # As in etcd, anyone may revoke a lease without keys.
         if (
-            self._auth.enabled
-            and not self._auth.is_root(principal)
-            and self._lessor.get_keys(lease)
+            auth.enabled
+            and not auth.is_root(principal)
+            and any(self._store.index.iter_lease_keys(lease))
         ):
-            self.check_key_accesses(((True, b"", b"", lease),), principal)
+            permissions = auth.get_user_permissions(principal)
+            allowed = permissions.write if write else permissions.read
+            self._check_lease_keys(lease, permissions, allowed.keys)
 
     def check_keys_readable(self, keys: Iterable[bytes], principal: Principal) -> None:
         """Raise an `EtcdError` unless the principal may read each of these keys."""

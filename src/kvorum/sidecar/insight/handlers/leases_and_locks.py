@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Sequence
 from heapq import nlargest
-from itertools import islice
+from itertools import chain, islice
 from typing import Final, NamedTuple
 
 from kvorum.common.reserved_names import JOIN_USER_PREFIX, is_reserved_key
@@ -98,39 +98,38 @@ class LeasesAndLocksHandler(InsightHandler):
         limit = clamp_limit(request.limit, 100)
         # Sort by time to expiry, as etcd does.
         leases.sort(key=lambda lease: (lease.remaining_ttl or 0.0, lease.id))
-        keys = _LeaseKeyIndex(store)
         if request.ending:
             expiring = (
                 lease
                 for lease in leases
-                if not (lease.is_kept_alive or self._is_internal_lease(lease, keys))
+                if not (lease.is_kept_alive or self._is_internal_lease(lease, store))
             )
             return pb.HeldResponse(
-                leases=[self._lease_to_proto(lease, keys) for lease in islice(expiring, limit)]
+                leases=[self._lease_to_proto(lease, store) for lease in islice(expiring, limit)]
             )
-        leases = await run_in_time_slices(self._exclude_internal_leases(leases, keys))
-        queues = await run_in_time_slices(_build_lock_queues(leases, keys))
+        leases = await run_in_time_slices(self._exclude_internal_leases(leases, store))
+        queues = await run_in_time_slices(_build_lock_queues(leases, store))
         longest = nlargest(limit, queues, key=lambda name: len(queues[name]))
         return pb.HeldResponse(
-            leases=[self._lease_to_proto(lease, keys) for lease in leases[:limit]],
+            leases=[self._lease_to_proto(lease, store) for lease in leases[:limit]],
             all_leases=len(leases),
             locks=[
                 _lock_to_proto(name, sorted(queues[name])[: limit + 1]) for name in sorted(longest)
             ],
         )
 
-    def _is_internal_lease(self, lease: _LeaseInfo, attached: _LeaseKeyIndex) -> bool:
+    def _is_internal_lease(self, lease: _LeaseInfo, store: StoreReader) -> bool:
         """Whether Kvorum uses a lease for itself, to let a machine join."""
-        if keys := attached.get_keys(lease.id):
+        if keys := _get_lease_keys(store, lease.id):
             return all(map(is_reserved_key, keys))
         return self.insight.lease_owners.users.get(lease.id, "").startswith(JOIN_USER_PREFIX)
 
     def _exclude_internal_leases(
-        self, leases: Sequence[_LeaseInfo], keys: _LeaseKeyIndex
+        self, leases: Sequence[_LeaseInfo], store: StoreReader
     ) -> CooperativeTask[list[_LeaseInfo]]:
         result = []
         for lease in leases:
-            if not self._is_internal_lease(lease, keys):
+            if not self._is_internal_lease(lease, store):
                 result.append(lease)
             yield
         return result
@@ -147,8 +146,8 @@ class LeasesAndLocksHandler(InsightHandler):
                 leases.append(_LeaseInfo(id, granted_ttl, *(time or (None, False))))
         return leases
 
-    def _lease_to_proto(self, lease: _LeaseInfo, attached: _LeaseKeyIndex) -> pb.HeldLease:
-        keys = attached.get_keys(lease.id)
+    def _lease_to_proto(self, lease: _LeaseInfo, store: StoreReader) -> pb.HeldLease:
+        keys = _get_lease_keys(store, lease.id)
         return pb.HeldLease(
             id=lease.id,
             keys=len(keys),
@@ -160,35 +159,20 @@ class LeasesAndLocksHandler(InsightHandler):
         )
 
 
-class _LeaseKeyIndex:
-    """The keys that are attached to each lease."""
-
-    def __init__(self, store: StoreReader) -> None:
-        self.store = store
-        self._unflushed: dict[int, list[bytes]] = defaultdict(list)
-        """The keys that are not in the index file yet."""
-        for key, lease in store.index.unflushed_leased_keys():
-            self._unflushed[lease].append(key)
-
-    def get_keys(self, lease: LeaseID) -> set[bytes]:
-        keys = set(self._unflushed.get(lease, ()))
-        position: bytes | None = b""
-        while position is not None:
-            page, position = self.store.index.flushed_keys_for_lease(lease, position)
-            keys.update(page)
-        return keys
+def _get_lease_keys(store: StoreReader, lease: LeaseID) -> list[bytes]:
+    return list(chain.from_iterable(store.index.iter_lease_keys(lease)))
 
 
 def _build_lock_queues(
-    leases: Sequence[_LeaseInfo], keys: _LeaseKeyIndex
+    leases: Sequence[_LeaseInfo], store: StoreReader
 ) -> CooperativeTask[dict[bytes, list[_LockQueueEntry]]]:
     """Return the holder and the waiters of each lock."""
     queues: dict[bytes, list[_LockQueueEntry]] = defaultdict(list)
     for lease in leases:
         suffix = b"/%x" % lease.id
-        for key in keys.get_keys(lease.id):
+        for key in _get_lease_keys(store, lease.id):
             is_lock_key = len(key) <= MAX_LOCK_KEY_BYTES and key.endswith(suffix)
-            record = keys.store.get(key) if is_lock_key else None
+            record = store.get(key) if is_lock_key else None
             if record is not None:
                 entry = _LockQueueEntry(decode_create_rev_and_version(record)[0], key, lease)
                 queues[key.removesuffix(suffix)].append(entry)
