@@ -35,6 +35,15 @@ class CallResult:
     from_server: bool = True
 
 
+class UnlimitedMemory:
+    """Replaces `CallMemory`, because memory budgets are not simulated."""
+
+    def add(self, size: int) -> None:
+        pass
+
+    release = charge = add
+
+
 class SimServerCall:
     """The server side of a call. Implements the parts of `kvorum.http2.Call` that the handlers
     use."""
@@ -42,7 +51,7 @@ class SimServerCall:
     principal = ANONYMOUS
     token = None
     timeout = None
-    cost = 0
+    memory = UnlimitedMemory()
 
     def __init__(self, client: SimClientCall, process: SimProcess, method: GrpcMethod) -> None:
         self.process = process
@@ -68,11 +77,6 @@ class SimServerCall:
         if not self.done:
             self.done = True
             self._client.deliver_result(CallResult(0, bytes(message)))
-
-    def charge_extra_cost(self, size: int) -> None:
-        """Do nothing: connection throttling and memory budgets are not simulated."""
-
-    reserve_memory = retain_memory = release_memory = charge_extra_cost
 
     def can_write(self, size: int) -> bool:
         return self.backlog < MAX_BACKLOG_BYTES and not self.done

@@ -29,7 +29,7 @@ from kvorum.member.backend import commit_thread, defrag, integrity_check, lmdb_p
 from kvorum.member.mvcc import store, store_reader
 from kvorum.member.mvcc.index import disk_index, file_manager, layered_index
 from kvorum.member.server import event_dispatcher
-from kvorum.member.server.apply import applier, state_machine
+from kvorum.member.server.apply import applier
 from kvorum.member.server.autopilot import measurements
 from kvorum.member.server.consensus import raftnode
 from kvorum.member.server.disk import aio_fsync, disk_thread
@@ -90,39 +90,7 @@ def install_fakes(
             namespace["open"] = system.open_file  # shadows the builtin
         for defaults in wal_defaults:
             defaults["segment_size"] = WAL_SEGMENT_BYTES
-        for module, name, value in (
-            (event_dispatcher, "MAX_UNCOMMITTED_BYTES", MAX_UNCOMMITTED_BYTES),
-            (raftnode, "MAX_UNAPPLIED_BYTES", MAX_UNCOMMITTED_BYTES),
-            (range_requests, "KEYS_PER_STEP", KEYS_PER_STEP),
-            (state_machine, "KEYS_PER_STEP", KEYS_PER_STEP),
-            (txn, "OPS_PER_STEP", KEYS_PER_STEP),
-            (layered_index, "KEYS_PER_PAGE", KEYS_PER_STEP),
-            (layered_index, "KEYS_PER_RUN", KEYS_PER_STEP),
-            (store, "KEYS_PER_PAGE", 1),
-            (store_reader, "BYTES_PER_STEP", BYTES_PER_STEP),
-            (applier, "perf_counter", system.time.perf_counter_after_step),
-            (chunked_reads, "perf_counter", system.time.perf_counter_after_step),
-            (index_flush, "FLUSH_THRESHOLD_CHANGES", INDEX_FLUSH_CHANGES),
-            (index_flush, "can_spawn_python", lambda: False),
-            (scrubber, "can_spawn_python", lambda: False),
-            # Skip the startup check unless it was requested, because it would hide bugs that leave
-            # an incorrect index on disk.
-            (
-                startup_check,
-                "SMALL_FILE_ROWS",
-                integrity_check.SMALL_FILE_ROWS if checks_index else -1,
-            ),
-            (file_manager, "REBUILD_FLUSH_CHANGES", 2 * INDEX_FLUSH_CHANGES),
-            (event_dispatcher, "MAX_UNFLUSHED_CHANGES", 2 * INDEX_FLUSH_CHANGES),
-            (disk_index, "KEYS_PER_TXN", INDEX_FLUSH_CHANGES // 4),
-            (disk_index, "COMPACTION_STEP_ROWS", INDEX_FLUSH_CHANGES),
-            (autopilot, "RECORDS_PER_STEP", INDEX_FLUSH_CHANGES),
-            (autopilot, "STEPS_PER_OBSERVATION", 2),
-            (measurements, "SYNC_WINDOW_SLICES", 2),
-            (autopilot, "estimate_size_on_disk", lambda size: ENTRY_BYTES),
-            (defrag, "can_spawn_python", lambda: False),
-            (defrag, "fsync_in_background", nullcontext),
-        ):
+        for module, name, value in _list_overrides(system, checks_index=checks_index):
             undo.append((vars(module), name, vars(module)[name]))
             vars(module)[name] = value
         modules: dict[str, Any] = sys.modules
@@ -142,6 +110,42 @@ def install_fakes(
             del namespace["open"]
         for namespace, name, real in reversed(undo):
             namespace[name] = real
+
+
+def _list_overrides(system: FakeStdlibModules, *, checks_index: bool) -> list[tuple[Any, str, Any]]:
+    """Return the module, name and value of each global that differs in the simulation."""
+    return [
+        (event_dispatcher, "MAX_UNCOMMITTED_BYTES", MAX_UNCOMMITTED_BYTES),
+        (raftnode, "MAX_UNAPPLIED_BYTES", MAX_UNCOMMITTED_BYTES),
+        (range_requests, "KEYS_PER_STEP", KEYS_PER_STEP),
+        (txn, "OPS_PER_STEP", KEYS_PER_STEP),
+        (layered_index, "KEYS_PER_PAGE", KEYS_PER_STEP),
+        (layered_index, "KEYS_PER_RUN", KEYS_PER_STEP),
+        (store, "KEYS_PER_PAGE", 1),
+        (store_reader, "BYTES_PER_STEP", BYTES_PER_STEP),
+        (applier, "perf_counter", system.time.perf_counter_after_step),
+        (chunked_reads, "perf_counter", system.time.perf_counter_after_step),
+        (index_flush, "FLUSH_THRESHOLD_CHANGES", INDEX_FLUSH_CHANGES),
+        (index_flush, "can_spawn_python", lambda: False),
+        (scrubber, "can_spawn_python", lambda: False),
+        # Skip the startup check unless it was requested, because it would hide bugs that leave
+        # an incorrect index on disk.
+        (
+            startup_check,
+            "SMALL_FILE_ROWS",
+            integrity_check.SMALL_FILE_ROWS if checks_index else -1,
+        ),
+        (file_manager, "REBUILD_FLUSH_CHANGES", 2 * INDEX_FLUSH_CHANGES),
+        (event_dispatcher, "MAX_UNFLUSHED_CHANGES", 2 * INDEX_FLUSH_CHANGES),
+        (disk_index, "KEYS_PER_TXN", INDEX_FLUSH_CHANGES // 4),
+        (disk_index, "COMPACTION_STEP_ROWS", INDEX_FLUSH_CHANGES),
+        (autopilot, "RECORDS_PER_STEP", INDEX_FLUSH_CHANGES),
+        (autopilot, "STEPS_PER_OBSERVATION", 2),
+        (measurements, "SYNC_WINDOW_SLICES", 2),
+        (autopilot, "estimate_size_on_disk", lambda size: ENTRY_BYTES),
+        (defrag, "can_spawn_python", lambda: False),
+        (defrag, "fsync_in_background", nullcontext),
+    ]
 
 
 def _assert_index_saved_after_commit(save: Callable[..., None]) -> Callable[..., None]:

@@ -91,6 +91,9 @@ class RequestGenerator:
             compares = [
                 Compare(key, "version", random.choice(COMPARE_OPERATORS), random.randint(0, 3))
             ]
+        elif random.random() < 0.4:
+            # Only this kind of compare reads a record, which may be corrupt.
+            compares = [Compare(key, "value", "!=", b"")]
         success: list[Request] = [Put(key, self._next_value(), prev=random.random() < 0.3)]
         if other != key:
             extra_ops: list[Request] = [Put(other, self._next_value()), Delete(other), Get(other)]
