@@ -35,7 +35,7 @@ COMPILED_MODULES = {
         " header_block_assembler header_validation hpack limits stream stream_states"
     ),
     "http2/server": (
-        "call connection grpc_method http1 http_dispatcher http_messages http_stream"
+        "call call_memory connection grpc_method http1 http_dispatcher http_messages http_stream"
         " inprocess_call input_scheduler memory_budget request_headers server server_context"
         " upload_admission"
     ),

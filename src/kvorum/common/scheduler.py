@@ -21,14 +21,14 @@ class TimeSlicedJob(Protocol):
 
 
 class Job:
-    """A `TimeSlicedJob` that consists of two functions."""
+    """A `TimeSlicedJob` that consists of two functions. ``step`` may return None if it is done."""
 
-    def __init__(self, step: Callable[[], bool], fail: Callable[[Exception], None]) -> None:
+    def __init__(self, step: Callable[[], bool | None], fail: Callable[[Exception], None]) -> None:
         self._step = step
         self._fail = fail
 
     def step(self) -> bool:
-        return self._step()
+        return bool(self._step())
 
     def fail(self, error: Exception) -> None:
         self._fail(error)

@@ -402,6 +402,7 @@ class Member:
             too_large_handler=self._reject_oversized,
             http_over_h2c=False,
             budget=self.server.budget,
+            jobs=self.server.scheduler,
         )
         self.server.consensus.raft.wake_listeners.append(server.schedule_flush)
         await self._client_listeners.serve(bound, server, acceptor=acceptor)

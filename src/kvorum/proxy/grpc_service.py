@@ -24,7 +24,7 @@ from kvorum.http2.client.connection import Metadata
 from kvorum.http2.core.grpc_headers import RpcError
 from kvorum.http2.core.limits import Limits
 from kvorum.http2.server import GrpcMethod, ServerCall
-from kvorum.http2.server.call import REQUEST_COPIES
+from kvorum.http2.server.call_memory import REQUEST_COPIES
 from kvorum.http2.server.memory_budget import GUARANTEED_BYTES
 from kvorum.member.api.method_table import METHODS, MethodSpec, StreamingKind
 from kvorum.member.api.rpc.unary import TASK_MEMORY_BYTES, check_field_count, wait_until_writable
@@ -32,7 +32,7 @@ from kvorum.member.server.job_limiter import make_budgeted_limiter
 from kvorum.member.server.task_manager import TaskCoroutine
 from kvorum.pb import etcdserverpb as pb
 from kvorum.proxy import namespace
-from kvorum.proxy.call_coalescing import CallCoalescer
+from kvorum.proxy.call_coalescing import CallCoalescer, WaiterSet, cancel_waiters
 from kvorum.proxy.expensive_request_isolation import ConnectionLaneSelector, RequestCostClass
 from kvorum.proxy.incremental_rewriter import (
     MAX_NESTED_MESSAGES,
@@ -135,15 +135,15 @@ class GrpcProxy:
     ) -> None:
         self.upstream.check_request_size(message)
         copy_bytes = EXTRA_COPIES * len(message)
-        call.reserve_memory(
+        call.memory.add(
             TASK_MEMORY_BYTES
             + copy_bytes
             + check_field_count(rpc.request, message, MAX_PARSE_STEPS)
         )
         if rpc.kind is not StreamingKind.UNARY or rpc.name in _BLOCKING_METHODS:
-            call.exclude_from_inflight()  # it may wait for other calls of the same client
+            call.memory.wait(for_client=True)  # it may wait for other calls of the same client
         elif rpc.name in _PASSWORD_METHODS:
-            call.retain_request(may_refuse=len(message) > GUARANTEED_BYTES)
+            call.memory.wait(may_refuse=len(message) > GUARANTEED_BYTES)
         if rpc.path == WATCH.path:
             watch_stream = ProxyWatchStream(self.watches, call, metadata)
             call.on_writable = watch_stream.resume_paused_watchers
@@ -153,8 +153,12 @@ class GrpcProxy:
             )
             task.add_done_callback(lambda _: watch_stream.close())
         elif rpc.path == KEEP_ALIVE.path:
-            renew = partial(self._renew_lease, call, metadata)
-            _spawn_call_task(call, _serve_bidi_stream(call, rpc, renew, end_on_half_close=True))
+            waiters: WaiterSet = set()
+            renew = partial(self._renew_lease, call, metadata, waiters)
+            task = _spawn_call_task(
+                call, _serve_bidi_stream(call, rpc, renew, end_on_half_close=True)
+            )
+            task.add_done_callback(lambda _: cancel_waiters(waiters))
         else:
             # Parsed here, where the connection's time in this event loop iteration is counted.
             _spawn_call_task(
@@ -287,12 +291,14 @@ class GrpcProxy:
         await self._rewriter.rewrite(iter_nested_messages(response), remove, client)
         return response.SerializeToString()
 
-    def _renew_lease(self, call: ServerCall, metadata: Metadata, message: bytes) -> ReplySender:
+    def _renew_lease(
+        self, call: ServerCall, metadata: Metadata, waiters: WaiterSet, message: bytes
+    ) -> ReplySender:
         send = partial(self.upstream.send_request, KEEP_ALIVE.path, message, metadata)
-        renewal = self._renewals.join_next_call((message, metadata), send)
+        renewal = self._renewals.join_next_call((message, metadata), send, waiters)
 
         async def send_reply() -> None:
-            call.send(await renewal())
+            call.send(await renewal)
 
         return send_reply
 
@@ -358,7 +364,7 @@ def _serve_bidi_stream(
         try:
             copy_bytes = (REQUEST_COPIES + EXTRA_COPIES) * len(message)
             size = TASK_MEMORY_BYTES + copy_bytes + check_field_count(rpc.request, message)
-            call.retain_memory(size)
+            call.memory.add(size)
             queue.put_nowait((receive(message), size))
         except DecodeError as error:
             call.reject_request(
@@ -375,7 +381,7 @@ def _serve_bidi_stream(
             send_reply, size = request
             await send_reply()
             del request, send_reply  # an idle stream must not keep its last request
-            call.release_memory(size)
+            call.memory.release(size)
             await wait_until_writable(call, 0)
             if queue.empty():
                 call.resume_reading()

@@ -73,8 +73,7 @@ class ResponseMemoryTracker:
                 if not self._is_read or error.message != _OVER_BUDGET_MESSAGE:
                     raise
             self.set_usage(0)
-            self._call.exclude_from_inflight(
-                may_refuse=False
-            )  # the client may have to read other responses first
+            # The client may have to read other responses first.
+            self._call.memory.wait(for_client=True, may_refuse=False)
             await wait_until_writable(self._call, self._needed_bytes)
             self.set_usage(self._needed_bytes)

@@ -29,7 +29,7 @@ from kvorum.member.mvcc.watch.response_encoding import encode_watch_id
 from kvorum.member.mvcc.watch.stream import DUPLICATE_ID_REASON, EMPTY_RANGE_REASON
 from kvorum.pb import etcdserverpb as pb
 from kvorum.proxy import namespace
-from kvorum.proxy.call_coalescing import CallCoalescer
+from kvorum.proxy.call_coalescing import CallCoalescer, WaiterSet, cancel_waiters
 from kvorum.proxy.incremental_rewriter import MessageRewriter, iter_nested_messages
 from kvorum.proxy.upstream import (
     NO_LEADER,
@@ -247,12 +247,14 @@ class ProxyWatchStream:
         self._coalescer = coalescer
         self._header = pb.ResponseHeader()
         self._ids = count()
+        self._waiters: WaiterSet = set()
         self._last_event_revision = 1
         if REQUIRE_LEADER in metadata:
             coalescer.calls_requiring_leader.add(call)
 
     def close(self) -> None:
         """Remove the watchers of a call that has ended, in steps."""
+        cancel_waiters(self._waiters)
         self._coalescer.calls_requiring_leader.discard(self.call)
         for _ in range(min(WATCHERS_PER_STEP, len(self.watchers))):
             self._remove_watcher(self.watchers.popitem()[1])
@@ -262,7 +264,7 @@ class ProxyWatchStream:
     def _remove_watcher(self, watcher: ProxyWatcher) -> None:
         self._coalescer.detach_watcher(watcher)
         self.paused.pop(watcher, None)
-        self.call.release_memory(watcher.reserved_bytes)
+        self.call.memory.release(watcher.reserved_bytes)
 
     def resume_paused_watchers(self) -> None:
         self._coalescer.attach_watchers(*self.paused)
@@ -281,7 +283,7 @@ class ProxyWatchStream:
             self._create_watcher, create, self._start_access_check(pb.RequestOp(request_range=read))
         )
 
-    def _start_access_check(self, *reads: pb.RequestOp) -> Callable[[], Awaitable[bytes]]:
+    def _start_access_check(self, *reads: pb.RequestOp) -> Awaitable[bytes]:
         """Query the current revision, and whether the reads are allowed. Members check permissions
         for both branches of a transaction, but the branch with these reads never runs."""
         check = pb.TxnRequest(failure=reads).SerializeToString()
@@ -293,11 +295,13 @@ class ProxyWatchStream:
             is_read=True,
             lane=_WATCH_LANE,
         )
-        return self._coalescer.access_checks.join_next_call((check, self.metadata), send)
+        return self._coalescer.access_checks.join_next_call(
+            (check, self.metadata), send, self._waiters
+        )
 
-    async def _create_watcher(self, create: Any, check: Callable[[], Awaitable[bytes]]) -> None:
+    async def _create_watcher(self, create: Any, check: Awaitable[bytes]) -> None:
         try:
-            self._header = pb.TxnResponse.FromString(await check()).header
+            self._header = pb.TxnResponse.FromString(await check).header
             reason = self._get_rejection_reason(create)
         except RpcError as error:
             if error.code == Code.UNAVAILABLE:
@@ -324,7 +328,7 @@ class ProxyWatchStream:
         if not self._coalescer.find_joinable_feeds(watcher):
             watcher.reserved_bytes += FEED_MEMORY_BYTES + 3 * len(watcher.spec)
         try:
-            self.call.retain_memory(watcher.reserved_bytes)
+            self.call.memory.add(watcher.reserved_bytes)
         except errors.MemoryBudgetExhausted as error:
             self._send_response(-1, created=True, canceled=True, cancel_reason=error.message)
             return
@@ -352,7 +356,7 @@ class ProxyWatchStream:
         do not respond if one of them is waiting for its client, or starts in the future."""
         watchers = self.watchers.values()
         with suppress(RpcError):  # the token has expired, so rely on the feeds
-            self._header = pb.TxnResponse.FromString(await self._start_access_check()()).header
+            self._header = pb.TxnResponse.FromString(await self._start_access_check()).header
         while watchers and not self.paused:
             # Clients resume after this revision, so it must not be before an event they have.
             self._header.revision = revision = max(self._header.revision, self._last_event_revision)

@@ -14,7 +14,7 @@ from kvorum.http2.core import frames
 from kvorum.http2.core.limits import CALL_OVERHEAD_BYTES, Limits
 from kvorum.http2.server import GrpcMethod, ServerCall
 from kvorum.http2.server import server as server_module
-from kvorum.http2.server.call import CALL_MEMORY_BYTES
+from kvorum.http2.server.call_memory import CALL_MEMORY_BYTES
 from kvorum.http2.server.connection import ServerConnection
 from kvorum.http2.server.memory_budget import ConnectionMemoryAccount, MemoryBudget
 from kvorum.member.server.consensus.proposer import NULL_CALLER, Proposer
@@ -223,7 +223,7 @@ def test_calls_waiting_for_other_clients_do_not_block_connection() -> None:
     """A client must be able to release one lock while its other calls are waiting to acquire
     locks."""
     driver = InMemoryHttp2Client(
-        {"/t.S/Lock": GrpcMethod(lambda call, message: call.exclude_from_inflight())},
+        {"/t.S/Lock": GrpcMethod(lambda call, message: call.memory.wait(for_client=True))},
         LOW_IN_FLIGHT_LIMITS,
     )
     driver.send(b"".join(driver.build_request(sid, path="/t.S/Lock") for sid in range(1, 41, 2)))

@@ -9,10 +9,13 @@ from __future__ import annotations
 import asyncio
 from math import inf
 from types import SimpleNamespace
+from typing import Any
 
 import pytest
 
+from kvorum.common import scheduler
 from kvorum.common.request_error_log import log_request_error
+from kvorum.common.scheduler import FairScheduler
 from kvorum.http2.core import frames
 from kvorum.http2.core.limits import Limits
 from kvorum.http2.server import HttpRequest, HttpResponse, http_dispatcher
@@ -24,6 +27,7 @@ from tests.integration.http2.connection_driver import InMemoryHttp2Client
 
 pytestmark = pytest.mark.interpreted_only  # patches the clock and subclasses a compiled class
 
+UNUSED_SCHEDULER: Any = None  # only deferred responses need one
 GET_HEADERS = [(":method", "GET"), (":scheme", "http"), (":path", ""), (":authority", "x")]
 
 
@@ -34,7 +38,7 @@ class DispatcherHarness:
     def __init__(self, version: str) -> None:
         self.version = version
         self.handled_paths: list[str] = []
-        self.dispatcher = HttpDispatcher(self.handle_request, log_request_error)
+        self.dispatcher = HttpDispatcher(self.handle_request, log_request_error, UNUSED_SCHEDULER)
 
     def handle_request(self, request: HttpRequest) -> HttpResponse:
         self.handled_paths.append(request.path)
@@ -77,7 +81,7 @@ def harness(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> 
     )
     monkeypatch.setattr(http_dispatcher, "time", clock)
     monkeypatch.setattr(http_dispatcher, "_TIME_SLICE_SECONDS", 2.0)
-    harness.dispatcher = HttpDispatcher(harness.handle_request, log_request_error)
+    harness.dispatcher = HttpDispatcher(harness.handle_request, log_request_error, UNUSED_SCHEDULER)
     return harness
 
 
@@ -142,7 +146,9 @@ class DeferredResponseHarness:
         self.canceled: list[DeferredHttpResponse] = []
         self.failures: list[BaseException] = []
         self.dispatcher = HttpDispatcher(
-            self.handle_request, lambda _, error: self.failures.append(error)
+            self.handle_request,
+            lambda _, error: self.failures.append(error),
+            FairScheduler(asyncio.get_running_loop()),
         )
         self.dispatcher._time_left = inf  # never postpone requests, even on a busy machine
 
@@ -183,7 +189,7 @@ async def test_failed_deferred_response_does_not_block_others(
     bad_response: HttpResponse | None, error_type: type[Exception], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # Disable the time limit, so that a busy machine does not affect the result.
-    monkeypatch.setattr(http_dispatcher, "_TIME_SLICE_SECONDS", inf)
+    monkeypatch.setattr(scheduler, "TIME_SLICE_SECONDS", inf)
     harness = DeferredResponseHarness()
     first_conn, second_conn = harness.send_two_requests(), harness.send_two_requests()
     harness.responses[0].set_response(bad_response)
@@ -201,9 +207,8 @@ async def test_slow_deferred_responses_are_sent_over_several_iterations(
     """Building a response takes one simulated second, and each event loop iteration has a budget of
     two seconds."""
     sent: list[int] = []
-    clock = SimpleNamespace(perf_counter=lambda: float(len(sent)), time=lambda: 0.0)
-    monkeypatch.setattr(http_dispatcher, "time", clock)
-    monkeypatch.setattr(http_dispatcher, "_TIME_SLICE_SECONDS", 2.0)
+    monkeypatch.setattr(scheduler, "perf_counter", lambda: float(len(sent)))
+    monkeypatch.setattr(scheduler, "TIME_SLICE_SECONDS", 2.0)
     build_response = ManualDeferredResponse.build
 
     def count_and_build_response(deferred: ManualDeferredResponse) -> HttpResponse:

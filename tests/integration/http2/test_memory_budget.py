@@ -18,13 +18,13 @@ from kvorum.http2.server.input_scheduler import UNLIMITED_MESSAGE_BYTES
 from kvorum.http2.server.memory_budget import (
     CONGESTION_CHARGED_BYTES,
     GUARANTEED_BYTES,
+    MIN_PROGRESS_BYTES,
     ConnectionMemoryAccount,
     MemoryBudget,
 )
 from kvorum.http2.server.server import ServerSocketProtocol
 from kvorum.http2.server.upload_admission import (
     LONG_STALL_SECONDS,
-    MIN_PROGRESS_BYTES,
     STALL_SECONDS,
 )
 from tests.harness.async_runner import async_test, poll_until
@@ -250,6 +250,14 @@ def test_only_large_requests_are_delayed() -> None:
     assert budget.reserve(GUARANTEED_BYTES)
 
 
+def test_requests_leave_room_for_buffers() -> None:
+    harness = MemoryBudgetHarness()
+    harness.open_account("reader", 40 * MIB)
+    while harness.budget.reserve(MIB):
+        pass
+    assert harness.budget.used == harness.budget.soft_limit
+
+
 def test_request_is_counted_after_decompression() -> None:
     driver = InMemoryHttp2Client(budget=MemoryBudget(16 * MIB))
     message = b"\1" + encode_grpc_message(gzip.compress(bytes(2_000_000)))[1:]
@@ -419,7 +427,7 @@ def test_expensive_calls_congest_the_budget() -> None:
     for driver in drivers:
         assert not budget.is_congested
         driver.send(driver.build_request(1, path=HOLD_PATH))
-        driver.calls[0].charge_extra_cost(MIB)
+        driver.calls[0].memory.charge(MIB)
     assert all(driver.conn.should_pause_reading for driver in drivers)
     for driver in drivers:
         driver.calls[0].reply(b"")

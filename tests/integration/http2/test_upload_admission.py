@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from unittest.mock import Mock
 
 import pytest
 
@@ -131,15 +132,52 @@ def test_new_client_does_not_wait_for_every_stalled_connection() -> None:
     assert not honest.admitted
     pass_time(harness, 0)
     assert len(honest.send_all().driver.calls) == 1
-    assert stalled[0].send_all().errors == [StalledCallEnded.message] * 2
-    assert not stalled[0].driver.conn.closed
+    assert len(stalled[0].send_all().driver.calls) == 2  # nobody has needed their memory
+
+
+def test_small_upload_passes_newer_clients_that_only_trickle() -> None:
+    harness = MemoryBudgetHarness()
+
+    def start_upload(size: int) -> InMemoryHttp1Client:
+        driver = InMemoryHttp1Client(budget=harness.budget)
+        head = b"POST /a HTTP/1.1\r\nHost: x\r\nContent-Length: %d\r\n\r\n" % size
+        driver.send(head + bytes(70_000))
+        return driver
+
+    attackers = [start_upload(8 * MIB) for _ in range(10)]
+    honest = start_upload(100_000)
+    for _ in range(int(STALL_SECONDS) + 1):
+        assert honest.conn.should_pause_reading
+        attackers.append(start_upload(8 * MIB))
+        for attacker in attackers[:2]:
+            attacker.send(bytes(100_000))
+        pass_time(harness, 0)
+    assert honest.send(bytes(30_000)).endswith("POST /a? 100000")
+
+
+def test_waiting_uploads_do_not_block_responses() -> None:
+    harness = MemoryBudgetHarness()
+    Uploader(harness.budget, 1000).send_all(frames.DEFAULT_WINDOW)
+    assert harness.open_account("reader").can_buffer(MIB)
+
+
+@async_test
+async def test_stalled_uploads_are_ended_if_others_need_their_memory() -> None:
+    harness = MemoryBudgetHarness()
+    stalled = Uploader(harness.budget, 600).send_all(frames.DEFAULT_WINDOW)
+    pass_time(harness, STALL_SECONDS)
+    assert not stalled.send_all(0).errors
+    harness.open_account("reader").wait_for_memory(20 * MIB, Mock())
+    pass_time(harness, STALL_SECONDS)
+    assert set(stalled.send_all(0).errors) == {StalledCallEnded.message}
+    assert not stalled.driver.conn.closed
 
 
 def test_slow_uploads_continue_while_others_wait() -> None:
     harness = MemoryBudgetHarness()
     uploaders = [Uploader(harness.budget, 2) for _ in range(5)]
-    for _ in range(50):
-        for uploader in uploaders * 3:  # 96 KiB per second each
+    for _ in range(70):
+        for uploader in uploaders:  # 32 KiB per second each
             uploader.send_frames()
         pass_time(harness, 0)
     assert [len(uploader.driver.calls) for uploader in uploaders] == [2] * 5
@@ -147,18 +185,17 @@ def test_slow_uploads_continue_while_others_wait() -> None:
 
 def test_clients_are_not_blamed_for_a_pause_of_the_server() -> None:
     harness = MemoryBudgetHarness()
-    fill_with_stalled_uploads(harness.budget, connections=5)
+    uploaders = fill_with_stalled_uploads(harness.budget, connections=5)
     harness.now = 10.0
     pass_time(harness, 1)
-    assert harness.budget.evicted == 0
+    assert not uploaders[-1].admitted
 
 
 def test_abandoned_uploads_do_not_block_their_own_connection_forever() -> None:
     harness = MemoryBudgetHarness()
     uploader = Uploader(harness.budget, 3).send_all(FRAME_BYTES)
     pass_time(harness, LONG_STALL_SECONDS)
-    assert len(uploader.send_all().driver.calls) == 2
-    assert uploader.errors == [StalledCallEnded.message]
+    assert uploader.admitted == 3
 
 
 @pytest.mark.parametrize("end", ["reset", "disconnect"])
@@ -222,11 +259,12 @@ def test_http_1_body_waits_for_its_turn() -> None:
 def test_complete_request_that_waits_long_loses_only_its_reservation() -> None:
     """For example, a request for a lock."""
     harness = MemoryBudgetHarness()
-    driver = InMemoryHttp1Client(budget=harness.budget)
-    size = 4 * MIB
-    driver.send(
-        b"POST /keep HTTP/1.1\r\nHost: x\r\nContent-Length: %d\r\n\r\n" % size + bytes(size)
-    )
+    size = MIB
+    drivers = [InMemoryHttp1Client(budget=harness.budget) for _ in range(4)]
+    for driver in drivers:
+        head = b"POST /keep HTTP/1.1\r\nHost: x\r\nContent-Length: %d\r\n\r\n" % size
+        driver.send(head)
+        driver.send(bytes(size))
     waiting = Uploader(harness.budget).send_all()
     assert not waiting.admitted
     pass_time(harness, STALL_SECONDS)

@@ -12,7 +12,7 @@ _KEEPALIVE_PING: Final = b"kvorum\0k"
 
 
 class ConnectionTimeoutTracker:
-    """The base class of ``Endpoint``, which adds frames and streams."""
+    """The base class of ``BaseHttp2Connection``, which adds frames and streams."""
 
     def __init__(self, limits: Limits, now: float) -> None:
         self.limits = limits

@@ -4,7 +4,6 @@ stream."""
 from __future__ import annotations
 
 from collections.abc import Callable
-from functools import partial
 from struct import Struct
 from typing import TYPE_CHECKING, Any, Final
 
@@ -22,6 +21,7 @@ from kvorum.http2.core.grpc_framing import GrpcMessageDecoder, encode_message_pr
 from kvorum.http2.core.grpc_headers import RpcError, encode_status_message
 from kvorum.http2.core.hpack import encode_header_block
 from kvorum.http2.core.stream import Stream
+from kvorum.http2.server.call_memory import CallMemory
 from kvorum.http2.server.grpc_method import GrpcMethod
 from kvorum.http2.server.memory_budget import GUARANTEED_BYTES, ConnectionMemoryAccount
 from kvorum.http2.server.request_headers import RequestHeaders, encode_trailers_only
@@ -59,10 +59,6 @@ MAX_BACKLOG_BYTES: Final = 1 << 20
 burst."""
 MAX_PRIORITY_BACKLOG_BYTES: Final = 3 << 20
 """The same for `Stream.has_priority`. A watch that has to stop must read its events again later."""
-CALL_MEMORY_BYTES: Final = 4096
-"""The bytes that a running call needs, in addition to its request."""
-REQUEST_COPIES: Final = 3
-"""The number of copies of a request in memory: as received, parsed, and in its log entry."""
 
 _STATUS_CACHE_ENTRIES: Final = 256
 _MAX_CACHED_STATUS_LENGTH: Final = 512  # longer messages are not cached
@@ -137,15 +133,7 @@ class ServerCall(Stream):
         self._decoder: GrpcMessageDecoder | None = None
         self._paused = False
         self._request: bytes | None = None
-        # What the call adds to the connection's ``inflight_bytes``.
-        self.cost = 0
-        self._charged = 0  # the part of it that comes from ``charge_extra_cost``
-        # The request's bytes in the memory budget: while it runs, and after ``retain_request``.
-        self._reserved = 0
-        self._retained_request = 0
-        # Set once the call is canceled: see ``MemoryBudget.track_canceled_request``.
-        self._cancel_token: object = None
-        self._is_pinned = False
+        self.memory = CallMemory(conn.account)
         self._waits_for_memory = False
         self.method = method
         self.principal = ANONYMOUS
@@ -238,7 +226,7 @@ class ServerCall(Stream):
         method.sent += 1
         if self.slot is not None:
             self.slot.discard(self)
-        self._release_request()
+        self.memory.end()
         conn.out += (
             _pack_headers(
                 _HEADERS_WORD, END_HEADERS, sid, _HEADER_BLOCK, framed_size << 8, 0, sid, 0, size
@@ -374,121 +362,12 @@ class ServerCall(Stream):
         self.method.handled[code if 0 <= code < 17 else 2] += 1  # 2: UNKNOWN
         if self.slot is not None:
             self.slot.discard(self)
-        if not self._is_pinned:
-            self._release_request()
+        self.memory.end()
         self._drop_buffered_input()
         if self._waits_for_memory:
             self.account.cancel_wait(self._on_memory_available)
         # These usually refer to this call, and a cycle would keep its request in memory.
         self.on_message = self.on_end = self.on_writable = None
-
-    # --- memory ---------------------------------------------------------------------------------
-
-    def reserve_request_memory(self, message: bytes) -> None:
-        """Reserve the memory for running a request. Raises MemoryBudgetExhausted."""
-        self.reserve_memory(CALL_MEMORY_BYTES + REQUEST_COPIES * len(message))
-
-    def reserve_memory(self, size: int) -> None:
-        """Reserve ``size`` bytes until the request has run. Raises MemoryBudgetExhausted."""
-        if self._done:
-            return
-        budget = self.account.budget
-        if not budget.reserve(size):
-            raise MemoryBudgetExhausted
-        if size and not self._reserved:
-            budget.calls += 1
-        self._reserved += size
-
-    def retain_memory(self, size: int) -> None:
-        """Keep ``size`` bytes until ``release_memory`` or the call's end, which is up to the
-        client. Raises MemoryBudgetExhausted."""
-        if self._done:
-            return
-        if not self.account.retain(size):
-            raise MemoryBudgetExhausted
-        self.retained += size
-
-    def add_memory(self, size: int) -> None:
-        """Count ``size`` more bytes for a call that was accepted, in the same way as its request.
-        Raises MemoryBudgetExhausted."""
-        if self._reserved:
-            self.reserve_memory(size)
-        elif not self._done:
-            self.account.add_retained(size)
-            self.retained += size
-
-    def release_memory(self, size: int) -> None:
-        size = min(size, self.retained)  # 0 once the call has ended
-        self.retained -= size
-        self.account.release(size)
-
-    def charge_extra_cost(self, size: int) -> None:
-        """Count this unary call as ``size`` bytes larger, because it takes long to execute. Its
-        client then cannot queue as many such calls ahead of everybody else's."""
-        if self.cost:
-            size = min(size, self._server.limits.max_inflight_bytes)
-            self.cost += size
-            self._server.inflight_bytes += size
-            self._charged += size
-            self.account.budget.charged += size
-
-    def retain_request(self, *, may_refuse: bool = True) -> None:
-        """Count the request as retained instead of running, because it joins a queue in which it
-        may wait a long time. Other clients' requests then do not have to wait for its memory.
-        Raises MemoryBudgetExhausted, but only if it ``may_refuse``."""
-        size = self._reserved
-        if may_refuse:
-            self.retain_memory(size)
-        else:
-            self.account.add_retained(size)
-            self.retained += size
-        self._retained_request += size
-        self._release_reserved()
-
-    def exclude_from_inflight(self, *, may_refuse: bool = True) -> None:
-        """Like ``retain_request``, and exclude this call from those for which the connection's
-        input waits (``Limits.max_inflight_bytes``). Handlers that wait for other clients, such as
-        Lock, do this, because their client may have to make another call, such as Unlock, before
-        this one can end. So must calls that wait for their client's flow-control window."""
-        self.retain_request(may_refuse=may_refuse)
-        self._resume_input()
-
-    def pin_as_running(self) -> None:
-        """Count this call as running until ``unpin``, even if it is canceled, because its work can
-        no longer be dropped. Otherwise, a client could queue any amount of work by canceling."""
-        self._is_pinned = True
-
-    def unpin(self) -> None:
-        self._is_pinned = False
-        if self._done:
-            self._resume_input()
-
-    def _resume_input(self) -> None:
-        had_cost = self.cost > 0
-        self._release_request()
-        if had_cost and self._server.needs_wake:
-            self._server.wake()
-
-    def _release_reserved(self) -> None:
-        if self._reserved:
-            budget = self.account.budget
-            budget.requests -= self._reserved
-            budget.calls -= 1
-            self._reserved = 0
-
-    def _release_request(self) -> None:
-        self._release_reserved()
-        if self.cost:
-            self._server.inflight_bytes -= self.cost
-            self._server.inflight_calls -= 1
-            self.account.budget.charged -= self._charged
-            self.cost = self._charged = 0
-
-    def _track_canceled_request(self) -> None:
-        """Keep counting the request of a call that is being canceled, until the call is freed."""
-        budget, size = self.account.budget, self._reserved + self._retained_request
-        if size and not self._is_pinned:
-            self._cancel_token = budget.track_canceled_request(self.account, size)
 
     def discard_input(self) -> None:
         """Free the undelivered messages, without ending the call."""
@@ -523,14 +402,14 @@ class ServerCall(Stream):
     def _cancel(self, code: int, message: str) -> None:
         """Send this status to the client, and notify the handler."""
         if not self._done:
-            self._track_canceled_request()
+            self.memory.cancel()
             self.fail(code, message)
             self._notify_canceled()
 
     def on_reset(self, code: int) -> None:
         if self._done:
             return
-        self._track_canceled_request()
+        self.memory.cancel()
         self._record_end(Code.CANCELLED)
         self._notify_canceled()
 
@@ -599,8 +478,6 @@ class ServerCall(Stream):
         try:
             while decoder is not None and not self._paused:
                 if not self._can_run_next_message(decoder):
-                    if self._upload is not None:
-                        self._upload.on_complete()
                     self._server.postpone_large_message()
                     self._server.deliver_later(self)
                     break
@@ -646,12 +523,8 @@ class ServerCall(Stream):
         elif not self._paused and not self._is_backlog_full():
             # A length prefix alone reserves nothing, because it costs a client only five bytes.
             if decoder.memory_bytes > window and decoder.buffered_bytes >= window // 4:
-                self._upload = Upload(
-                    self.account.uploads,
-                    decoder.memory_bytes,
-                    self._renew_request_window,
-                    partial(self._server.evict_stream, self),
-                )
+                uploads = self.account.uploads
+                self._upload = Upload(uploads, decoder.memory_bytes, self._renew_request_window)
                 self._upload.start()
             else:
                 self.renew_window(window - self._buffered_bytes())

@@ -33,7 +33,6 @@ from kvorum.http2.core.frames import (
 from kvorum.http2.core.grpc_framing import PREFIX_SIZE
 from kvorum.http2.core.hpack import HeaderField
 from kvorum.http2.core.limits import (
-    CALL_OVERHEAD_BYTES,
     IDLE_PING_INTERVAL_SECONDS,
     MAX_PING_STRIKES,
     Limits,
@@ -273,9 +272,10 @@ class ServerConnection(BaseHttp2Connection):
         sent or received ``transferred`` bytes."""
         self._unsent = unsent
         # A quarter more, for the holes that the pieces of large requests leave in the heap.
-        buffers = self.recv_backlog * 5 // 4 + len(self._partial) + self.backlog_memory + unsent
+        incoming = self.recv_backlog * 5 // 4 + len(self._partial)
+        buffers = incoming + self.backlog_memory + unsent
         streams = max(0, len(self.streams) - self.inflight_calls) * STREAM_MEMORY_BYTES
-        self.account.report_usage(buffers, streams, transferred)
+        self.account.report_usage(buffers, streams, transferred, incoming)
 
     def has_too_many_incomplete_requests(self) -> bool:
         """Whether the budget is about to close connections, and this one is a major cause. Even a
@@ -516,11 +516,8 @@ class ServerConnection(BaseHttp2Connection):
 
     def run_unary(self, call: ServerCall, message: bytes) -> None:
         """Run the handler of a unary call, which counts as in-flight until it ends."""
-        call.cost = cost = len(message) + CALL_OVERHEAD_BYTES
-        self.inflight_bytes += cost
-        self.inflight_calls += 1
         try:
-            call.reserve_request_memory(message)
+            call.memory.start(len(message), self)
             call.method.handler(call, message)
         except Exception as error:
             self.on_handler_error(call, error)

@@ -353,9 +353,8 @@ class Http1Connection:
         """See ``ServerConnection.report_memory``."""
         # Count the body twice, because joining its chunks cannot reuse their memory.
         copies = 1 if self._is_upload_waiting else 2
-        self.account.report_usage(
-            copies * self.recv_backlog + self._header_bytes + unsent, 0, transferred
-        )
+        incoming = copies * self.recv_backlog + self._header_bytes
+        self.account.report_usage(incoming + unsent, 0, transferred, incoming)
 
     @property
     def should_pause_reading(self) -> bool:
@@ -526,8 +525,7 @@ class Http1Connection:
             request.upload.on_data(len(body))
         elif self._body.size > limits.request_window:
             size = get_body_reservation(int(request.header("content-length", "0")), limits)
-            account = self.account
-            request.upload = Upload(account.uploads, size, self._request_flush, account.evict)
+            request.upload = Upload(self.account.uploads, size, self._request_flush)
             request.upload.start()
 
     def _reject_oversized_body(self, request: HttpRequest, size: int) -> None:
@@ -554,8 +552,6 @@ class Http1Connection:
         if keep_alive and self._raw_headers:
             self._cache_headers(request)
         request.body = self._body.take()
-        if request.upload is not None:
-            request.upload.on_complete()
         self._waiting_size += len(request.body)
         self._waiting.append((request, keep_alive))
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import re
 import time
-from collections import deque
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import suppress
 from functools import lru_cache, partial
@@ -13,6 +12,7 @@ from typing import Final
 
 from kvorum.common.errors import ErrorReporter
 from kvorum.common.fair_queue import FairQueue
+from kvorum.common.scheduler import FairScheduler, Job
 from kvorum.http2.server.http_messages import (
     DeferredHttpResponse,
     HttpHandler,
@@ -43,19 +43,19 @@ class HttpDispatcher:
         self,
         handler: HttpHandler | None,
         report: ErrorReporter,
+        jobs: FairScheduler,
         too_large_handler: Callable[[HttpRequest], HttpResponse] = too_large_response,
     ) -> None:
         self._handler = handler
         self._too_large_handler = too_large_handler
         self._report = report
+        self._jobs = jobs
         self._tasks: set[asyncio.Task[None]] = set()
         self._time_left = _TIME_SLICE_SECONDS
         # Requests that wait because the time slice is used up, and their queue, which is round
         # robin by client.
         self._waiting: dict[ResponseWriter, HttpRequest] = {}
         self._queue: FairQueue[ResponseWriter] = FairQueue()
-        # Deferred responses that can now be sent.
-        self._ready: deque[tuple[ResponseWriter, HttpRequest, DeferredHttpResponse]] = deque()
 
     def close(self) -> None:
         for task in self._tasks:
@@ -117,36 +117,16 @@ class HttpDispatcher:
     def _queue_ready_response(
         self, writer: ResponseWriter, request: HttpRequest, result: DeferredHttpResponse
     ) -> None:
-        """Schedule a deferred response, together with others of this event loop iteration. It is
-        not sent immediately, because the end of a response may start the connection's next request,
-        and this method is called from within the work that has produced the response."""
-        if not self._ready:
-            asyncio.get_running_loop().call_soon(self._send_ready_responses)
-        self._ready.append((writer, request, result))
-
-    def _send_ready_responses(self) -> None:
-        """Send deferred responses until the time of this iteration is used up. Building a response
-        can take a millisecond, and a thousand can be ready at the same time."""
-        ready, self._ready = self._ready, deque()
-        deadline = time.perf_counter() + _TIME_SLICE_SECONDS
-        while ready:
-            writer, request, result = ready.popleft()
-            writer.on_cancel = None
-            try:
-                self._send_deferred_response(writer, request, result)
-            except Exception as error:  # the others must still be sent
-                self._abort_response(writer, request, error)
-            if ready and time.perf_counter() >= deadline:
-                # Otherwise, `_queue_ready_response` has already scheduled the next iteration.
-                if not self._ready:
-                    asyncio.get_running_loop().call_soon(self._send_ready_responses)
-                ready.extend(self._ready)
-                self._ready = ready
-                return
+        """Schedule a deferred response. Building it can take a millisecond, and a thousand can be
+        ready at once. Besides, its end may start the connection's next request, and this method is
+        called from within the work that has produced the response."""
+        send = partial(self._send_deferred_response, writer, request, result)
+        self._jobs.add(self, Job(send, partial(self._abort_response, writer, request)))
 
     def _send_deferred_response(
         self, writer: ResponseWriter, request: HttpRequest, result: DeferredHttpResponse
     ) -> None:
+        writer.on_cancel = None
         try:
             response = result.build()
         except Exception as error:

@@ -63,10 +63,10 @@ class RequestBodyBuffer:
 
 
 def get_body_reservation(content_length: int | None, limits: Limits) -> int:
-    """Return the size of a body's `Upload`. JSON needs twice as many copies as a gRPC message. A
-    body of unknown length is assumed to be as long as the largest message, because it would block
-    all other uploads if it reserved ``Limits.max_http_body``."""
-    return 2 * min(content_length or limits.max_receive_message, limits.max_http_body)
+    """Return the size of a body's `Upload`. JSON needs twice as many copies as a gRPC message.
+    Hardly any body is longer than the largest message. A few that reserved ``Limits.max_http_body``
+    would block all other uploads."""
+    return 2 * min(content_length or limits.max_http_body, limits.max_receive_message)
 
 
 class RequestBodyStream:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from functools import partial
 from typing import TYPE_CHECKING
 
 from kvorum.http2.core.frames import (
@@ -72,8 +71,6 @@ class HttpRequestStream(Stream):
             self._drop_body()
             self._server.run_http(self, request)
         elif end:
-            if self._upload is not None:
-                self._upload.on_complete()
             # The body stays counted until the response starts, because many complete requests may
             # wait with their bodies.
             self._server.run_http(self, self._build_request(self._body.take()))
@@ -87,7 +84,6 @@ class HttpRequestStream(Stream):
                 self._server.account.uploads,
                 get_body_reservation(self._headers.content_length, limits),
                 self._renew_request_window,
-                partial(self._server.evict_stream, self),
             )
             self._upload.start()
         else:

@@ -9,6 +9,7 @@ from typing import Any, Final, Protocol
 from kvorum.common.errors import Code, ErrorReporter, EtcdError, status_for_exception
 from kvorum.common.types import ANONYMOUS, Certificate
 from kvorum.http2.server.call import MAX_REQUEST_PREFIX_BYTES, ServerCall
+from kvorum.http2.server.call_memory import CallMemory
 from kvorum.http2.server.http_messages import HttpRequest
 from kvorum.http2.server.request_headers import RequestHeaders
 
@@ -71,9 +72,8 @@ class InProcessCall(ServerCall):
         self._paused = False
         self._request = None
         self.account = request.account
-        self.cost = self.retained = self._reserved = self._retained_request = 0
-        self._cancel_token = None
-        self._is_pinned = self._waits_for_memory = False
+        self.memory = CallMemory(request.account)
+        self._waits_for_memory = False
         self.method = headers.method
         self.principal = ANONYMOUS
         self.slot = None
@@ -124,7 +124,7 @@ class InProcessCall(ServerCall):
         self._run_callback(self._call_unary_handler, message)
 
     def _call_unary_handler(self, message: bytes) -> None:
-        self.reserve_request_memory(message)
+        self.memory.start(len(message), None)
         self.method.handler(self, message)
 
     def open_stream(self) -> None:
@@ -227,7 +227,6 @@ class InProcessCall(ServerCall):
 
     def _record_end(self, code: int) -> None:
         super()._record_end(code)
-        self.release_memory(self.retained)
         if self.stop_timer is not None:  # otherwise, the call stays in memory until its deadline
             self.stop_timer()
         self._messages.clear()

@@ -33,7 +33,6 @@ from typing import Final
 from kvorum.http2.server.canceled_request_memory import CanceledRequestMemoryTracker
 from kvorum.http2.server.upload_admission import (
     LONG_STALL_SECONDS,
-    MIN_PROGRESS_BYTES,
     STALL_SECONDS,
     ConnectionUploads,
     UploadQueue,
@@ -42,11 +41,14 @@ from kvorum.http2.server.upload_admission import (
 UNLIMITED_BYTES: Final = 1 << 50
 GUARANTEED_BYTES: Final = 64 << 10
 """Bytes that a connection may retain, and also buffer, even if the budget is used up."""
+MIN_PROGRESS_BYTES: Final = 256 << 10
+"""A connection that holds memory has stalled if it has not transferred this many bytes in
+`STALL_SECONDS`."""
 CONGESTION_CALLS: Final = 2048
 """With more running calls than this, the budget is congested however small they are, because a new
 call may have to wait for all of them."""
 CONGESTION_CHARGED_BYTES: Final = 32 << 20
-"""The same for the extra work of running calls, in the bytes of `Call.charge`: about 100 ms."""
+"""The same for the extra work of running calls (`CallMemory.charge`): about 100 ms."""
 _WAKE_BYTES: Final = 16 << 10
 """Waiters are checked again when this many bytes have been freed, and every second."""
 _MAX_WAKEUPS_PER_ITERATION: Final = 256
@@ -76,6 +78,8 @@ class MemoryBudget:
         self.charged = 0
         self.retained = 0
         self.buffered = 0
+        self.incoming = 0
+        """The part of ``buffered`` that requests use."""
         self.peak = 0
         self.object_heap = 0
         """The highest sum of ``requests`` and ``retained`` that the process may not have returned
@@ -121,7 +125,8 @@ class MemoryBudget:
 
     def request_limit(self) -> int:
         """Return how many bytes the running requests may use."""
-        return max(self.limit // 8, min(self.limit // 2, self.soft_limit - self.retained))
+        free = self.soft_limit - self.retained - self.buffered
+        return max(self.limit // 8, min(self.limit // 2, free))
 
     @property
     def is_congested(self) -> bool:
@@ -203,7 +208,7 @@ class MemoryBudget:
             self.lagged_at = now
         self._checked_at = now
         self._canceled.release_expired(now)
-        self.uploads.evict_stalled(now)
+        self.uploads.expire_reservations(now)
         if self.used > self.limit // 4:
             self._evict_stalled(now)
         self.on_usage_changed()
@@ -218,7 +223,8 @@ class MemoryBudget:
                 # A connection may only buffer a part of the budget, so its stalled streams can
                 # block its other calls while the total is still low.
                 blocks_itself = account in self.waiting and account.buffered > self.limit // 4
-                if not (blocks_itself or (self.waiting and self.used > target)):
+                has_waiters = bool(self.waiting or self.uploads.waiting)
+                if not (blocks_itself or (has_waiters and self.used > target)):
                     break
                 evict()
 
@@ -318,6 +324,7 @@ class ConnectionMemoryAccount:
         # The parts of ``buffered`` and ``retained`` that the connection has last reported.
         self._in_buffers = 0
         self._in_streams = 0
+        self._incoming = 0  # the part of ``_in_buffers`` that requests use
         # When the connection has last made progress, and the bytes transferred since.
         self._progress_at = 0.0
         self._transferred = 0
@@ -331,7 +338,8 @@ class ConnectionMemoryAccount:
         self._is_closed = True
         budget.buffered -= self.buffered
         budget.retained -= self.retained
-        self.buffered = self.retained = self._in_buffers = 0
+        budget.incoming -= self._incoming
+        self.buffered = self.retained = self._in_buffers = self._incoming = 0
         self._waiting.clear()
         # A canceled request must not keep its connection in memory.
         self.disconnect, self.find_stalled = _noop, lambda now: []
@@ -351,19 +359,27 @@ class ConnectionMemoryAccount:
     def is_closed(self) -> bool:
         return self._is_closed
 
-    def report_usage(self, in_buffers: int, in_streams: int, transferred: int = 0) -> None:
+    def report_usage(
+        self, in_buffers: int, in_streams: int, transferred: int = 0, incoming: int = 0
+    ) -> None:
         """Record the bytes that the connection now has in its buffers and for its open streams, and
-        those that it has sent or received since the last call."""
+        those that it has sent or received since the last call. ``incoming`` is the part of its
+        buffers that requests use."""
         if self._is_closed:
             return
+        self.budget.incoming += incoming - self._incoming
+        self._incoming = incoming
         if in_buffers > GUARANTEED_BYTES:
             self._transferred += transferred
             if self._in_buffers <= GUARANTEED_BYTES or self._transferred >= MIN_PROGRESS_BYTES:
-                self._progress_at, self._transferred = self.budget.clock(), 0
+                self.record_progress()
         self.add_retained(in_streams - self._in_streams)
         change = in_buffers - self._in_buffers
         self._in_buffers, self._in_streams = in_buffers, in_streams
         self.add_buffered(change)
+
+    def record_progress(self) -> None:
+        self._progress_at, self._transferred = self.budget.clock(), 0
 
     def stalled_seconds(self, now: float) -> float:
         """Return for how many seconds the connection's buffers have been full without progress."""
@@ -427,10 +443,10 @@ class ConnectionMemoryAccount:
         own_bytes, budget = self.buffered, self.budget
         if own_bytes + size <= GUARANTEED_BYTES:
             return not self._is_closed
-        # Without this, a response could wait forever for memory that clients retain.
+        # Without this, a response could wait forever for memory that others keep using.
         is_next = (
-            own_bytes <= budget.limit // 64
-            and budget.buffered + pending_bytes <= budget.limit // 16
+            own_bytes - self._incoming <= budget.limit // 64
+            and budget.buffered - budget.incoming + pending_bytes <= budget.limit // 16
         )
         fits = (
             own_bytes + size

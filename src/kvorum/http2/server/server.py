@@ -15,6 +15,7 @@ from typing import Final, cast
 from kvorum.common.errors import ErrorReporter, MemoryBudgetExhausted
 from kvorum.common.log import get_logger
 from kvorum.common.request_error_log import log_request_error
+from kvorum.common.scheduler import FairScheduler, Job
 from kvorum.http2.core.call_deadlines import CallDeadlineTimer
 from kvorum.http2.core.frames import PREFACE, ErrorCode, encode_goaway, encode_ping
 from kvorum.http2.core.limits import Limits
@@ -462,8 +463,8 @@ class GrpcServer:
     data from the request's ``body_stream``. ``too_large_handler`` returns the response to requests
     whose body exceeds ``Limits.max_http_body``.
 
-    All servers of a member share one memory ``budget``. If it has to close connections, those of a
-    server that ``serves_peers`` are closed last.
+    All servers of a member share one memory ``budget``, and one scheduler for long ``jobs``. If the
+    budget has to close connections, those of a server that ``serves_peers`` are closed last.
     """
 
     def __init__(
@@ -478,6 +479,7 @@ class GrpcServer:
         too_large_handler: Callable[[HttpRequest], HttpResponse] = too_large_response,
         http_over_h2c: bool = True,
         budget: MemoryBudget | None = None,
+        jobs: FairScheduler | None = None,
         serves_peers: bool = False,
     ) -> None:
         self.loop = asyncio.get_running_loop()
@@ -501,10 +503,10 @@ class GrpcServer:
         self._deadlines = CallDeadlineTimer(self.loop, report)
         self._report = report
         self._draining = False
-        self._dispatcher = HttpDispatcher(http_handler, report, too_large_handler)
+        self._jobs = jobs or FairScheduler(self.loop)
+        self._dispatcher = HttpDispatcher(http_handler, report, self._jobs, too_large_handler)
         self.run_http = self._dispatcher.dispatch
         http = self.run_http if http_handler is not None else None
-        self._deferred: deque[Callable[[], None]] = deque()
         make_context = partial(
             SharedServerContext,
             methods,
@@ -626,23 +628,7 @@ class GrpcServer:
         return now, SMALL_MESSAGE_BYTES if excess < seconds * _NEW_INPUT_SLICES else 0
 
     def _defer(self, callback: Callable[[], None]) -> None:
-        """Call ``callback`` in a later iteration. All such work together gets the time of one
-        connection."""
-        if not self._deferred:
-            self.loop.call_soon(self._run_deferred)
-        self._deferred.append(callback)
-
-    def _run_deferred(self) -> None:
-        deadline = perf_counter() + self.limits.time_slice_seconds
-        while self._deferred:
-            try:
-                self._deferred[0]()  # still in the queue, so that `_defer` schedules nothing
-            except Exception as error:
-                self._report("a closed connection", error)
-            self._deferred.popleft()
-            if self._deferred and perf_counter() >= deadline:
-                self.loop.call_soon(self._run_deferred)
-                return
+        self._jobs.add(self, Job(callback, partial(self._report, "a closed connection")))
 
     def call_or_abort_connection(
         self, connection: ServerSocketProtocol, callback: Callable[[], None]

@@ -6,7 +6,9 @@ half-received puts would fill the memory, and none could run. So a stream gets o
 the client may send the rest. Uploads that do not fit wait, round robin by connection.
 
 A reservation would let a client block others by simply not sending. So one connection gets at most
-a quarter of the bytes, and loses its reservations if it makes no progress while others wait.
+a quarter of the bytes. And if the reserved bytes arrive slowly while others wait, old reservations
+stop counting. Those uploads may still finish. What they have sent is buffered memory like any
+other, which `MemoryBudget` takes back from stalled calls if it is needed.
 """
 
 from __future__ import annotations
@@ -19,56 +21,52 @@ if TYPE_CHECKING:
     from kvorum.http2.server.memory_budget import ConnectionMemoryAccount, MemoryBudget
 
 STALL_SECONDS: Final = 3.0
-MIN_PROGRESS_BYTES: Final = 256 << 10
-"""A connection that holds memory has stalled if it has not transferred this many bytes in
-`STALL_SECONDS`."""
+"""How long a client may hold memory without progress while others wait for it."""
 LONG_STALL_SECONDS: Final = 30.0
 """Replaces `STALL_SECONDS` if the client may not be to blame, for example because the server is not
 reading the socket. It is not infinite, because a client can bring that about."""
+_TURNOVER_SECONDS: Final = 12.0
+"""Uploads are slow if the reserved bytes would take longer than this to arrive."""
 
 
 class Upload:
     """A request of at most ``size`` bytes. ``on_admitted`` is called when the client may send the
-    rest of it, and must not run any handlers. ``evict`` ends the request, and must call `close`."""
+    rest of it, and must not run any handlers."""
 
     def __init__(
-        self,
-        owner: ConnectionUploads,
-        size: int,
-        on_admitted: Callable[[], None],
-        evict: Callable[[], None],
+        self, owner: ConnectionUploads, size: int, on_admitted: Callable[[], None]
     ) -> None:
         self.owner = owner
         self.size = size
         self.on_admitted = on_admitted
-        self.evict = evict
         self.is_admitted = False
+        self.is_counted = False  # in `UploadQueue.reserved`
+        self.admitted_at = 0.0
         self.progress_at = 0.0
 
     @property
     def is_excused(self) -> bool:
-        """Whether the upload waits for its turn, and its client has not wasted earlier turns."""
-        return not self.is_admitted and not self.owner.has_stalled
+        """Whether the upload waits for its turn, and its client is not wasting an earlier one."""
+        account = self.owner.account
+        return not self.is_admitted and not (
+            self.owner.admitted and account.is_stalled(account.budget.clock())
+        )
 
     def start(self) -> None:
         """Join the queue. The upload may be admitted before this returns."""
         self.owner.add(self)
 
     def on_data(self, size: int) -> None:
-        if self.is_admitted and size:
-            self.progress_at = self.owner.on_data(size)
-
-    def on_complete(self) -> None:
-        """Keep the reservation until `close`, so that requests cannot arrive faster than they are
-        handled. But if others have waited for a while, let them have it: the handler may be waiting
-        for one of them."""
-        self.evict = self.close
+        queue = self.owner.queue
+        self.progress_at = queue.budget.clock()
+        if self.is_counted:
+            queue.received += size
 
     def close(self) -> None:
-        """Leave the queue, or give up the reservation."""
+        """Leave the queue, or give up the reservation. Call this only when the request is handled,
+        so that requests cannot arrive faster than that."""
         self.owner.remove(self)
-        # These refer to the request, and a cycle would keep it in memory.
-        self.on_admitted = self.evict = _noop
+        self.on_admitted = _noop  # a cycle would keep the request in memory
 
 
 def _noop() -> None:
@@ -85,10 +83,6 @@ class ConnectionUploads:
         self.admitted: dict[Upload, None] = {}
         self.reserved = 0
         self.waiting_since = 0.0
-        self.progress_at = 0.0
-        self.has_stalled = False
-        """Whether the connection has not made progress since it last stalled."""
-        self._received = 0  # since ``progress_at``
 
     def add(self, upload: Upload) -> None:
         if self.account.is_closed:
@@ -107,7 +101,7 @@ class ConnectionUploads:
         if upload in self.admitted:
             del self.admitted[upload]
             self.reserved -= upload.size
-            self.queue.reserved -= upload.size
+            self.queue.stop_counting(upload)
         self.queue.update(self)
 
     def close(self) -> None:
@@ -117,76 +111,84 @@ class ConnectionUploads:
         self.queue.update(self)
 
     def admit(self, upload: Upload) -> None:
-        upload.progress_at = now = self.queue.budget.clock()
+        upload.admitted_at = upload.progress_at = self.queue.budget.clock()
         if not self.admitted:
-            self.progress_at, self._received = now, 0
+            self.account.record_progress()  # until now, the client had to wait
         del self.waiting[upload]
         self.admitted[upload] = None
         self.reserved += upload.size
-        upload.is_admitted = True
+        upload.is_admitted = upload.is_counted = True
         upload.on_admitted()
-
-    def on_data(self, size: int) -> float:
-        """Count received bytes, and return the current time."""
-        now = self.queue.budget.clock()
-        self._received += size
-        if self._received >= MIN_PROGRESS_BYTES:
-            self.progress_at, self._received, self.has_stalled = now, 0, False
-        return now
 
 
 class UploadQueue:
-    """The uploads of all connections. ``reserved`` is the total size of the admitted ones."""
+    """The uploads of all connections. ``reserved`` is the total size of those that count, and
+    ``received`` what they have sent since the last `expire_reservations`."""
 
     def __init__(self, budget: MemoryBudget) -> None:
         self.budget = budget
         self.reserved = 0
-        # Connections that wait for others' uploads, and not for their own. The first one is next.
-        self._waiting: OrderedDict[ConnectionUploads, None] = OrderedDict()
+        self.received = 0
+        self.waiting: OrderedDict[ConnectionUploads, None] = OrderedDict()
+        """Connections that wait for others' uploads, and not for their own. The first is next."""
         self._sending: dict[ConnectionUploads, None] = {}
+        self._checked_at = budget.clock()
+
+    def stop_counting(self, upload: Upload) -> None:
+        if upload.is_counted:
+            upload.is_counted = False
+            self.reserved -= upload.size
 
     def update(self, changed: ConnectionUploads) -> None:
         """Admit the uploads that fit, after a connection's uploads have changed."""
-        self._waiting[changed] = None
+        self.waiting[changed] = None
         if not changed.waiting:
-            del self._waiting[changed]
+            del self.waiting[changed]
         if not changed.admitted:
             self._sending.pop(changed, None)
+        self._admit_uploads()
+
+    def _admit_uploads(self) -> None:
         # A request needs several times its size once it runs.
         limit = self.budget.request_limit() // 4
-        while self._waiting:
-            connection = next(iter(self._waiting))
+        while self.waiting:
+            connection = next(iter(self.waiting))
             upload = next(iter(connection.waiting), None)
             # An upload of any size fits if it is the only one.
             if upload is None or (
                 connection.reserved and connection.reserved + upload.size > limit // 4
             ):
-                del self._waiting[connection]
+                del self.waiting[connection]
             elif self.reserved and self.reserved + upload.size > limit:
                 return
             else:
-                self._waiting.move_to_end(connection)
+                self.waiting.move_to_end(connection)
                 self._sending[connection] = None
                 self.reserved += upload.size
                 connection.admit(upload)
 
-    def evict_stalled(self, now: float) -> None:
-        """End the uploads that make no progress, for as long as others wait for them."""
+    def expire_reservations(self, now: float) -> None:
+        """Keep slow uploads from blocking others."""
+        seconds = now - self._checked_at
+        if seconds < 1:
+            return
+        is_slow = bool(self.waiting) and self.received / seconds < self.reserved / _TURNOVER_SECONDS
+        self._checked_at, self.received = now, 0
+        if is_slow:
+            self.waiting = OrderedDict.fromkeys(sorted(self.waiting, key=_rank_under_suspicion))
         for connection in list(self._sending):
-            is_stalled = connection.account.has_waited_too_long(connection.progress_at, now)
-            connection.has_stalled = connection.has_stalled or is_stalled
-        if any(connection.has_stalled for connection in self._sending):
-            # Those that have waited longest probably arrived with the stalled ones. Hundreds of
-            # them, at `STALL_SECONDS` each, would keep a new client waiting for minutes.
-            order = sorted(self._waiting, key=lambda c: (c.has_stalled, -c.waiting_since))
-            self._waiting = OrderedDict((connection, None) for connection in order)
-        for connection in list(self._sending):
-            is_stalled = connection.account.has_waited_too_long(connection.progress_at, now)
             for upload in list(connection.admitted):
-                others_wait = len(self._waiting) > (1 if connection in self._waiting else 0)
-                # A slow client may send its uploads one after the other.
-                is_abandoned = now - upload.progress_at >= LONG_STALL_SECONDS
-                if (is_stalled and others_wait) or (
-                    is_abandoned and (others_wait or connection.waiting)
-                ):
-                    upload.evict()
+                if now - upload.progress_at >= LONG_STALL_SECONDS:
+                    upload.close()  # or it would block its own connection forever
+                elif is_slow and connection.account.has_waited_too_long(upload.admitted_at, now):
+                    self.stop_counting(upload)
+        self._admit_uploads()
+
+
+def _rank_under_suspicion(connection: ConnectionUploads) -> tuple[bool, int, float]:
+    """Put those first that are least likely to waste their turn. A large reservation costs an
+    attacker no more than a small one. And those that have waited longest probably arrived with the
+    slow ones: hundreds of them would keep a new client waiting for minutes."""
+    upload = next(iter(connection.waiting), None)
+    size = 0 if upload is None else upload.size
+    return bool(connection.admitted), size, -connection.waiting_since

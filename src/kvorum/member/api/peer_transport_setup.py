@@ -111,6 +111,7 @@ class PeerNetworkSetup:
             wants_body_stream=should_stream_body,
             accepts_upgrade=is_reverse_dial_upgrade,
             budget=server.budget,
+            jobs=server.scheduler,
             serves_peers=True,
         )
         self._service.set_reverse_dial_listener(grpc)

@@ -42,41 +42,32 @@ class FairConcurrencyLimiter:
         return bool(self._waiting)
 
     @asynccontextmanager
-    async def acquire_slot(
-        self, client: object, deadline: float | None = None
-    ) -> AsyncIterator[None]:
-        """Wait for a slot, and hold it for the duration of the ``with`` block.
-
-        Raises:
-            EtcdError: this client has already used its share of the queue.
-            errors.Timeout: no slot became free before ``deadline`` (loop time).
-        """
+    async def acquire_slot(self, client: object) -> AsyncIterator[None]:
+        """Wait for a slot, and hold it for the duration of the ``with`` block. Raises an
+        `EtcdError` if this client has already used its share of the queue."""
         if self._free_slots:
             self._free_slots -= 1
         else:
-            await self._wait_for_slot(client, deadline)
+            await self._wait_for_slot(client)
         try:
             yield
         finally:
             self._release_slot()
 
-    async def _wait_for_slot(self, client: object, deadline: float | None) -> None:
+    async def _wait_for_slot(self, client: object) -> None:
         waiting = self._waiting
         if waiting.count(client) * waiting.client_count >= self._max_queued:
             raise self._error
         waiter = asyncio.get_running_loop().create_future()
         waiting.put(client, waiter)
         try:
-            async with asyncio.timeout_at(deadline):
-                await waiter
-        except BaseException as error:
+            await waiter
+        except BaseException:
             if waiter.done() and not waiter.cancelled():
                 # The slot was assigned in the same event loop iteration in which this job gave up.
                 self._release_slot()
             else:
                 waiting.discard(client, waiter)
-            if isinstance(error, TimeoutError):
-                raise errors.Timeout from None
             raise
 
     def _release_slot(self) -> None:

@@ -14,7 +14,7 @@ from typing import Final
 from kvorum.common import errors
 from kvorum.common.metrics.definitions import MemberMetricGroups
 from kvorum.common.request_error_log import make_counting_error_reporter
-from kvorum.common.scheduler import FairScheduler
+from kvorum.common.scheduler import FairScheduler, Job
 from kvorum.common.types import MemberID
 from kvorum.config import ServerConfig
 from kvorum.config.disk_and_cert_status import DiskAndCertStatus
@@ -351,25 +351,21 @@ class Server:
     # Watches
 
     def _schedule_watch_sync(self) -> None:
-        """Schedule the next step for watches that need to read history. Each step takes one event
-        loop iteration, so that requests are served in between."""
-        self.loop.call_soon(self._sync_watches)
+        """Schedule the steps for watches that need to read history."""
+        watches = self.maintenance.watches
+        self.scheduler.add(watches, Job(watches.sync_step, self._on_watch_sync_error))
 
-    def _sync_watches(self) -> None:
-        try:
-            # There is more to read: continue in the next iteration.
-            if self.maintenance.watches.sync_step():
-                self._schedule_watch_sync()
-        except CorruptRecordError as corruption:
-            resume = partial(self._resume_watches, corruption)
-            self.state.record_repairer.call_when_repaired(corruption, resume)
-        except Exception as error:
+    def _on_watch_sync_error(self, error: Exception) -> None:
+        if isinstance(error, CorruptRecordError):
+            resume = partial(self._resume_watches, error)
+            self.state.record_repairer.call_when_repaired(error, resume)
+        else:
             self.events.report_error("catching up watches", error)
 
     def _resume_watches(self, corruption: CorruptRecordError, is_repaired: bool) -> None:
         if not is_repaired:
             self.state.hub.give_up_on(corruption.revisions)
-        self._sync_watches()
+        self._schedule_watch_sync()
 
     def _send_progress_notifications(self) -> None:
         """Send the progress notifications that are due, and schedule the next ones."""

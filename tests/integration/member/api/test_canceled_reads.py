@@ -20,6 +20,8 @@ from kvorum.common.scheduler import FairScheduler
 from kvorum.common.types import ANONYMOUS, LeaseID, MemberID
 from kvorum.config import make_config
 from kvorum.http2.server import GrpcMethod
+from kvorum.http2.server.call_memory import CallMemory
+from kvorum.http2.server.memory_budget import ConnectionMemoryAccount, MemoryBudget
 from kvorum.member.api.rpc.kv import KVService
 from kvorum.member.api.rpc.unary import make_unary_method
 from kvorum.member.backend import Backend
@@ -111,6 +113,7 @@ class FakeCancelingCall:
 
     def __init__(self, max_messages: int = KEY_COUNT) -> None:
         self.conn = self
+        self.memory = CallMemory(ConnectionMemoryAccount(MemoryBudget()))
         self.done = False
         self.backlog = 0
         self.remaining_messages = max_messages
@@ -120,11 +123,6 @@ class FakeCancelingCall:
         assert not self.done
         self.remaining_messages -= 1
         self.done = not self.remaining_messages
-
-    def charge_extra_cost(self, cost: int) -> None:
-        pass
-
-    retain_memory = charge_extra_cost
 
     def can_write(self, size: int) -> bool:
         return not self.done

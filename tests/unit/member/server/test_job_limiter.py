@@ -18,12 +18,12 @@ class JobLimiterHarness:
         self.started: list[str] = []
         self._finish_events: dict[str, asyncio.Event] = {}
 
-    async def submit_job(self, name: str, deadline: float | None = None) -> asyncio.Task[None]:
+    async def submit_job(self, name: str) -> asyncio.Task[None]:
         """Submit a job. The first letter of ``name`` identifies the client."""
         self._finish_events[name] = asyncio.Event()
 
         async def run_job() -> None:
-            async with self.limiter.acquire_slot(name[0], deadline):
+            async with self.limiter.acquire_slot(name[0]):
                 self.started.append(name)
                 await self._finish_events[name].wait()
 
@@ -69,9 +69,6 @@ async def test_canceled_or_expired_waiter_does_not_leak_slot() -> None:
     harness = JobLimiterHarness(1)
     await harness.submit_job("a1")
     waiting = await harness.submit_job("b1")
-    expired = await harness.submit_job("c1", deadline=0.0)
-    with pytest.raises(errors.Timeout):
-        await expired
     waiting.cancel()
     await harness.finish_job("a1")
     await harness.submit_job("d1")

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import gc
+import weakref
 from typing import Any
 
 import pytest
@@ -162,6 +164,30 @@ async def test_etcd_leader_gets_single_renewals_until_it_is_replaced() -> None:
     harness.http.handler = respond_like_kvorum
     assert await harness.leases.renew(LEASE_ID) == LEASE_ID
     assert harness.http.requests[-1].path == BATCH_PATH
+
+
+@pytest.mark.parametrize("leader", [respond_like_etcd, respond_like_kvorum])
+@run_in_new_loop
+async def test_canceled_renewals_do_not_pile_up_behind_silent_leader(
+    leader: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(lease_forward, "RENEWALS_IN_FLIGHT", 10)
+    harness = make_follower()
+    harness.http.handler = leader
+    await harness.leases.renew(LEASE_ID)
+    released, canceled = hold_responses(harness), weakref.WeakSet[Any]()
+    for _ in range(200):
+        renewal = harness.leases.renew(LEASE_ID)
+        canceled.add(renewal)
+        await asyncio.sleep(0)
+        renewal.cancel()
+    renewal = harness.leases.renew(LEASE_ID)
+    for _ in range(5):
+        await asyncio.sleep(0)
+    gc.collect()
+    assert len(canceled) <= 10
+    released.set()
+    assert await renewal == LEASE_ID
 
 
 @run_in_new_loop

@@ -188,7 +188,8 @@ class JsonGateway:
         """Return a decoder for the request body. Raises JsonError, MemoryBudgetExhausted."""
         size, account = estimate_decode_memory(request.body), request.account
         if size and account is not None:
-            if not account.can_buffer(size):
+            is_reserved = request.upload is not None and size <= request.upload.size
+            if not (is_reserved or account.can_buffer(size)):
                 account.budget.refused += 1
                 raise MemoryBudgetExhausted
             request.add_buffered_bytes(size)

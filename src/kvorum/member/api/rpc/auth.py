@@ -93,7 +93,7 @@ class AuthService:
     def authenticate(self, call: ServerCall, request: pb.AuthenticateRequest) -> None:
         # Checking a password is slow by design (bcrypt), so it is skipped if the client has
         # disconnected.
-        call.retain_request(may_refuse=request.ByteSize() > GUARANTEED_BYTES)
+        call.memory.wait(may_refuse=request.ByteSize() > GUARANTEED_BYTES)
         spawn_cancelable_handler(self._server.tasks, call, self._authenticate(call, request))
 
     async def _authenticate(self, call: ServerCall, request: pb.AuthenticateRequest) -> None:

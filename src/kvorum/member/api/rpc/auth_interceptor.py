@@ -69,7 +69,7 @@ class AuthInterceptor:
                 catch_up = self._choose_catch_up_wait(call, is_proposed)
                 if catch_up is not None:
                     # Anyone can cause this wait, so running requests must not wait for its memory.
-                    call.retain_request()
+                    call.memory.wait()
                     if not message:
                         call.pause_reading()
                     coro = self._handle_after_catch_up(call, handler, message, catch_up)

@@ -40,7 +40,7 @@ class ElectionService:
 
     def campaign(self, call: ServerCall, request: electionpb.CampaignRequest) -> None:
         # This call waits for other clients, and must not prevent its own client from resigning.
-        call.exclude_from_inflight()
+        call.memory.wait(for_client=True)
         run_concurrency_handler(self._server, call, lambda: self._campaign(call, request))
 
     async def _campaign(self, call: ServerCall, request: electionpb.CampaignRequest) -> None:

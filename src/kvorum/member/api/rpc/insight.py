@@ -48,7 +48,7 @@ class InsightService:
 
     def forward_to_sidecar(self, call: ServerCall, request: Message) -> None:
         """Forward a request that the sidecar handles (`sidecar.insight.service`)."""
-        call.retain_request()
+        call.memory.wait()
         spawn_cancelable_handler(self._server.tasks, call, self._query_sidecar(call, request))
 
     async def _query_sidecar(self, call: ServerCall, request: Message) -> None:
@@ -61,7 +61,7 @@ class InsightService:
     def visit(self, call: ServerCall, request: pb.VisitRequest) -> None:
         """Issue a guest token. The password check is slow by design, so it is skipped if the client
         has disconnected."""
-        call.retain_request()
+        call.memory.wait()
         spawn_cancelable_handler(self._server.tasks, call, self._issue_guest_token(call, request))
 
     async def _issue_guest_token(self, call: ServerCall, request: pb.VisitRequest) -> None:

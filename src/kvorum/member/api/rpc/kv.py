@@ -224,7 +224,7 @@ class KVService:
         parser = parse_large_txn(message, self._max_txn_ops)
         try:
             while True:
-                call.reserve_memory(next(parser) * TXN_STEP_MEMORY_BYTES)
+                call.memory.add(next(parser) * TXN_STEP_MEMORY_BYTES)
                 yield True
         except StopIteration as stop:
             request: KvRequest = stop.value
@@ -290,7 +290,7 @@ class KVService:
             reader = MeteredReader(snapshot, self._max_txn_read_bytes)
             yield from reader.read_all_input(request)
             # So that one connection cannot put many such writes ahead of everybody else's.
-            call.charge_extra_cost(reader.read_bytes)
+            call.memory.charge(reader.read_bytes)
             return []
 
         propose = partial(self._proposer.propose, kind, request, call)

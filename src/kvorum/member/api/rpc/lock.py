@@ -25,7 +25,7 @@ class LockService:
 
     def lock(self, call: ServerCall, request: lockpb.LockRequest) -> None:
         # This call waits for other clients, and must not prevent its own client from unlocking.
-        call.exclude_from_inflight()
+        call.memory.wait(for_client=True)
         run_concurrency_handler(self._server, call, lambda: self._lock(call, request))
 
     async def _lock(self, call: ServerCall, request: lockpb.LockRequest) -> None:

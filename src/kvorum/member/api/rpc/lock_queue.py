@@ -226,7 +226,7 @@ class KeyChangeWaiter:
         self._messages.clear()
         self._adjust_buffered_bytes(-self._buffered_bytes)
         self._call.on_writable = None
-        self._call.release_memory(self._retained_bytes)
+        self._call.memory.release(self._retained_bytes)
 
     def watch(
         self, key: bytes, start_revision: int, *, end: bytes = b"", only_deletes: bool = False
@@ -274,7 +274,7 @@ class KeyChangeWaiter:
         return self._buffered_bytes < GUARANTEED_BYTES and self._call.can_write(size)
 
     def retain(self, size: int) -> str | None:
-        self._call.retain_memory(size)
+        self._call.memory.add(size)
         self._retained_bytes += size
         return None
 

@@ -75,13 +75,13 @@ class MaintenanceService:
 
     async def hash(self, call: ServerCall, request: pb.HashRequest) -> None:
         state = self._server.state
-        call.retain_request()
+        call.memory.wait()
         async with self._hash_limiter.acquire_slot(identify_client(call)):
             digest = await state.backend.hash()
         state.reply(call, pb.HashResponse(hash=digest))
 
     async def hash_kv(self, call: ServerCall, request: pb.HashKVRequest) -> None:
-        call.retain_request()
+        call.memory.wait()
         async with self._hash_limiter.acquire_slot(identify_client(call)):
             result, current_rev = await self._server.state.store.hash_kv(request.revision)
         body = b"%b%b%b" % (

@@ -13,7 +13,7 @@ from google.protobuf.message import DecodeError, Message
 from kvorum.common import errors
 from kvorum.common.errors import Code, EtcdError
 from kvorum.http2.server import GrpcMethod, ServerCall
-from kvorum.http2.server.call import REQUEST_COPIES
+from kvorum.http2.server.call_memory import REQUEST_COPIES
 from kvorum.member.server.consensus.proposer import send_error
 from kvorum.member.server.kv.request_limits import MAX_TOTAL_TXN_OPS
 from kvorum.member.server.kv.request_parser import (
@@ -83,7 +83,7 @@ def make_unary_method(
 
     def count_and_parse(call: ServerCall, message: bytes) -> Any:
         if not layout.is_flat and len(message) > _SMALL_REQUEST_BYTES:
-            call.reserve_memory(check_field_count(request_type, message, max_steps))
+            call.memory.add(check_field_count(request_type, message, max_steps))
         if kv_kind and (canonical := parse_canonical(kv_kind, message, max_steps)) is not None:
             return canonical
         try:
@@ -153,7 +153,7 @@ def spawn_cancelable_handler(
     """Respond to a call with a coroutine, which is cancelled if the call ends first. Raises
     errors.MemoryBudgetExhausted."""
     try:
-        call.add_memory(TASK_MEMORY_BYTES)
+        call.memory.add(TASK_MEMORY_BYTES, may_refuse=False)
     except EtcdError:
         coro.close()
         raise
@@ -188,7 +188,7 @@ def expect_single_request(
         request = parse_stream_message(call, request_type, message)
         if request is not None:
             try:
-                call.retain_memory(REQUEST_COPIES * len(message))
+                call.memory.add(REQUEST_COPIES * len(message))
                 handler(request)
             except EtcdError as error:
                 send_error(call, error)

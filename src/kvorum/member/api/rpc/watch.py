@@ -26,13 +26,13 @@ class _GrpcWatchSink:
 
     def retain(self, size: int) -> str | None:
         try:
-            self.call.retain_memory(size)
+            self.call.memory.add(size)
         except EtcdError as error:
             return error.message
         return None
 
     def release(self, size: int) -> None:
-        self.call.release_memory(size)
+        self.call.memory.release(size)
 
     def abort(self) -> None:
         self.call.fail(

@@ -78,7 +78,9 @@ class ConnectionPacer:
             self._tokens += 1
             return result
         finally:
-            if not turn.cancelled():
+            if turn.cancelled():
+                self._waiting.discard(client, turn)
+            else:
                 self._free_slots += 1
                 self._start_waiting_requests()
 

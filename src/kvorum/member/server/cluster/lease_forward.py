@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import asyncio
 import struct
+from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from itertools import chain, islice
@@ -61,6 +62,9 @@ PENDING_RETRY_SECONDS: Final = 0.25
 is still applying entries."""
 BATCH_SIZE: Final = 1024
 """Maximum number of renewals in a batch. Renewing this many takes about a millisecond."""
+RENEWALS_IN_FLIGHT: Final = 16 * BATCH_SIZE
+"""Further renewals wait before they join a batch, because only then can they be dropped if their
+client cancels them. At a round trip of 400 ms, this allows 40,000 per second."""
 BATCH_INTERVAL_SECONDS: Final = 0.02
 """Seconds that a batch waits for the previous one. With a distant leader, many are in flight."""
 
@@ -109,6 +113,8 @@ class LeaseForwarder:
 
     def __post_init__(self) -> None:
         self._next_batch: list[_Renewal] = []
+        self._in_flight = 0
+        self._waiting: OrderedDict[asyncio.Future[int], _Renewal] = OrderedDict()
         self._newest_batch_task: asyncio.Future[None] | None = None
         self._term_without_batches: Term | None = None
         self._key_listing_lock = asyncio.Lock()
@@ -133,8 +139,17 @@ class LeaseForwarder:
 
     def _submit(self, renewal: _Renewal) -> None:
         if not self.uses_batches:
-            self.spawn(self._renew_single(renewal))
-        elif 0 < len(self._next_batch) < BATCH_SIZE:
+            task = self.spawn(self._renew_single(renewal))
+            renewal.ttl.add_done_callback(lambda _: task.cancel())
+        elif self._in_flight >= RENEWALS_IN_FLIGHT:
+            self._waiting[renewal.ttl] = renewal
+            renewal.ttl.add_done_callback(lambda ttl: self._waiting.pop(ttl, None))
+        else:
+            self._add_to_batch(renewal)
+
+    def _add_to_batch(self, renewal: _Renewal) -> None:
+        self._in_flight += 1
+        if 0 < len(self._next_batch) < BATCH_SIZE:
             self._next_batch.append(renewal)
         else:
             batch = [renewal]
@@ -149,6 +164,7 @@ class LeaseForwarder:
             await asyncio.wait((previous,), timeout=BATCH_INTERVAL_SECONDS)
         if self._next_batch is batch:
             self._next_batch = []
+        size = len(batch)
         try:
             batch = await self._exchange(batch, self.renew_as_leader, BATCH_PATH)
             if batch:
@@ -159,7 +175,11 @@ class LeaseForwarder:
             pass
         except Exception as error:
             _fail_renewals(batch, error)
-        for renewal in batch:
+        self._in_flight -= size
+        waiting = [
+            self._waiting.popitem(last=False)[1] for _ in range(min(size, len(self._waiting)))
+        ]
+        for renewal in waiting + batch:
             if not renewal.ttl.done():
                 self._submit(renewal)
 

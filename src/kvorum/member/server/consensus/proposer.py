@@ -205,7 +205,7 @@ class Proposer:
         pending[request_id] = proposal
         if isinstance(caller, ServerCall):
             proposal.pinned_call = caller
-            caller.pin_as_running()
+            caller.memory.pin()
         entries = self._entries
         if not entries:
             self.wake()
@@ -287,7 +287,7 @@ class Proposer:
         it."""
         proposal = self.pending.pop(request_id, None)
         if proposal is not None and proposal.pinned_call is not None:
-            proposal.pinned_call.unpin()
+            proposal.pinned_call.memory.unpin()
         return proposal
 
     def on_leadership_lost(self) -> None:

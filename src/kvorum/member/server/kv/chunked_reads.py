@@ -226,7 +226,7 @@ class ChunkedReadScheduler:
     def _enqueue(self, response: _PendingChunkedRead) -> None:
         client = identify_client(response.caller)
         if response.call is not None:
-            response.call.retain_request(may_refuse=False)
+            response.call.memory.wait(may_refuse=False)
         self._waiting.setdefault(client, deque()).append(response)
         self._activate_queued_reads()
 
@@ -264,7 +264,7 @@ class ChunkedReadScheduler:
         """Pause a response until its call is writable or canceled. Other responses continue."""
         assert response.call is not None
         self._paused[response] = None
-        response.call.exclude_from_inflight(may_refuse=False)
+        response.call.memory.wait(for_client=True, may_refuse=False)
         response.call.on_writable = response.call.on_cancel = partial(self._resume, response)
         if self._timer is None:
             self._timer = self._loop.call_later(
