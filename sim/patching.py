@@ -161,7 +161,8 @@ def _assert_index_saved_after_commit(save: Callable[..., None]) -> Callable[...,
         paced: bool,
     ) -> None:
         backend, last = self._backend, checkpoint.last_rev
-        if backend._key_buffer.overlay.get(last) or backend._key_buffer.frozen.get(last):
+        buffer = backend._key_buffer
+        if buffer.overlay.get(last) or buffer.frozen.get(last) or buffer.find_packed(last):
             # A buffered record is acceptable if it is a repaired copy of a record that has already
             # been committed.
             assert backend.list_committed_revisions(last, 1), "the index is ahead of the database"

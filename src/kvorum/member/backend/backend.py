@@ -44,6 +44,7 @@ from kvorum.member.backend.errors import (
     ViewClosedError,
 )
 from kvorum.member.backend.hash import HASH_IGNORED_KEYS, IgnoredKeys, hash_view
+from kvorum.member.backend.packed_records import PackedRecords
 from kvorum.member.backend.raw_file_copy import LmdbFileSnapshotReader
 from kvorum.member.backend.read_view import ReadView
 from kvorum.member.backend.reader import BackendReader
@@ -194,17 +195,25 @@ class Backend(BackendReader):
         if pending == 1 or pending == self._batch_limit:
             self._committer.schedule_commit(pending)
 
-    def put_tombstones(self, rev_keys: Sequence[bytes], records: list[bytes]) -> None:
-        """Put the tombstones of many deletions into bucket ``key``.
+    def put_tombstones(
+        self, rev_keys: Sequence[bytes], records: list[bytes], *, packed: bool
+    ) -> None:
+        """Put the tombstones of many deletions into bucket ``key``. They may be ``packed`` only
+        after other writes to that bucket in the same commit.
 
         They are counted without `RECORD_OVERHEAD_BYTES`, so that a client cannot reach the quota by
         deleting keys to free up space.
         """
-        overlay = self._key_buffer.overlay
-        for i, record in enumerate(records):
-            overlay[rev_keys[i]] = record
+        buffer = self._key_buffer
+        if packed:
+            assert buffer.overlay, "a buffer without an overlay counts as unchanged"
+            buffer.packed.append(PackedRecords(dict(zip(rev_keys, records, strict=True))))
+        else:
+            for i, record in enumerate(records):
+                buffer.overlay[rev_keys[i]] = record
+            buffer.revs += rev_keys
+        for record in records:
             self.uncommitted_bytes += len(record)
-        self._key_buffer.revs += rev_keys
         self._add_pending_ops(len(records))
 
     def delete_revisions(self, rev_keys: Iterable[bytes]) -> None:
@@ -356,7 +365,9 @@ class Backend(BackendReader):
             self.uncommitted_bytes
         )  # else MAX_UNCOMMITTED_BYTES has no effect
         changed = [buffer for buffer in self._buffers.values() if buffer.overlay]
-        batches: CommitBatches = [(buffer.bucket, buffer.freeze()) for buffer in changed]
+        batches: CommitBatches = [
+            (buffer.bucket, part) for buffer in changed for part in buffer.freeze()
+        ]
         self.pending_ops = 0
         self._committing_bytes = self.uncommitted_bytes
         if failpoint.active:
@@ -543,6 +554,7 @@ class Backend(BackendReader):
                 for buffer in self._buffers.values():
                     buffer.overlay.clear()
                     buffer.revs.clear()
+                    buffer.packed.clear()
                 self.pending_ops = self.uncommitted_bytes = 0
                 self._switch_database(replacement)
                 # This must happen before the hook, which reads everything again and opens the index

@@ -32,11 +32,12 @@ from kvorum.member.backend.errors import (
     CommitError,
     CorruptDatabaseError,
 )
+from kvorum.member.backend.packed_records import PackedRecords
 
 if TYPE_CHECKING:
     from kvorum.member.backend.backend import Backend
 
-CommitBatches = list[tuple[Bucket, BucketWrites]]
+CommitBatches = list[tuple[Bucket, BucketWrites | PackedRecords]]
 """The content of one commit: the changes of each bucket that has any."""
 
 MIN_FREE_DISK_BYTES: Final = 1 << 20

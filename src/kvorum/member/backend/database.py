@@ -30,6 +30,7 @@ from kvorum.member.backend.errors import (
     DatabaseOpenError,
 )
 from kvorum.member.backend.mmap_control import release_mapped_pages
+from kvorum.member.backend.packed_records import PackedRecords
 from kvorum.member.backend.record_compression import compress_record
 from kvorum.member.backend.row_checksums import append_checksums
 
@@ -182,7 +183,9 @@ class Database:
     def map_size(self) -> int:
         return self.env.info()["map_size"]
 
-    def write(self, batches: Iterable[tuple[Bucket, BucketWrites]]) -> DatabaseSizes:
+    def write(
+        self, batches: Iterable[tuple[Bucket, BucketWrites | PackedRecords]]
+    ) -> DatabaseSizes:
         """Write everything in one transaction, sync it, and return the new sizes.
 
         Raises:
@@ -192,7 +195,9 @@ class Database:
         with self._begin_write() as txn:
             checksum_deltas: Counter[Bucket] = Counter()
             for bucket, changes in batches:
-                if bucket is Bucket.KEY:
+                if isinstance(changes, PackedRecords):
+                    self._put_records(txn, changes.unpack())
+                elif bucket is Bucket.KEY:
                     self._write_key_bucket(txn, changes)
                 else:
                     checksum_deltas[bucket] += self._write_small_bucket(txn, bucket, changes)

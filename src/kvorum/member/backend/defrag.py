@@ -34,6 +34,7 @@ from kvorum.member.backend.bucket import Bucket
 from kvorum.member.backend.committer import CommitBatches
 from kvorum.member.backend.database import FILE_MODE, LOCK_SUFFIX, Database
 from kvorum.member.backend.errors import BackendError, DefragError
+from kvorum.member.backend.packed_records import PackedRecords
 from kvorum.member.backend.read_view import ReadView
 
 COPY_SUFFIX: Final = ".defrag"
@@ -119,6 +120,9 @@ class DefragJob:
         """
         self._backlog.append(batches)
         for _, changes in batches:
+            if isinstance(changes, PackedRecords):
+                self.backlog_bytes += len(changes.data)
+                continue
             self.backlog_bytes += _CHANGE_OVERHEAD_BYTES * len(changes)
             self.backlog_bytes += sum(len(value) for value in changes.values() if value)
         # The backlog is in memory, and a slow disk may never catch up.

@@ -86,13 +86,13 @@ class BackendReader:
         return None if stored is None else len(stored) - CHECKSUM_BYTES
 
     def _read_committed_record(self, rev: bytes) -> bytes | None:
-        """Return the committed record of a revision."""
+        """Return the record of a revision that is in neither layer."""
         try:
             stored = self._get(rev)
         except lmdb.Error as error:
             raise self.report_corruption(error) from error
         if stored is None:
-            return None
+            return self._key_buffer.find_packed(rev)
         if not checksum_matches(rev, stored):
             raise self._key_buffer.source.report_corruption(CorruptRecordError([rev]))
         return decompress_record(stored, CHECKSUM_BYTES)
@@ -153,7 +153,10 @@ class BackendReader:
         except lmdb.Error as error:
             raise self.report_corruption(error) from error
         if stored is None:
-            raise self._report_missing_record(rev)
+            packed = buffer.find_packed(rev)
+            if packed is None:
+                raise self._report_missing_record(rev)
+            return packed
         if checksum_matches(rev, stored):
             return decompress_record(stored, CHECKSUM_BYTES)
         corrupt_revs.append(rev)
@@ -229,6 +232,8 @@ class BackendReader:
         buffer, cursor = self._key_buffer, self._open_key_cursor()
         # A layer can consist of repaired records, which are older than the committed ones.
         newest = [*buffer.revs[-1:], *buffer.frozen_revs[-1:]]
+        if buffer.packed:
+            newest.append(buffer.packed[-1].last)
         if cursor.last():
             newest.append(cursor.key())
         return max(newest) if newest else None

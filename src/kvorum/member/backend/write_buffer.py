@@ -10,7 +10,8 @@ A read uses the first layer that contains the key, from top to bottom. For examp
 
     overlay  {b: None}      frozen  {a: 2}      LMDB  {a: 1, b: 1, c: 1}      reads see a=2, c=1
 
-All layers hold records in their stored form: see ``record_compression.py``.
+All layers hold records in their stored form: see ``record_compression.py``. The tombstones of a
+large delete are `PackedRecords` instead. They are new, so no layer has them.
 """
 
 from __future__ import annotations
@@ -19,14 +20,16 @@ from bisect import bisect_left, insort
 from collections.abc import Iterable, Iterator
 from functools import partial
 from heapq import merge
+from operator import attrgetter
 from typing import Final
 
 import lmdb
 
 from kvorum.common.types import KeyValuePair
 from kvorum.member.backend.bucket import Bucket, decode_lmdb_item, encode_lmdb_key
-from kvorum.member.backend.database import LMDB_CORRUPTION_ERRORS
+from kvorum.member.backend.database import LMDB_CORRUPTION_ERRORS, BucketWrites
 from kvorum.member.backend.errors import CorruptDatabaseError
+from kvorum.member.backend.packed_records import PackedRecords
 from kvorum.member.backend.read_view import (
     ReadViewSource,
     iter_committed_range,
@@ -35,6 +38,7 @@ from kvorum.member.backend.read_view import (
 )
 from kvorum.member.backend.row_checksums import verify_and_strip_checksums
 
+_get_last: Final = attrgetter("last")
 MISSING: Final = b"missing"
 """The result for a key that a layer does not contain, because None would mean a delete.
 
@@ -54,6 +58,9 @@ class BucketWriteBuffer:
         """For the bucket of revisions: the keys in the overlay, in ascending order. This lets a
         scan find its range quickly, however many writes are not committed yet."""
         self.frozen_revs: list[bytes] = []
+        self.packed: list[PackedRecords] = []
+        """In ascending order. The first ``_frozen_packed`` belong to the running commit."""
+        self._frozen_packed = 0
 
     def get(self, txn: lmdb.Transaction[bytes], key: bytes) -> bytes | None:
         """Return the value of a key, or None if it does not exist."""
@@ -69,11 +76,17 @@ class BucketWriteBuffer:
             message = f"the database {self.source.path} is damaged: {error}"
             raise self.source.report_corruption(CorruptDatabaseError(message)) from error
         if stored is None:
-            return None
+            return self.find_packed(key)
         on_corrupt = make_corrupt_row_reporter(self.source, self.bucket)
         return decode_lmdb_item(
             *next(verify_and_strip_checksums([(lmdb_key, stored)], on_corrupt))
         )[1]
+
+    def find_packed(self, rev: bytes) -> bytes | None:
+        i = bisect_left(self.packed, rev, key=_get_last)
+        if i == len(self.packed) or rev < self.packed[i].first:
+            return None
+        return self.packed[i].unpack().get(rev)
 
     def scan(
         self, txn: lmdb.Transaction[bytes], lo: bytes, hi: bytes | None
@@ -103,6 +116,7 @@ class BucketWriteBuffer:
             committed,
             _exclude_keys(_iter_layer(frozen, self.frozen_revs, lo, hi), overlay, overlay),
             _iter_layer(overlay, self.revs, lo, hi),
+            _iter_packed(self.packed, lo, hi),
         )
 
     def _get_uncommitted_writes(self, lo: bytes, hi: bytes | None) -> dict[bytes, bytes | None]:
@@ -127,8 +141,8 @@ class BucketWriteBuffer:
             else:
                 self.revs.append(rev)
 
-    def freeze(self) -> dict[bytes, bytes | None]:
-        """Turn the overlay into the frozen layer, for a commit.
+    def freeze(self) -> list[BucketWrites | PackedRecords]:
+        """Turn the overlay into the frozen layer, and return what a commit must write.
 
         There can be only one commit at a time.
         """
@@ -136,12 +150,14 @@ class BucketWriteBuffer:
         # Move the dict instead of copying it, however large it is.
         self.frozen, self.overlay = self.overlay, {}
         self.frozen_revs, self.revs = self.revs, []
-        return self.frozen
+        self._frozen_packed = len(self.packed)
+        return [self.frozen, *self.packed]
 
     def drop_frozen_layer(self) -> None:
         """Drop the frozen layer, which is now in LMDB."""
-        assert self.frozen, f"bucket {self.bucket} was not being committed"
         self.frozen, self.frozen_revs = {}, []
+        del self.packed[: self._frozen_packed]
+        self._frozen_packed = 0
 
 
 # These must be generator functions. mypyc turns a generator expression into a complete list, so a
@@ -156,6 +172,17 @@ def _iter_layer(
         value = layer[revs[i]]
         if value is not None:
             yield revs[i], value
+
+
+def _iter_packed(
+    packed: list[PackedRecords], lo: bytes, hi: bytes | None
+) -> Iterator[KeyValuePair]:
+    for i in range(bisect_left(packed, lo, key=_get_last), len(packed)):
+        for rev, record in packed[i].unpack().items():
+            if hi is not None and rev >= hi:
+                return
+            if rev >= lo:
+                yield rev, record
 
 
 def _exclude_keys(

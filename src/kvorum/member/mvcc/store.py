@@ -348,7 +348,7 @@ class WriteTxn:
         assert store.in_write_txn, "the transaction has ended"
         tombstones = store.index.delete(live, self._main, self._sub, as_run=bulk is not None)
         records = [encode_tombstone(key) for key in keys]
-        store.backend.put_tombstones(tombstones, records)
+        store.backend.put_tombstones(tombstones, records, packed=bulk is not None)
         if bulk is None:
             for i, previous in enumerate(live_revisions(live[1])):
                 self._changes.append((tombstones[i], keys[i], records[i], previous))
