@@ -7,9 +7,9 @@ stores. A bug must be found within ``max_seeds`` seeds.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
-from itertools import chain
+from itertools import chain, takewhile
 from typing import Any, Final
 
 from kvorum.common import errors
@@ -604,13 +604,13 @@ def _inject_nondeterministic_txn(patcher: MonkeyPatcher) -> None:
     """Make a transaction's outcome depend on member-local state."""
 
     def make_wrapper(choose: Any) -> Any:
-        def mutant(snapshot: Any, request: Any, *rest: Any) -> Any:
+        def mutant(reader: Any, request: Any, *rest: Any) -> Any:
             txn = pb.TxnRequest.FromString(request.encoded if len(request.steps) > 1 else b"")
-            if snapshot.store.backend.commit_count % 40 == 39 and txn.failure:
+            if reader.snapshot.store.backend.commit_count % 40 == 39 and txn.failure:
                 txn = pb.TxnRequest(failure=txn.failure, compare=txn.compare)
                 txn.success.extend(txn.failure)
                 request = from_message(txn)
-            return choose(snapshot, request, *rest)
+            return choose(reader, request, *rest)
 
         return mutant
 
@@ -860,13 +860,8 @@ def _inject_corruption_as_txn_error(patcher: MonkeyPatcher) -> None:
 
     def make_wrapper(apply: Any) -> Any:
         def fail_if_corrupt(steps: Any) -> Any:
-            try:
-                while not isinstance(step := next(steps), CorruptRecordError):
-                    yield step
-            except StopIteration as stop:
-                return stop.value
-            except CorruptRecordError:
-                pass
+            with suppress(CorruptRecordError):
+                yield from takewhile(lambda step: not isinstance(step, CorruptRecordError), steps)
             raise errors.CorruptRecord
 
         return lambda self, request: fail_if_corrupt(apply(self, request))

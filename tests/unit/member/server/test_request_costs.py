@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Generator, Iterator
+from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -64,7 +64,7 @@ class CostMeter:
 
         return load_and_count
 
-    def measure(self, steps: Generator[Any, None, Any]) -> Cost:
+    def measure(self, steps: Iterator[Any]) -> Cost:
         """Run the steps, and check that each of them is short."""
         self.store.backend.record_cache.clear()
         cost = self._cost = Cost()

@@ -11,6 +11,7 @@ import pytest
 
 from kvorum.common import errors
 from kvorum.common.types import LeaseID
+from kvorum.member.backend import CorruptRecordError
 from kvorum.member.mvcc.store import Store
 from kvorum.member.mvcc.store_reader import BYTES_PER_STEP
 from kvorum.member.server.kv.range_requests import KEYS_PER_STEP
@@ -81,7 +82,11 @@ def nested_txn_op(request: pb.TxnRequest) -> pb.RequestOp:
 
 def apply_txn(state: StoreFixture, request: pb.TxnRequest, **options: bool) -> Any:
     has_lease = state.lessor.has_lease
-    return run_steps(execute_write_txn(state.store, from_message(request), has_lease, **options))
+    for step in execute_write_txn(state.store, from_message(request), has_lease, **options):
+        if isinstance(step, CorruptRecordError):
+            raise step
+    assert isinstance(step, bytes | DeferredResponse)
+    return step
 
 
 def run_write_txn(state: StoreFixture, request: pb.TxnRequest) -> pb.TxnResponse:

@@ -169,17 +169,15 @@ class Applier:
 
     def _run_steps(self, steps: WriteSteps, deadline: float) -> bytes | DeferredResponse | None:
         """Return the result of the steps, or None if they must be continued later."""
-        while True:
-            try:
-                step = next(steps)
-            except StopIteration as stop:
-                result: bytes | DeferredResponse = stop.value
-                return result
+        for step in steps:
+            if isinstance(step, bytes) or isinstance(step, DeferredResponse):  # noqa: SIM101
+                return step
             if isinstance(step, CorruptRecordError):
                 raise step
             if perf_counter() >= deadline:
                 self._open_steps = steps
                 return None
+        raise AssertionError("the steps have ended without a response")
 
     def _end_batch(self, revision: int) -> None:
         """Complete the batch that began at ``revision``."""

@@ -221,7 +221,7 @@ class StateMachine:
         yield from write.delete_lease_keys(lease)
         self.lessor.revoke(lease)
         write.end()
-        return b""
+        yield b""
 
     def _apply_lease_checkpoint(self, request: pb.LeaseCheckpointRequest) -> bytes:
         for checkpoint in request.checkpoints:
@@ -284,8 +284,10 @@ class StateMachine:
 
 def _fail_after(steps: WriteSteps) -> WriteSteps:
     """Apply a request that exceeds the quota."""
-    yield from steps
-    raise errors.NoSpace
+    for step in steps:
+        if isinstance(step, (bytes, DeferredResponse)):
+            raise errors.NoSpace
+        yield step
 
 
 def _apply_noop(request: Any) -> bytes:

@@ -12,7 +12,7 @@ can read the previous revision, but nothing else is written.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Generator
+from collections.abc import Callable, Generator, Iterator
 from typing import Final, NamedTuple, cast
 
 from kvorum.common import errors
@@ -71,9 +71,10 @@ class DeferredResponse(NamedTuple):
 
 OpResponse = bytes | DeferredTxnOpResponse
 
-WriteSteps = Generator[ReadStep, None, bytes | DeferredResponse]
-"""Applies a request in steps, and returns the body of its response. A `CorruptRecordError` can only
-be yielded or raised before the first change. The request is then started again after the repair."""
+WriteSteps = Iterator[ReadStep | bytes | DeferredResponse]
+"""Applies a request in steps. The last item is the body of its response, because returning a value
+from a compiled generator takes a fifth as long as a small transaction. A `CorruptRecordError` can
+only be yielded or raised before the first change. The request is started again after the repair."""
 
 OPS_PER_STEP: Final = 256
 """How many operations on single keys are executed without a pause."""
@@ -103,26 +104,25 @@ _FAILED: Final = BranchTaken(succeeded=False)
 
 
 def _choose_branches(
-    snapshot: StoreSnapshot, request: KvRequest, max_read_bytes: int, chosen: list[Step]
-) -> Generator[ReadStep, None, int]:
-    """Add the steps that will be executed to ``chosen``, and return the number of compares that
-    were evaluated. Each chosen transaction starts with a `BranchTaken` and has no `TxnElse`."""
+    reader: MeteredReader, request: KvRequest, chosen: list[Step]
+) -> Iterator[ReadStep]:
+    """Add the steps that will be executed to ``chosen``. Each chosen transaction starts with a
+    `BranchTaken` and has no `TxnElse`."""
     steps = request.steps
-    compared = index = 0
-    reader = MeteredReader(snapshot, max_read_bytes)
+    index = 0
     while index < len(steps):
         step = steps[index]
         if isinstance(step, TxnIf):
             branch = _SUCCEEDED
             for compare in step.compares:
-                compared += 1
+                reader.compared += 1
                 is_slow = needs_steps(compare)
-                if is_slow or not compared % OPS_PER_STEP:
+                if is_slow or not reader.compared % OPS_PER_STEP:
                     yield None
                 if is_slow:
                     holds = yield from reader.evaluate(compare)
                 else:
-                    holds = evaluate_at_once(snapshot, compare)
+                    holds = evaluate_at_once(reader.snapshot, compare)
                 if not holds:
                     branch, index = _FAILED, step.else_index
                     break
@@ -134,7 +134,6 @@ def _choose_branches(
             assert not isinstance(step, EmptyOp), "an empty operation passed the check"
             chosen.append(step)
         index += 1
-    return compared
 
 
 def check_put_preconditions(store: Store, put: PutOp, has_lease: LeaseCheck) -> None:
@@ -165,7 +164,7 @@ def check_put_preconditions(store: Store, put: PutOp, has_lease: LeaseCheck) -> 
 def execute_write_txn(
     store: Store, request: KvRequest, has_lease: LeaseCheck, *, needs_response: bool = True
 ) -> WriteSteps:
-    """Execute a transaction that may write. Return the body of the TxnResponse, without the header,
+    """Execute a transaction that may write. The body of the TxnResponse has no header,
     which needs the revision after the transaction. With ``needs_response=False``, no client is
     waiting for the response, and it is not built.
 
@@ -175,9 +174,10 @@ def execute_write_txn(
     """
     chosen: list[Step] = []
     # There is no limit on reading here, because members may have different ones.
-    compared = yield from _choose_branches(store.snapshot(), request, 0, chosen)
-    if compared:
-        store.operations.count_reads(compared)
+    reader = MeteredReader(store.snapshot(), 0)
+    for pause in _choose_branches(reader, request, chosen):  # noqa: UP028 # see `WriteSteps`
+        yield pause
+    store.operations.count_reads(reader.compared)
     for i, step in enumerate(chosen):
         if isinstance(step, RangeOp):
             _check_revision(store.rev, store.compact_rev, step.revision)
@@ -212,7 +212,7 @@ def execute_write_txn(
         if _should_pause_after(step, i):
             yield None
     write.end()
-    return _build_txn_response(store, chosen, responses) if needs_response else b""
+    yield _build_txn_response(store, chosen, responses) if needs_response else b""
 
 
 def _should_pause_after(step: Step, position: int) -> bool:
@@ -229,7 +229,8 @@ def execute_read_txn(
         TxnReadsTooMuchError: its compares read more than ``max_read_bytes``.
     """
     chosen: list[Step] = []
-    compared = yield from _choose_branches(snapshot, request, max_read_bytes, chosen)
+    reader = MeteredReader(snapshot, max_read_bytes)
+    yield from _choose_branches(reader, request, chosen)
     responses: list[OpResponse] = []
     for i, step in enumerate(chosen):
         if isinstance(step, RangeOp):
@@ -238,7 +239,7 @@ def execute_read_txn(
             responses.append(DeferredTxnOpResponse(_RANGE_FIELD, b"", steps, snapshot.rev))
         if _should_pause_after(step, i):
             yield OPS_PER_STEP * DEFERRED_OP_MEMORY_BYTES
-    store.operations.count_reads(compared + len(responses))
+    store.operations.count_reads(reader.compared + len(responses))
     return (yield from _read_deferred_responses(chosen, responses))
 
 
@@ -337,13 +338,14 @@ def _read_prev_kv(store: Store, previous: RevKey) -> ReadSteps:
 
 
 def execute_delete(store: Store, delete: DeleteOp) -> WriteSteps:
-    """Delete a range in a separate transaction. Return the body of the DeleteRangeResponse."""
+    """Delete a range in a separate transaction."""
     write = store.begin_write()
     response = yield from _apply_delete(write, delete, needs_response=True)
     write.end()
     if isinstance(response, bytes):
-        return response
-    return DeferredResponse(_read_deferred_with_prefix(response), store.snapshot())
+        yield response
+    else:
+        yield DeferredResponse(_read_deferred_with_prefix(response), store.snapshot())
 
 
 def _read_deferred_with_prefix(response: DeferredTxnOpResponse) -> ReadSteps:

@@ -92,7 +92,9 @@ class MeteredReader:
 
     def __init__(self, snapshot: StoreSnapshot, max_bytes: int) -> None:
         self.read_bytes = 0
-        self._snapshot = snapshot
+        self.compared = 0
+        """The number of compares, which the caller counts."""
+        self.snapshot = snapshot
         self._max_bytes = max_bytes
 
     def evaluate(
@@ -113,10 +115,10 @@ class MeteredReader:
                 return True
             is_empty = yield from self._is_empty(compare)
             return result_if_empty if is_empty else op(1, expected)
-        if self._snapshot.get_known_count(compare.key, compare.range_end) == 0:
+        if self.snapshot.get_known_count(compare.key, compare.range_end) == 0:
             return result_if_empty
         has_keys, result = False, True
-        for entries in self._snapshot.iter_entry_batches(compare.key, compare.range_end):
+        for entries in self.snapshot.iter_entry_batches(compare.key, compare.range_end):
             self._charge(len(entries) * SCANNED_KEY_BYTES)
             live = live_entries(entries)
             has_keys = has_keys or bool(live)
@@ -136,10 +138,10 @@ class MeteredReader:
         return result if has_keys else result_if_empty
 
     def _is_empty(self, compare: Compare) -> Generator[ReadStep, None, bool]:
-        count = self._snapshot.get_known_count(compare.key, compare.range_end)
+        count = self.snapshot.get_known_count(compare.key, compare.range_end)
         if count is not None:
             return not count
-        for entries in self._snapshot.iter_entry_batches(compare.key, compare.range_end, 1):
+        for entries in self.snapshot.iter_entry_batches(compare.key, compare.range_end, 1):
             if live_entries(entries):
                 return False
             yield None
@@ -155,14 +157,14 @@ class MeteredReader:
                         yield from self.evaluate(compare, reads_all=True)
                         yield None
             elif isinstance(step, PutOp) and step.ignore_value:
-                entry = self._snapshot.find_entry(step.key)
+                entry = self.snapshot.find_entry(step.key)
                 if entry is not None:
                     yield from self._read_records([entry])
                 yield None
 
     def _read_records(self, entries: list[KeyIndex]) -> Generator[ReadStep, None, list[bytes]]:
         revs = [entry_revision(entry) for entry in entries]
-        read = partial(self._snapshot.store.read_records, revs)
+        read = partial(self.snapshot.store.read_records, revs)
         records: list[bytes] = yield from retry_after_repair(read)
         self._charge(sum(map(len, records)))
         return records
