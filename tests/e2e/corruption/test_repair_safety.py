@@ -358,6 +358,29 @@ def test_stale_index_does_not_resurrect_deleted_key(members: MemberFactory, kvor
     assert call_member(member.start(), RANGE, key=make_key(8)).count == 1
 
 
+def test_compare_with_stale_index_is_outvoted(three_members: list[MemberProcess]) -> None:
+    """A compare of versions reads no record, so only the other members can notice."""
+    healthy, victim, key = three_members[0], three_members[2], make_key(7)
+    index, rows = victim.database_path().with_name("index.mdb"), []
+    for _ in range(2):
+        call_member(healthy, PUT, key=key, value=make_value(7))
+        revision = call_member(victim, PUT, key=make_key(8), value=make_value(8)).header.revision
+        call_member(victim, COMPACT, revision=revision, physical=True)
+        with pause_members(victim):
+            rows.append(read_live_index_row(index, key))
+    with pause_members(victim):
+        assert replace_bytes_in_file(index, rows[1], rows[0])
+    right, wrong = (
+        [pb.RequestOp(request_put=pb.PutRequest(key=make_key(8), value=value))]
+        for value in (b"right", b"wrong")
+    )
+    is_current = pb.Compare(key=key, target=pb.Compare.VERSION, version=3)
+    assert call_member(healthy, TXN, compare=[is_current], success=right, failure=wrong).succeeded
+    wait_for(lambda: "differs from that of the majority" in victim.log_text(), "the detection")
+    assert_same_data(three_members)
+    assert call_member(victim, RANGE, key=make_key(8)).kvs[0].value == b"right"
+
+
 def test_scrub_detects_stale_free_list(tmp_path: Path) -> None:
     path, versions = tmp_path / "kvorum.mdb", []
     with closing(Backend(path)) as backend:
