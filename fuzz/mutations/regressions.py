@@ -17,6 +17,7 @@ from kvorum.common.errors import EtcdError
 from kvorum.config import ServerConfig
 from kvorum.embed import member
 from kvorum.http2.server import ServerCall, memory_budget
+from kvorum.http2.server.call_memory import CallMemory
 from kvorum.http2.server.http1 import Http1Connection
 from kvorum.member.api.origin_checks import SameOriginChecker
 from kvorum.member.api.rpc import unary
@@ -184,7 +185,7 @@ def _allow_unlimited_downloads() -> None:
 @register_mutation("no-batch-work-limit", target="floods", seed=23)
 def _remove_batch_work_limit() -> None:
     """Remove the cost limit for a batch of writes, leaving only the limit for each write."""
-    patch_attribute(ServerCall, "charge_extra_cost", lambda _: lambda self, size: None)
+    patch_attribute(CallMemory, "charge", lambda _: lambda self, size: None)
     patch_attribute(raftnode, "APPLY_TIME_SLICE_SECONDS", lambda _: inf)
 
 

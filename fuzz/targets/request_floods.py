@@ -62,7 +62,7 @@ _MAX_WINDOW: Final = (1 << 31) - 1
 _INITIAL_WINDOW_SIZE: Final = 4
 _CANCEL_ERROR_CODE: Final = (8).to_bytes(4, "big")
 _PEER_PATHS: Final = (
-    *("/kvorum/database", "/kvorum/records", "/kvorum/insight/Report"),
+    *("/kvorum/database", "/kvorum/records", "/kvorum/insight/Report", "/kvorum/leases/renew"),
     *("/raft", "/raft/snapshot", "/members/hashkv", "/leases/internal"),
 )
 
