@@ -495,6 +495,22 @@ async def _flush_in_subprocess(data_dir: Path) -> None:
     store.backend.close()
 
 
+def test_corrupt_last_record_does_not_prevent_flush(tmp_path: Path) -> None:
+    store = open_store(tmp_path)
+    store.put(b"key", b"intact value", NO_LEASE)
+    store.backend.commit_now()
+    path = store.backend.path
+    with path.open("r+b") as file:
+        file.seek(path.read_bytes().index(b"intact value"))
+        for letter in (b"X", b"i"):  # the second write is the repair
+            os.pwrite(file.fileno(), letter, file.tell())
+            store.index_manager.flush_blocking()
+    store.backend.close()
+    store = open_store(tmp_path)
+    assert b"intact value" in (store.get(b"key") or b"")
+    store.backend.close()
+
+
 def test_startup_recovers_from_index_that_missed_compaction(tmp_path: Path) -> None:
     """The database was modified and compacted without the index file being updated."""
     store = open_store(tmp_path)

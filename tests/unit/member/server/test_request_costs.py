@@ -17,7 +17,12 @@ from kvorum.member.mvcc.store_reader import BYTES_PER_STEP
 from kvorum.member.server.kv.range_requests import read_first_kvs, read_range
 from kvorum.member.server.kv.request_limits import TxnReadsTooMuchError
 from kvorum.member.server.kv.request_parser import from_message
-from kvorum.member.server.kv.txn import OPS_PER_STEP, execute_read_txn, execute_write_txn
+from kvorum.member.server.kv.txn import (
+    OPS_PER_STEP,
+    DeferredResponse,
+    execute_read_txn,
+    execute_write_txn,
+)
 from kvorum.member.server.kv.txn_compares import SCANNED_KEY_BYTES, MeteredReader
 from kvorum.pb import etcdserverpb as pb
 from tests.harness.store_steps import delete_range, run_steps
@@ -71,7 +76,7 @@ class CostMeter:
         is_done = False
         while not is_done:
             read_bytes, scanned_keys = cost.read_bytes, cost.scanned_keys
-            is_done = next(steps, "done") == "done"
+            is_done = isinstance(next(steps, b""), bytes | DeferredResponse)
             cost.steps += 1
             assert cost.read_bytes - read_bytes <= MAX_STEP_BYTES
             assert cost.scanned_keys - scanned_keys <= 2 * KEYS_PER_PAGE

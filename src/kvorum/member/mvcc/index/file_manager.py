@@ -286,19 +286,19 @@ class IndexFileManager:
 
     def _checkpoint_after(self, memtable: Memtable) -> IndexCoverageCheckpoint:
         """Return what the file covers with a layer that may end in the middle of a revision."""
-        last = memtable.last_rev
-        record = self._backend.get_revision(last) or b""
-        return IndexCoverageCheckpoint(
-            last, _crc32c(record), main_revision(last) - 1, self._database_id
-        )
+        return self._make_checkpoint(memtable.last_rev, main_revision(memtable.last_rev) - 1)
 
     def _current_checkpoint(self) -> IndexCoverageCheckpoint:
         """Return what the index currently covers."""
         store = self._store
         assert not store.in_write_txn, "a transaction is open"
-        last = RevKey(self._backend.get_last_revision() or b"")
-        record = self._backend.get_revision(last) or b""
-        return IndexCoverageCheckpoint(last, _crc32c(record), store.rev, self._database_id)
+        return self._make_checkpoint(RevKey(self._backend.get_last_revision() or b""), store.rev)
+
+    def _make_checkpoint(self, last: RevKey, main: int) -> IndexCoverageCheckpoint:
+        # A corrupt record must not stop the member, because it may be repaired. Its checksum is
+        # wrong then, so a start before the next flush rebuilds the index.
+        record = self._backend.get_revision_if_intact(last) or b""
+        return IndexCoverageCheckpoint(last, _crc32c(record), main, self._database_id)
 
     def _write_memtable(
         self, memtable: Memtable, checkpoint: IndexCoverageCheckpoint, *, paced: bool
