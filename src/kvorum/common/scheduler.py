@@ -8,6 +8,8 @@ from collections.abc import Callable
 from time import perf_counter
 from typing import Final, Protocol
 
+from kvorum.common.request_error_log import log_request_error
+
 TIME_SLICE_SECONDS: Final = 0.001
 """Time budget for all jobs in one event loop iteration. A single step may exceed it."""
 
@@ -68,5 +70,8 @@ class FairScheduler:
             return job.step()
         # An error of one client must not affect the others.
         except Exception as error:
-            job.fail(error)
+            try:
+                job.fail(error)
+            except Exception as failure:
+                log_request_error("reporting the failure of a job", failure)
             return False

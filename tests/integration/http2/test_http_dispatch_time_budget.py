@@ -15,14 +15,14 @@ import pytest
 
 from kvorum.common import scheduler
 from kvorum.common.request_error_log import log_request_error
-from kvorum.common.scheduler import FairScheduler
+from kvorum.common.scheduler import FairScheduler, Job
 from kvorum.http2.core import frames
 from kvorum.http2.core.limits import Limits
 from kvorum.http2.server import HttpRequest, HttpResponse, http_dispatcher
 from kvorum.http2.server.http1 import Http1Connection
 from kvorum.http2.server.http_dispatcher import HttpDispatcher
 from kvorum.http2.server.http_messages import DeferredHttpResponse, RemotePeerInfo
-from tests.harness.async_runner import async_test
+from tests.harness.async_runner import async_test, poll_until
 from tests.integration.http2.connection_driver import InMemoryHttp2Client
 
 pytestmark = pytest.mark.interpreted_only  # patches the clock and subclasses a compiled class
@@ -198,6 +198,18 @@ async def test_failed_deferred_response_does_not_block_others(
     assert first_conn.take_output().startswith(b"HTTP/1.1 500 ")
     assert [type(error) for error in harness.failures] == [error_type]
     assert second_conn.take_output().endswith(b"good")
+
+
+@async_test
+async def test_each_deferred_response_has_its_own_turn_among_long_jobs() -> None:
+    harness = DeferredResponseHarness()
+    conns, steps = [harness.send_two_requests() for _ in range(10)], []
+    for deferred in harness.responses[:]:
+        deferred.set_response(HttpResponse(200, b"done"))
+    job = Job(lambda: steps.append(len(harness.responses)), harness.failures.append)
+    harness.dispatcher._jobs.add("another client", job)
+    await poll_until(lambda: bool(steps))
+    assert steps == [2 * len(conns)]  # each response has started the next request
 
 
 @async_test

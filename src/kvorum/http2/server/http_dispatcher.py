@@ -121,7 +121,7 @@ class HttpDispatcher:
         ready at once. Besides, its end may start the connection's next request, and this method is
         called from within the work that has produced the response."""
         send = partial(self._send_deferred_response, writer, request, result)
-        self._jobs.add(self, Job(send, partial(self._abort_response, writer, request)))
+        self._jobs.add(writer, Job(send, partial(self._abort_response, writer, request)))
 
     def _send_deferred_response(
         self, writer: ResponseWriter, request: HttpRequest, result: DeferredHttpResponse

@@ -628,7 +628,7 @@ class GrpcServer:
         return now, SMALL_MESSAGE_BYTES if excess < seconds * _NEW_INPUT_SLICES else 0
 
     def _defer(self, callback: Callable[[], None]) -> None:
-        self._jobs.add(self, Job(callback, partial(self._report, "a closed connection")))
+        self._jobs.add(callback, Job(callback, partial(self._report, "a closed connection")))
 
     def call_or_abort_connection(
         self, connection: ServerSocketProtocol, callback: Callable[[], None]

@@ -90,6 +90,8 @@ class Server:
         self.failure: asyncio.Future[BaseException] = loop.create_future()
         self.tasks = TaskManager(loop)
         self.scheduler = FairScheduler(loop)
+        # Watches must catch up faster than keys are written, however many other jobs there are.
+        self._watch_scheduler = FairScheduler(loop)
         """Runs the work for clients that takes many steps."""
         self.budget = MemoryBudget(config.memory_budget)
         """The memory that all listeners share."""
@@ -353,7 +355,7 @@ class Server:
     def _schedule_watch_sync(self) -> None:
         """Schedule the steps for watches that need to read history."""
         watches = self.maintenance.watches
-        self.scheduler.add(watches, Job(watches.sync_step, self._on_watch_sync_error))
+        self._watch_scheduler.add(watches, Job(watches.sync_step, self._on_watch_sync_error))
 
     def _on_watch_sync_error(self, error: Exception) -> None:
         if isinstance(error, CorruptRecordError):

@@ -237,7 +237,7 @@ def make_member_state(
         store=store,
         auth=auth,
         token_config=ReloadingTokenProvider(config, deps.loop.time),
-        permissions=PermissionChecker(auth, store),
+        permissions=PermissionChecker(auth, store, lessor.has_lease),
         alarms=alarms,
         quota=BackendQuota(backend, config.quota_backend_bytes),
         header=header,

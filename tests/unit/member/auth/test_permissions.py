@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 
@@ -105,7 +106,9 @@ class PermissionHarness:
         self.put(b"b", OWN_LEASE)
         self.put(b"z", OTHER_LEASE)
         store: Any = SimpleNamespace(index=self.index)
-        self.permissions = PermissionChecker(self.auth, store)
+        self.permissions = PermissionChecker(
+            self.auth, store, (OWN_LEASE, OTHER_LEASE).__contains__
+        )
 
     def put(self, key: bytes, lease: int) -> None:
         self._main += 1
@@ -206,3 +209,19 @@ def test_lease_permission_follows_keys_and_roles(harness: PermissionHarness) -> 
     harness.auth.revoke_permission("r", b"b", b"m")
     harness.auth.grant_permission("r", make_permission(READWRITE, b"c"))
     assert not harness.is_allowed("put", attach)
+
+
+@pytest.mark.interpreted_only
+def test_lease_checks_read_only_what_they_must(harness: PermissionHarness) -> None:
+    """Keys that were deleted since the last flush are slow to pass over, unless they are
+    excluded."""
+    puts = [
+        pb.RequestOp(request_put=pb.PutRequest(key=b"c%d" % number, lease=lease))
+        for number, lease in enumerate([OWN_LEASE, 99] * 10)
+    ]
+    index = harness.index
+    with patch.object(index, "iter_lease_keys", wraps=index.iter_lease_keys) as iter_keys:
+        assert harness.is_allowed("txn", from_message(pb.TxnRequest(success=puts)))
+        assert harness.is_allowed("lease_revoke", pb.LeaseRevokeRequest(ID=OWN_LEASE))
+    writable = harness.auth.get_user_permissions(harness.get_principal("ann")).write.keys
+    assert [call.args for call in iter_keys.call_args_list] == [(OWN_LEASE, writable)] * 2

@@ -108,7 +108,7 @@ class ApplierHarness:
                 clock=lambda: self.clock,
                 on_auth_toggled=lambda: self.applier.refresh_auth_state(),
             ),
-            permissions=PermissionChecker(self.auth, self.state.store),
+            permissions=PermissionChecker(self.auth, self.state.store, self.state.lessor.has_lease),
         )
         self.applier = Applier(
             self.state_machine, self.cluster, store=self.state.store, proposer=self.proposer

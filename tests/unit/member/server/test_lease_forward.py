@@ -191,6 +191,17 @@ async def test_canceled_renewals_do_not_pile_up_behind_silent_leader(
 
 
 @run_in_new_loop
+async def test_waiting_renewals_are_sent_when_leader_turns_out_to_be_etcd(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(lease_forward, "RENEWALS_IN_FLIGHT", 2)
+    harness = make_follower()
+    harness.http.handler = respond_like_etcd
+    renewals = [harness.leases.renew(LEASE_ID) for _ in range(10)]
+    await poll_until(lambda: all(renewal.done() for renewal in renewals))
+
+
+@run_in_new_loop
 async def test_connections_to_distant_etcd_leader_grow_gradually_as_needed() -> None:
     harness = make_follower()
     harness.http.handler = respond_like_etcd

@@ -176,10 +176,12 @@ class LeaseForwarder:
         except Exception as error:
             _fail_renewals(batch, error)
         self._in_flight -= size
-        waiting = [
-            self._waiting.popitem(last=False)[1] for _ in range(min(size, len(self._waiting)))
-        ]
-        for renewal in waiting + batch:
+        # Those that have waited come first.
+        while self._waiting and (self._in_flight < RENEWALS_IN_FLIGHT or not self.uses_batches):
+            _, renewal = self._waiting.popitem(last=False)
+            if not renewal.ttl.done():
+                self._submit(renewal)
+        for renewal in batch:
             if not renewal.ttl.done():
                 self._submit(renewal)
 
@@ -379,6 +381,8 @@ class LeaseForwarder:
     async def add_attached_keys(self, response: pb.LeaseTimeToLiveResponse) -> None:
         """Add the keys of a lease to the result of `get_local_ttl`. All are from one revision."""
         id, store = LeaseID(response.ID), self.store
+        if not self.lessor.has_lease(id):
+            return  # in a database that etcd has repaired, keys may still refer to it
         await self._wait_for_write_txn()
         pages = list(islice(store.index.iter_lease_keys(id), _PAGES_LISTED_AT_ONCE))
         if len(pages) < _PAGES_LISTED_AT_ONCE:

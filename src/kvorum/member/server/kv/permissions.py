@@ -7,13 +7,13 @@ writes.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from typing import Any
 
 from kvorum.common import errors
 from kvorum.common.key_ranges import KeyRangeSet
 from kvorum.common.types import LeaseID, Principal
-from kvorum.member.auth import AuthStore, UserPermissions
+from kvorum.member.auth import AuthStore
 from kvorum.member.mvcc.store_reader import StoreReader
 from kvorum.member.server.kv.key_access import (
     KV_REQUEST_KINDS,
@@ -31,9 +31,12 @@ class PermissionChecker:
     keys. The cost of that check depends on the number of permissions, and not on that of the keys.
     """
 
-    def __init__(self, auth: AuthStore, store: StoreReader) -> None:
+    def __init__(
+        self, auth: AuthStore, store: StoreReader, has_lease: Callable[[LeaseID], bool]
+    ) -> None:
         self._auth = auth
         self._store = store
+        self._has_lease = has_lease
 
     def check(self, kind: str, request: Any, principal: Principal) -> None:
         """Raise an `EtcdError` if the principal may not make a request of this kind."""
@@ -60,32 +63,35 @@ class PermissionChecker:
         """Raise an `EtcdError` unless the principal may read and write all these keys."""
         if not self._auth.enabled:
             return
+        checked: set[LeaseID] = set()
         for is_write, key, range_end, lease in accesses:
             permissions = self._auth.get_user_permissions(principal)
-            if lease:
-                self._check_lease_keys(lease, permissions, permissions.write.keys)
-            elif not permissions.allows(key, range_end, write=is_write):
-                raise errors.PermissionDenied
+            if not lease:
+                if not permissions.allows(key, range_end, write=is_write):
+                    raise errors.PermissionDenied
+            elif not (permissions.is_root or lease in checked):
+                checked.add(lease)
+                if self._has_keys(lease, permissions.write.keys):
+                    raise errors.PermissionDenied
 
-    def _check_lease_keys(
-        self, lease: LeaseID, permissions: UserPermissions, allowed: KeyRangeSet
-    ) -> None:
-        if not permissions.is_root and any(self._store.index.iter_lease_keys(lease, allowed)):
-            raise errors.PermissionDenied
+    def _has_keys(self, lease: LeaseID, excluded: KeyRangeSet | None) -> bool:
+        return self._has_lease(lease) and any(self._store.index.iter_lease_keys(lease, excluded))
 
     def check_lease(self, lease: LeaseID, principal: Principal, *, write: bool = True) -> None:
         """Raise an `EtcdError` unless the principal may write (or read) every key attached to a
         lease. Revoking or renewing a lease determines when its keys are deleted."""
         auth = self._auth
-        # As in etcd, anyone may revoke a lease without keys.
-        if (
-            auth.enabled
-            and not auth.is_root(principal)
-            and any(self._store.index.iter_lease_keys(lease))
-        ):
+        if not auth.enabled or auth.is_root(principal):
+            return
+        try:
             permissions = auth.get_user_permissions(principal)
-            allowed = permissions.write if write else permissions.read
-            self._check_lease_keys(lease, permissions, allowed.keys)
+        except errors.EtcdError:
+            # As in etcd, anyone may revoke a lease without keys.
+            if self._has_keys(lease, None):
+                raise
+        else:
+            if self._has_keys(lease, (permissions.write if write else permissions.read).keys):
+                raise errors.PermissionDenied
 
     def check_keys_readable(self, keys: Iterable[bytes], principal: Principal) -> None:
         """Raise an `EtcdError` unless the principal may read each of these keys."""
