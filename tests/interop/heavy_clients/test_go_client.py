@@ -12,6 +12,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.harness.certificates import CertificateAuthority
+from tests.harness.free_ports import free_port
 from tests.harness.member_process import MemberFactory, MemberProcess
 from tests.harness.prerequisites import require_prerequisite
 from tests.harness.server_binaries import is_kvorum_binary
@@ -62,6 +64,15 @@ LONG_LOADS = [
     "revoke --size=1000000 --ttl=10",
     "expire --size=1000000 --ttl=10",
 ]
+SECURE_LOADS = ["puts-one-connection --size=100", "leases-on-one-stream --size=2000"]
+LONG_SECURE_LOADS = [
+    "watch-cancels --size=80000",
+    "keep-alive-once --size=60000",
+    "puts-own-connections --size=300",
+    "slow-readers --size=100",
+    "leases-on-one-stream --size=20000 --ttl=15 --hold=20s",
+    "revoke --size=1000000 --ttl=10",
+]
 LONG_CLUSTER_LOADS = [
     (1, "leases-on-own-streams --size=1200 --ttl=10 --hold=15s"),
     (50, "leases-on-own-streams --size=1200 --ttl=10 --hold=15s"),
@@ -83,11 +94,11 @@ def _require_go() -> None:
     require_prerequisite(shutil.which("go") is not None, "Go toolchain not found")
 
 
-def run_load(load: str, member: MemberProcess, *, is_timed: bool = False) -> None:
+def run_load(load: str, member: MemberProcess, *, is_timed: bool = False, url: str = "") -> None:
     scenario, *flags = load.split()
     if is_timed and is_kvorum_binary(member.binary):
         flags.append(MAX_READ_WAIT_FLAG)
-    command = [str(build_heavyload()), scenario, member.endpoint, *flags]
+    command = [str(build_heavyload()), scenario, url or member.endpoint, *flags]
     result = subprocess.run(command, capture_output=True, text=True, timeout=CLIENT_TIMEOUT_SECONDS)
     assert result.returncode == 0, result.stderr[:2000]
 
@@ -99,6 +110,23 @@ def test_member_serves_load(members: MemberFactory, server: Path, load: str) -> 
     member = members(server).start()
     with assert_stable(member):
         run_load(load, member, is_timed=load in LONG_LOADS)
+
+
+@pytest.mark.parametrize(
+    "load",
+    [*SECURE_LOADS, *(pytest.param(load, marks=pytest.mark.long) for load in LONG_SECURE_LOADS)],
+)
+def test_member_serves_load_of_user_over_tls(
+    members: MemberFactory, server: Path, tmp_path: Path, load: str
+) -> None:
+    ca, url = CertificateAuthority(tmp_path), f"https://127.0.0.1:{free_port()}"
+    pair = ca.issue("member")
+    member = (
+        members(server, flags=["--bcrypt-cost=4"]).add_tls_listener(url, pair, ca.ca_file).start()
+    )
+    flags = f"--user=app --cacert={ca.ca_file} --cert={pair.cert} --key={pair.key}"
+    with assert_stable(member):
+        run_load(f"{load} {flags}", member, is_timed=load in LONG_SECURE_LOADS, url=url)
 
 
 def test_distant_follower_renews_leases(members: MemberFactory, server: Path) -> None:

@@ -62,7 +62,11 @@ func main() {
 	}
 	endpoint = os.Args[2]
 	check(flag.CommandLine.Parse(os.Args[3:]))
-	scenarios[os.Args[1]](connect())
+	if scenario := scenarios[os.Args[1]]; *user != "" {
+		runAsUser(scenario)
+	} else {
+		scenario(connect())
+	}
 }
 
 func connect() *clientv3.Client {
@@ -71,6 +75,9 @@ func connect() *clientv3.Client {
 		DialTimeout: 10 * time.Minute, // also limits the wait for the first renewal of a lease
 		DialOptions: []grpc.DialOption{grpc.WithStatsHandler(failureDetector{})},
 		Logger:      zap.NewNop(),
+		TLS:         loadTLSConfig(),
+		Username:    loggedInAs,
+		Password:    password,
 	}))
 }
 
