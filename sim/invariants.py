@@ -177,6 +177,12 @@ class InvariantChecker:
             if message.term > acked.acked_term:
                 acked.acked_term, acked.acked_index = message.term, message.index
             acked.acked_index = max(acked.acked_index, message.index)
+            # A former leader only gets an empty response, which tells it the new term.
+            if message.index and self.history.leaders.get(message.term) != message.to:
+                self.report_violation(
+                    f"{message.from_:x} accepts entries from {message.to:x}, which does not lead"
+                    f" in term {message.term}"
+                )
         elif kind is MsgType.VOTE_RESP and not message.reject:
             acked = self._acked.setdefault(message.from_, AcknowledgedRaftState())
             acked.term = max(acked.term, message.term)
