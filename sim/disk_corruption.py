@@ -170,9 +170,9 @@ class CorruptionInjector:
                 )
 
     def _read_corrupt_records_while_partitioned(self, victim: SimMember, other: SimMember) -> None:
-        """Partition two members from each other, and make each of them read its last two records,
-        one of which is corrupt. Without the partition, the first repair would finish before the
-        second one started."""
+        """Partition two members from each other, and make each of them read its last corrupt
+        record. Without the partition, the first repair would finish before the second one
+        started."""
         if victim.server is None or other.server is None or victim.id is None or other.id is None:
             return
         network = self._cluster.network
@@ -187,7 +187,8 @@ class CorruptionInjector:
                 member.server.state.backend,
                 _get_lmdb_tables(member.disk.root, DB_FILE_NAME),
             )
-            for rev in records.get(b"key", FakeLmdbTable({})).sorted_keys()[-2:]:
+            rows = records.get(b"key", FakeLmdbTable({})).items
+            for rev in sorted(rev for rev in rows if not checksum_matches(rev, rows[rev]))[-1:]:
                 member.process.loop.call_soon(backend.get_revision_if_intact, rev)
 
     # Types of corruption
@@ -264,7 +265,8 @@ class CorruptionInjector:
         revs = [rev for rev in tree.sorted_keys() if rev[7] % 2 == (member is self.victim)]
         if member is not self.victim:
             # The victim may be lagging, or may lose its database next. So all others need a copy.
-            servers = [other.server for other in self._cluster.members if other.server is not None]
+            # A member that is down for the whole run has nothing, and does not count.
+            servers = [m.server for m in (self.victim, *self._others) if m.server is not None]
             common = min(server.state.store.rev for server in servers)
             revs = [rev for rev in revs if main_revision(rev) <= common]
         for rev in revs[-self._random.choice([1, 30, 100]) :]:
