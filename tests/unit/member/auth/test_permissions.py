@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from types import SimpleNamespace
+from collections.abc import Iterator
+from contextlib import closing
+from pathlib import Path
 from typing import Any
 from unittest.mock import patch
 
@@ -16,8 +18,9 @@ from kvorum.common.types import (
     Principal,
 )
 from kvorum.member.auth import AuthStore
-from kvorum.member.mvcc.index.layered_index import LayeredIndex
+from kvorum.member.backend import Backend
 from kvorum.member.mvcc.revision import encode_rev_key
+from kvorum.member.mvcc.store_reader import StoreReader
 from kvorum.member.server.consensus.request_codec import REQUEST_TAGS
 from kvorum.member.server.kv.key_access import KV_REQUEST_KINDS, get_key_accesses
 from kvorum.member.server.kv.permissions import PermissionChecker
@@ -97,15 +100,14 @@ class PermissionHarness:
     """A permission checker with two users and two leases. The user "ann" can read the range [a, m),
     and can write to the range [b, m) and to the key "x"."""
 
-    def __init__(self) -> None:
+    def __init__(self, store: StoreReader) -> None:
         self.auth: AuthStore = make_enabled_store()
         add_role(self.auth, "r", (READ, b"a", b"b"), (READWRITE, b"b", b"m"), (WRITE, b"x", b""))
         add_user(self.auth, "ann", "r")
         add_user(self.auth, "bob")
-        self.index, self._main = LayeredIndex(), 1
+        self.index, self._main = store.index, 1
         self.put(b"b", OWN_LEASE)
         self.put(b"z", OTHER_LEASE)
-        store: Any = SimpleNamespace(index=self.index)
         self.permissions = PermissionChecker(
             self.auth, store, (OWN_LEASE, OTHER_LEASE).__contains__
         )
@@ -128,8 +130,9 @@ class PermissionHarness:
 
 
 @pytest.fixture
-def harness() -> PermissionHarness:
-    return PermissionHarness()
+def harness(tmp_path: Path) -> Iterator[PermissionHarness]:
+    with closing(Backend(tmp_path / "kvorum.mdb")) as backend:
+        yield PermissionHarness(StoreReader(backend))
 
 
 def test_kv_requests_require_key_permissions(harness: PermissionHarness) -> None:
