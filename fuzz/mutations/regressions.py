@@ -16,7 +16,7 @@ from kvorum.common import current_process, redact, stdio, worker_processes
 from kvorum.common.errors import EtcdError
 from kvorum.config import ServerConfig
 from kvorum.embed import member
-from kvorum.http2.server import ServerCall, memory_budget
+from kvorum.http2.server import memory_budget
 from kvorum.http2.server.call_memory import CallMemory
 from kvorum.http2.server.http1 import Http1Connection
 from kvorum.member.api.origin_checks import SameOriginChecker
@@ -171,7 +171,7 @@ def _leak_canceled_calls() -> None:
         return task
 
     patch_attribute(TaskManager, "spawn_request_handler", lambda _: spawn_handler)
-    patch_attribute(ServerCall, "_track_canceled_request", lambda _: lambda self: None)
+    patch_attribute(CallMemory, "cancel", lambda _: lambda self: None)
     patch_everywhere(current_process, "collect_garbage", lambda: None)
 
 
