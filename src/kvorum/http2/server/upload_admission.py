@@ -175,7 +175,7 @@ class UploadQueue:
         is_slow = bool(self.waiting) and self.received / seconds < self.reserved / _TURNOVER_SECONDS
         self._checked_at, self.received = now, 0
         if is_slow:
-            self.waiting = OrderedDict.fromkeys(sorted(self.waiting, key=_rank_under_suspicion))
+            self.waiting = OrderedDict.fromkeys(sorted(self.waiting, key=_get_admission_priority))
         for connection in list(self._sending):
             for upload in list(connection.admitted):
                 if now - upload.progress_at >= LONG_STALL_SECONDS:
@@ -185,7 +185,7 @@ class UploadQueue:
         self._admit_uploads()
 
 
-def _rank_under_suspicion(connection: ConnectionUploads) -> tuple[bool, int, float]:
+def _get_admission_priority(connection: ConnectionUploads) -> tuple[bool, int, float]:
     """Put those first that are least likely to waste their turn. A large reservation costs an
     attacker no more than a small one. And those that have waited longest probably arrived with the
     slow ones: hundreds of them would keep a new client waiting for minutes."""

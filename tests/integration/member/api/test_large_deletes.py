@@ -164,8 +164,11 @@ async def test_keys_of_large_lease_are_listed_at_one_revision(tmp_path: Path) ->
                 await store.index_manager.flush()
         listing = pb.LeaseTimeToLiveResponse(ID=LEASE, TTL=1)
         listed = asyncio.ensure_future(member.server.coordinator.leases.add_attached_keys(listing))
-        moves = [txn_op("put", key=keys[i]) for i in (0, 1599, 1999)]
-        await client.call(TXN, success=[*moves, txn_op("put", key=b"z", lease=LEASE)])
+        await asyncio.sleep(0)
+        # Not through the log, because the listing could be done before the disk has synced.
+        for i in (0, 1599, 1999):
+            store.put(keys[i], b"", LeaseID(0))
+        store.put(b"z", b"", LeaseID(LEASE))
         assert not listed.done()
         await asyncio.gather(listed, store.index_manager.flush())
         assert list(listing.keys) == keys

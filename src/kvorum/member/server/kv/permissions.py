@@ -28,7 +28,7 @@ class PermissionChecker:
     allowed.
 
     A user who attaches a key to a lease, or revokes the lease, must be allowed to write all of its
-    keys. The cost of that check depends on the number of permissions, and not on that of the keys.
+    keys. That check skips the ranges that the user may write, however many keys they contain.
     """
 
     def __init__(
