@@ -8,7 +8,7 @@ a time.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from itertools import islice
 from typing import Any, Final
 
@@ -70,7 +70,7 @@ class MemtableWriter:
         file.open_shared(INDEX_TABLES)
         self._file = file
         self._memtable = Memtable()
-        self._parts: Iterator[FlushStep] = iter(())
+        self._parts: list[FlushStep] = []
 
     def add_entries(self, name: str, entries: list[Any]) -> None:
         """Add a batch of entries to the memtable."""
@@ -81,15 +81,15 @@ class MemtableWriter:
 
     def start_write(self, write_id: bytes, *checkpoint: Any) -> int:
         """Start writing the memtable, which is now complete. Return its number of parts."""
-        parts = plan_flush_steps(
+        self._parts = plan_flush_steps(
             self._memtable, IndexCoverageCheckpoint(*checkpoint), iter, write_id
         )
-        self._memtable, self._parts = Memtable(), iter(parts)
-        return len(parts)
+        self._memtable = Memtable()
+        return len(self._parts)
 
     def write(self) -> None:
-        """Write the next part."""
-        self._file.write(next(self._parts))
+        """Write the next part. The memtable is freed with the last one."""
+        self._file.write(self._parts.pop(0))
 
 
 def worker(file: KeyIndexFile) -> Callable[..., Any]:
