@@ -39,6 +39,7 @@ from kvorum.http2.core.limits import (
 )
 from kvorum.http2.core.stream import Stream
 from kvorum.http2.server.call import InstrumentedServerCall, ServerCall
+from kvorum.http2.server.call_memory import CALL_MEMORY_BYTES
 from kvorum.http2.server.grpc_method import GrpcMethod
 from kvorum.http2.server.http_messages import UNKNOWN_REMOTE, HttpRequest, RemotePeerInfo
 from kvorum.http2.server.http_stream import HttpRequestStream
@@ -66,8 +67,6 @@ BDP_SAMPLE_SECONDS: Final = 0.1
 BDP_SAMPLE_BYTES: Final = 1 << 20
 """The ack is sent earlier after this much DATA, so that a large response gets its window soon."""
 
-STREAM_MEMORY_BYTES: Final = 2048
-"""The bytes that an open stream needs, with the objects of its handler."""
 _RESET_BATCH_SIZE: Final = 16
 """How many calls of a lost connection are canceled at once. Hundreds of connections can be lost in
 one event loop iteration."""
@@ -274,7 +273,7 @@ class ServerConnection(BaseHttp2Connection):
         # A quarter more, for the holes that the pieces of large requests leave in the heap.
         incoming = self.recv_backlog * 5 // 4 + len(self._partial)
         buffers = incoming + self.backlog_memory + unsent
-        streams = max(0, len(self.streams) - self.inflight_calls) * STREAM_MEMORY_BYTES
+        streams = max(0, len(self.streams) - self.inflight_calls) * CALL_MEMORY_BYTES
         self.account.report_usage(buffers, streams, transferred, incoming)
 
     def has_too_many_incomplete_requests(self) -> bool:
