@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import sys
 from collections.abc import Iterator
-from math import inf
 from pathlib import Path
 from typing import Any
 
@@ -20,11 +19,10 @@ from kvorum.http2.server import memory_budget
 from kvorum.http2.server.call_memory import CallMemory
 from kvorum.http2.server.http1 import Http1Connection
 from kvorum.member.api.origin_checks import SameOriginChecker
-from kvorum.member.api.rpc import unary
+from kvorum.member.api.rpc import kv, unary
 from kvorum.member.mvcc.index.database_index_pairing import DatabaseIndexPairing
 from kvorum.member.mvcc.watch.hub import WatchHub
 from kvorum.member.mvcc.watch.stream import WatchStream
-from kvorum.member.server.consensus import raftnode
 from kvorum.member.server.repair import serve_db, startup_check
 from kvorum.member.server.task_manager import TaskManager
 from kvorum.proxy import grpc_service as proxy
@@ -184,9 +182,8 @@ def _allow_unlimited_downloads() -> None:
 
 @register_mutation("no-batch-work-limit", target="floods", seed=23)
 def _remove_batch_work_limit() -> None:
-    """Remove the cost limit for a batch of writes, leaving only the limit for each write."""
-    patch_attribute(CallMemory, "charge", lambda _: lambda self, size: None)
-    patch_attribute(raftnode, "APPLY_TIME_SLICE_SECONDS", lambda _: inf)
+    """Let a client put any number of expensive writes into the log, ahead of everybody else's."""
+    patch_everywhere(kv, "has_stored_input", lambda request: False)
 
 
 @register_mutation("watches-close-at-once", target="floods", seed=7934)

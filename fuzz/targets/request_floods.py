@@ -318,15 +318,16 @@ def _generate_small_request(
 ) -> tuple[str, bytes]:
     """Return a request that is cheap on its own, but expensive when it is sent many times."""
     watch = pb.WatchRequest(create_request=pb.WatchCreateRequest(key=b"a"))
+    end = get_prefix_range_end(MANY_PREFIX)
+    all_new = pb.Compare(key=MANY_PREFIX, range_end=end, result=pb.Compare.LESS, version=2)
+    delete = pb.DeleteRangeRequest(key=MANY_PREFIX, range_end=MANY_PREFIX + b"001")
+    txn = pb.TxnRequest(compare=[all_new], success=[pb.RequestOp(request_delete_range=delete)])
     name, request = choices.pick(
         (
             ("Auth/Authenticate", pb.AuthenticateRequest(name="nobody", password="wrong")),
             ("Watch/Watch", watch),
             ("Lease/LeaseKeepAlive", pb.LeaseKeepAliveRequest(ID=1)),
-            (
-                "KV/DeleteRange",
-                pb.DeleteRangeRequest(key=MANY_PREFIX, range_end=MANY_PREFIX + b"02"),
-            ),
+            ("KV/Txn", txn),
         )
     )
     return name, request.SerializeToString()
