@@ -12,7 +12,7 @@ if TYPE_CHECKING:
     from kvorum.http2.server.connection import ServerConnection
 
 CALL_MEMORY_BYTES: Final = 4096
-"""The bytes that an open call needs with the objects of its handler, in addition to its request."""
+"""The bytes that a running call needs, in addition to its request."""
 REQUEST_COPIES: Final = 3
 """The number of copies of a request in memory: as received, parsed, and in its log entry."""
 

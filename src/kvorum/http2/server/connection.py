@@ -39,7 +39,6 @@ from kvorum.http2.core.limits import (
 )
 from kvorum.http2.core.stream import Stream
 from kvorum.http2.server.call import InstrumentedServerCall, ServerCall
-from kvorum.http2.server.call_memory import CALL_MEMORY_BYTES
 from kvorum.http2.server.grpc_method import GrpcMethod
 from kvorum.http2.server.http_messages import UNKNOWN_REMOTE, HttpRequest, RemotePeerInfo
 from kvorum.http2.server.http_stream import HttpRequestStream
@@ -67,6 +66,8 @@ BDP_SAMPLE_SECONDS: Final = 0.1
 BDP_SAMPLE_BYTES: Final = 1 << 20
 """The ack is sent earlier after this much DATA, so that a large response gets its window soon."""
 
+STREAM_MEMORY_BYTES: Final = 2048
+"""The bytes that an open stream needs. The handler of a streaming call needs as much again."""
 _RESET_BATCH_SIZE: Final = 16
 """How many calls of a lost connection are canceled at once. Hundreds of connections can be lost in
 one event loop iteration."""
@@ -273,7 +274,7 @@ class ServerConnection(BaseHttp2Connection):
         # A quarter more, for the holes that the pieces of large requests leave in the heap.
         incoming = self.recv_backlog * 5 // 4 + len(self._partial)
         buffers = incoming + self.backlog_memory + unsent
-        streams = max(0, len(self.streams) - self.inflight_calls) * CALL_MEMORY_BYTES
+        streams = max(0, len(self.streams) - self.inflight_calls) * STREAM_MEMORY_BYTES
         self.account.report_usage(buffers, streams, transferred, incoming)
 
     def has_too_many_incomplete_requests(self) -> bool:
@@ -438,15 +439,14 @@ class ServerConnection(BaseHttp2Connection):
                     sid, ErrorCode.PROTOCOL_ERROR, "8.1.1: the body does not match content-length"
                 )
             # A client at its memory limit must still be able to unlock, or to revoke a lease.
-            retains_memory = headers.extra_memory or (
-                headers.method is not None and headers.method.streaming
-            )
-            if retains_memory and not self.account.retain(headers.extra_memory):
+            is_streaming = headers.method is not None and headers.method.streaming
+            retained = headers.extra_memory + (STREAM_MEMORY_BYTES if is_streaming else 0)
+            if retained and not self.account.retain(retained):
                 self._reject_call(sid, _NO_MEMORY_BLOCK, end)
             elif headers.method is None:
                 self._open_http_stream(sid, headers, end)
             else:
-                self._open_call(sid, headers, headers.method, end)
+                self._open_call(sid, headers, headers.method, retained, end)
 
     def _reject_call(self, sid: int, block: bytes, end: bool) -> None:
         final_frames = frames.encode_headers_frames(
@@ -480,9 +480,11 @@ class ServerConnection(BaseHttp2Connection):
             self.context.deadlines.add(call, self.received_at, headers.timeout)
         return call
 
-    def _open_call(self, sid: int, headers: RequestHeaders, method: GrpcMethod, end: bool) -> None:
+    def _open_call(
+        self, sid: int, headers: RequestHeaders, method: GrpcMethod, retained: int, end: bool
+    ) -> None:
         call = self._start_call(sid, headers, method)
-        call.retained = headers.extra_memory
+        call.retained = retained
         call.awaits_message = not (method.streaming or end)
         call.peer_done = end
         if method.streaming:
