@@ -52,6 +52,8 @@ class MemberExitedError(AssertionError):
 class MemberProcess:
     """A server process that keeps its directory and ports across restarts."""
 
+    may_fork = True
+
     def __init__(
         self,
         binary: Path,
@@ -135,7 +137,7 @@ class MemberProcess:
         command = self.build_command()
         # Commands with a wrapper, such as `ip netns exec`, cannot use the fork server.
         # gevent reaps every child process, and keeps the exit status only of those that it started.
-        can_fork = Path(command[0]) == KVORUM_BINARY and not GEVENT_ACTIVE
+        can_fork = self.may_fork and Path(command[0]) == KVORUM_BINARY and not GEVENT_ACTIVE
         with self.log_path.open("ab") as log:
             if can_fork and not any(name.startswith(_NO_FORK_ENV_PREFIXES) for name in overrides):
                 self.process = get_fork_server().spawn(command, env, log)
