@@ -46,6 +46,8 @@ from kvorum.member.wal.errors import WALError, WALWriteError
 
 SWEEP_INTERVAL_SECONDS: Final = 0.5
 """Seconds between two checks for requests that have timed out."""
+LONG_ENTRY_SECONDS: Final = 60.0
+"""How much longer writes may wait while a large request is being applied in steps."""
 WAL_DRAIN_TIMEOUT_SECONDS: Final = 5.0
 """Seconds that a stopping member waits for the log's disk to finish its last writes."""
 
@@ -337,6 +339,8 @@ class Server:
         """Fail the requests that have timed out, and publish this member's name again if that
         request was lost."""
         oldest = self.loop.time() - self.config.request_timeout
+        if self.consensus.applier.has_open_entry and not self.consensus.raft.blocked_by:
+            oldest -= LONG_ENTRY_SECONDS
         self.consensus.proposer.expire(oldest, self.peers.timeout_classifier.classify)
         if self.consensus.raft.leader:
             self.maintenance.publisher.publish_if_needed()

@@ -21,6 +21,7 @@ from tests.harness.embedded_member import async_test, run_embedded_member, to_gr
 from tests.harness.grpc_client import (
     AUTH_ENABLE,
     AUTHENTICATE,
+    DELETE_RANGE,
     PUT,
     TXN,
     make_rpc_method,
@@ -115,3 +116,21 @@ def test_large_txn_is_parsed_and_validated_in_steps() -> None:
     request = run_steps(parse_large_txn(message.SerializeToString(), 128))
     assert list(map(type, request.steps)) == list(map(type, from_message(message).steps))
     assert len(list(validate_in_steps(request, 128))) >= len(request.steps) // ITEMS_PER_STEP
+
+
+@async_test
+async def test_request_does_not_time_out_while_it_is_applied(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with run_embedded_member(tmp_path) as (member, client):
+        for batch in range(100):
+            puts = [pb.PutRequest(key=b"key/%d/%d" % (batch, n)) for n in range(128)]
+            await client.call(TXN, success=[pb.RequestOp(request_put=put) for put in puts])
+        deletion = asyncio.ensure_future(client.call(DELETE_RANGE, key=b"key/", range_end=b"key0"))
+        while not member.server.consensus.applier.has_open_entry:
+            assert not deletion.done(), "the deletion must take several steps"
+            await asyncio.sleep(0)
+        with monkeypatch.context() as patch:
+            patch.setattr(type(member.config), "request_timeout", 0)
+            member.server._expire_requests()
+        assert (await deletion).deleted == 12_800
