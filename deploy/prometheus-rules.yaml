@@ -57,7 +57,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "The database of {{ $labels.instance }} uses {{ $value | humanizePercentage }} of its quota"
-          description: At 100%, writes are rejected. Compact and defragment, or raise --quota-backend-bytes.
+          description: At 100%, writes are rejected. Compact and defragment, or raise quota-backend-bytes.
 
       - alert: KvorumDiskNearlyFull
         expr: kvorum_disk_free_bytes < 2 * etcd_mvcc_db_total_size_in_bytes

@@ -6,7 +6,6 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Final
 
-from kvorum.cli.utl.restore_snapshot import write_initial_wal
 from kvorum.common.types import MemberID
 from kvorum.member.backend import DB_FILE_NAME, Bucket
 from kvorum.member.backend.bulk_load import write_database
@@ -15,6 +14,7 @@ from kvorum.member.bootstrap.initial_cluster import build_initial_cluster
 from kvorum.member.membership import ClusterMember, conf_change_codec
 from kvorum.member.snap.bolt_convert import export_view_to_bolt
 from kvorum.pb import authpb
+from kvorum.provisioning.restore import write_initial_wal
 
 if TYPE_CHECKING:
     from sim.cluster import SimCluster

@@ -65,6 +65,7 @@ _UNPATCHED_MODULES: Final = (
     "kvorum.common.log",
     "kvorum.common.log_sinks",
     "kvorum.cli.server",
+    "kvorum.daemon",
 )
 """These modules are not patched. Either simulated members do not use them, or they can safely
 access the real machine."""

@@ -14,6 +14,7 @@ from tests.harness.member_process import MemberFactory
 from tests.harness.network_namespaces import NamespaceNetwork, get_netns_skip_reason
 from tests.harness.prerequisites import require_prerequisite
 from tests.harness.random_seeds import get_session_seed
+from tests.harness.s3_server import s3_bucket  # noqa: F401 - a fixture
 from tests.harness.server_binaries import EtcdBinaries, find_etcd_binaries, find_kvorum_binary
 from tests.harness.tls_proxy import WITH_TLS, force_client_tls
 

@@ -10,7 +10,6 @@ from typing import Any
 
 from fuzz.mutations.registry import patch_attribute, patch_everywhere, register_mutation
 from kvorum.cli.server import proxy_commands
-from kvorum.cli.up import join_approval, join_crypto
 from kvorum.common import current_process, redact, stdio, worker_processes
 from kvorum.common.errors import EtcdError
 from kvorum.config import ServerConfig
@@ -25,6 +24,7 @@ from kvorum.member.mvcc.watch.hub import WatchHub
 from kvorum.member.mvcc.watch.stream import WatchStream
 from kvorum.member.server.repair import serve_db, startup_check
 from kvorum.member.server.task_manager import TaskManager
+from kvorum.provisioning import join_approval, join_crypto
 from kvorum.proxy import grpc_service as proxy
 from kvorum.proxy import incremental_rewriter
 from kvorum.sidecar.backup import compression_encryption, signing

@@ -840,6 +840,7 @@ interface MemberReport {
   compacted?: string;
   integrity?: Integrity;
   autopilot?: AutopilotReport;
+  overrides?: (string)[];
 }
 
 interface MembersRequest {
@@ -926,6 +927,8 @@ interface SpaceResponse {
   retentions?: (Retention)[];
   since?: string;
   estimated?: boolean;
+  largest?: (PrefixSize)[];
+  users?: (UserSize)[];
 }
 
 interface Step {
@@ -987,6 +990,11 @@ interface TreeResponse {
   nodes?: (TreeNode)[];
   more?: boolean;
   keys?: string;
+}
+
+interface UserSize {
+  user?: string;
+  size?: string;
 }
 
 interface VersionsRequest {

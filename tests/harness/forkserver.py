@@ -202,8 +202,6 @@ def _serve_fork_requests(control: socket.socket) -> None:
     from kvorum.common.fast_imports import preload_btrees
 
     preload_btrees()
-    import kvorum.cli.server.member_runner
-    import kvorum.cli.up.main  # noqa: F401 - preloaded for the children
 
     _use_min_bcrypt_cost()
     _warm_up_member()

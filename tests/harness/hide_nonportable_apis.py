@@ -59,7 +59,9 @@ client itself is being imported."""
 _SERVER_PACKAGES: Final = (
     "kvorum.autocluster",
     "kvorum.cli",
+    "kvorum.daemon",
     "kvorum.embed",
+    "kvorum.provisioning",
     "kvorum.member",
     "kvorum.sidecar",
 )

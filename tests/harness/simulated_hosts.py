@@ -7,8 +7,8 @@ import signal
 from collections.abc import Sequence
 from pathlib import Path
 
-from kvorum.cli.up.member_dir import MemberDir
 from kvorum.client import Client
+from kvorum.provisioning.member_dir import MemberDir
 from tests.harness.forkserver import ForkedProcess, get_fork_server, run_cli_tool
 from tests.harness.free_ports import find_free_port_pair
 from tests.harness.member_process import KVORUM_BINARY, wait_for_exit_code
@@ -28,6 +28,7 @@ class SimulatedHost:
         directory.mkdir()
         self._program = program
         self.name = name
+        self.env = dict(BASE_ENV)
         self.member_dir = MemberDir(str(directory / "kvorum"))
         self.address = f"127.0.0.1:{find_free_port_pair()}"
         self.process: ForkedProcess | None = None
@@ -53,7 +54,7 @@ class SimulatedHost:
         )
         self._output_path.write_text("")
         with self._output_path.open("ab") as output:
-            self.process = get_fork_server().spawn([*self._program, *args], BASE_ENV, output)
+            self.process = get_fork_server().spawn([*self._program, *args], self.env, output)
 
     def up(self, *flags: str) -> str:
         """Run ``kvorum up``, wait until the member is ready, and return its join token."""

@@ -3,9 +3,9 @@ processes, called nodes, form a cluster. They use the files, certificates and se
 up``.
 
 Each node finds the others (`node_addresses`), and sends them its status (`status_exchange`) over
-TLS, with a CA that is derived from the shared secret (`secret_derivation`). `bootstrap_protocol`
+TLS, with a CA that is derived from the shared secret (`derived_credentials`). `bootstrap_protocol`
 decides whether the nodes create a cluster, and `membership_policy` decides which nodes are its
-members. Neither does I/O. `standby` runs while a node has no member, `auth_bootstrap` creates the
-users, and `membership_controller` runs alongside a member. `attached_app_processes` talks to the
-application processes that share the member.
+members. Neither does I/O. `standby` runs while a node has no member, `founding` gives the first
+members their data, and `membership_controller` runs alongside a member.
+`attached_app_processes` talks to the application processes that share the member.
 """

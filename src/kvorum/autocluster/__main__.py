@@ -5,9 +5,11 @@ from __future__ import annotations
 import os
 import sys
 import threading
+import time
 
 from kvorum.autocluster.attached_app_processes import AttachedAppProcesses
 from kvorum.autocluster.bootstrap_protocol import NodeLifecycleStage
+from kvorum.autocluster.founding import found_cluster
 from kvorum.autocluster.local_node import AlreadyRunningError, ClusterLostError, LocalNode
 from kvorum.autocluster.membership_controller import REMOVED_MESSAGE, MembershipController
 from kvorum.autocluster.node_addresses import peer_url_for
@@ -16,12 +18,13 @@ from kvorum.autocluster.standby import (
     wait_for_majority,
     wait_until_added_as_learner,
 )
-from kvorum.cli.server import process_setup
-from kvorum.cli.server.startup import start_from_args
-from kvorum.cli.up.default_settings import build_join_settings
-from kvorum.cli.up.errors import SetupError
 from kvorum.common.exit_codes import EXIT_LOG_LOST
+from kvorum.daemon import process_setup
+from kvorum.daemon.startup import start_from_args
+from kvorum.embed.join_ipc import RETRY_SECONDS
 from kvorum.member.ipc.exit_report import MemberExitReport
+from kvorum.provisioning.default_settings import build_join_settings
+from kvorum.provisioning.errors import SetupError
 
 
 def main() -> int:
@@ -57,9 +60,7 @@ def _become_member(node: LocalNode) -> str:
     """Return ``--initial-cluster`` once the node has a member to run."""
     find_or_create_cluster(node)
     if node.state.proposal is not None:
-        from kvorum.autocluster.auth_bootstrap import bootstrap_cluster
-
-        bootstrap_cluster(node, node.state.proposal)
+        found_cluster(node, node.state.proposal)
     if node.state.stage is NodeLifecycleStage.MEMBER:
         if not node.has_wal():
             wait_for_majority(
@@ -92,10 +93,13 @@ def _run_member(node: LocalNode) -> int:
     elif code:
         # A new member fails to start if the member list has just changed. The node then retries.
         if reasons and node.has_wal():
+            # Keep telling the other nodes why, until the next attempt.
+            node.start_problem = f"Here, {reasons[-1]}"
             node.apps.report("refused", reasons[-1])
+            time.sleep(RETRY_SECONDS)
         return code
-    # Otherwise, only a removal stops the member. The next process moves its files aside, and joins
-    # as a learner.
+    # Otherwise, only a removal stops the member. The next process moves its files aside once it
+    # sees the cluster serve, and joins as a learner.
     node.enter_stage(NodeLifecycleStage.STANDBY)
     node.apps.report("restart", "this instance joins as a new member" if code else REMOVED_MESSAGE)
     return 0

@@ -1,5 +1,5 @@
-"""The connections to the applications that use this member. `kvorum.embed.cluster_join` is their
-other end.
+"""The connections to the applications that use this member. `kvorum.embed.join_supervisor` is
+their other end.
 
 The application that started this process is connected to standard input. Others, such as additional
 workers of a web server, connect to a Unix socket in the data directory. Each sends its
@@ -21,7 +21,6 @@ from contextlib import ExitStack, suppress
 from select import POLLOUT, poll
 from typing import Final, NoReturn
 
-from kvorum.cli.up.errors import SetupError
 from kvorum.embed.join_ipc import (
     STOP_TIMEOUT_SECONDS,
     JoinOptions,
@@ -29,12 +28,21 @@ from kvorum.embed.join_ipc import (
     read_lines,
     short_socket_path,
 )
+from kvorum.provisioning.errors import SetupError
 
 _POLL_SECONDS: Final = 0.05
 """The interval between two checks of whether a handover has finished."""
 _MIN_REPORTED_WAIT_SECONDS: Final = 3.0
 """Waits that are shorter than this are normal, and are not reported."""
-_REPLAYED_REPORT_KINDS: Final = ("process", "cluster", "access", "reason", "waiting", "ready")
+_REPLAYED_REPORT_KINDS: Final = (
+    "process",
+    "address",
+    "cluster",
+    "access",
+    "reason",
+    "waiting",
+    "ready",
+)
 """The kinds of reports that an application receives when it connects, in order."""
 
 
@@ -69,6 +77,11 @@ class AttachedAppProcesses:
     def is_leaving(self) -> bool:
         """Whether the last application has left its ``with`` block, or has exited."""
         return self._all_left.is_set()
+
+    @property
+    def wait_reason(self) -> str:
+        """What the applications have last logged that they are waiting for."""
+        return str(self._last_reports.get("waiting", ""))
 
     def wait_until_all_left(self, timeout: float) -> None:
         self._all_left.wait(timeout)

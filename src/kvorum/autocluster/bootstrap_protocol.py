@@ -2,7 +2,8 @@
 
 This is a two-phase commit, and the node with the first address is its coordinator:
 
-1. If all listed nodes are empty and see the same list, the coordinator prepares a proposal.
+1. If all listed nodes are empty and see the same list and the same backups, the coordinator
+   prepares a proposal.
 2. Each of the others prepares the same proposal, if it is empty and still sees that list.
 3. Once all are prepared, the coordinator commits. The others commit when they see that any has.
 
@@ -17,9 +18,13 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from enum import StrEnum
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
-from kvorum.cli.up.errors import SetupError
+from kvorum.provisioning.errors import SetupError
+
+BACKUP_UNKNOWN: Final = "?"
+"""The `NodeStatusMessage.backup` of a node that has not listed its archive yet."""
+RECOVERY_ID_BYTES: Final = 8
 
 
 class NodeLifecycleStage(StrEnum):
@@ -42,6 +47,8 @@ class BootstrapProposal(NamedTuple):
     """The address and the name of each node, sorted by address."""
     members: int
     """How many of the first nodes become members."""
+    backup: str = ""
+    """Describes the backups that the members start with; empty for an empty cluster."""
 
     @property
     def initial_members(self) -> tuple[tuple[str, str], ...]:
@@ -52,12 +59,14 @@ class PersistentNodeState(NamedTuple):
     """What a node keeps on disk."""
 
     name: str
-    """The name of its member. It has a random part, so it also identifies the data directory."""
+    """The name of its member. The address, and a random part: see `get_directory_id`."""
     stage: NodeLifecycleStage = NodeLifecycleStage.EMPTY
     cluster: str = ""
-    """The token of the committed proposal. Once it is set, it never changes."""
+    """The token of the committed proposal. It only changes to that of a successor."""
     proposal: BootstrapProposal | None = None
     """Only set in the stages PREPARED and BOOTSTRAPPING."""
+    successor: str = ""
+    """The token of a recovered cluster that a standby does not join, because it has old data."""
 
 
 class NodeStatusMessage(NamedTuple):
@@ -74,10 +83,41 @@ class NodeStatusMessage(NamedTuple):
     """Whether its member votes, and is in contact with a majority."""
     leaves: bool = False
     """Whether its application is about to exit."""
+    backup: str = ""
+    """The `BootstrapProposal.backup` that it would agree to."""
+    cannot_start: bool = False
+    """Whether its member cannot start, for example because it refuses its files."""
+    has_data: bool = False
+    """Whether a standby still has the log of a former member."""
+    has_space: bool = True
+    """Whether a standby's disk can hold a member."""
+    member_addresses: tuple[str, ...] = ()
+    """The addresses of the members, when it last saw them."""
 
 
 PeerStatuses = Mapping[str, NodeStatusMessage | str]
 """By address: the node's status, or why there is none, as in "is not responding"."""
+
+
+def get_directory_id(name: str) -> str:
+    """Return the random part of a node's name, which stays the same if its address changes."""
+    return name.rpartition("-")[2]
+
+
+def count_recoveries(cluster: str, predecessor: str) -> int:
+    """Return how many recoveries have led from the second token to the first."""
+    return (len(cluster) - len(predecessor)) // (2 * RECOVERY_ID_BYTES)
+
+
+def make_successor_token(cluster: str, recovery_id: str) -> str:
+    """Return the token for the cluster that a recovery creates. It contains the old token, so that
+    each node can tell which of the two clusters is the outdated one."""
+    return cluster + recovery_id
+
+
+def is_successor(cluster: str, predecessor: str) -> bool:
+    """Whether one or more recoveries have led from the second token to the first."""
+    return predecessor not in ("", cluster) and cluster.startswith(predecessor)
 
 
 def advance_bootstrap(
@@ -98,6 +138,11 @@ def advance_bootstrap(
     }
     if state.proposal is not None and state.proposal.token in clusters:
         return _make_committed_state(state, state.proposal), ""
+    clusters = {
+        cluster: address
+        for cluster, address in clusters.items()
+        if not any(is_successor(other, cluster) for other in clusters)
+    }
     if len(clusters) > 1:
         raise SetupError(
             f"{' and '.join(sorted(clusters.values()))} belong to different clusters: stop the"
@@ -115,11 +160,12 @@ def advance_bootstrap(
             first: state.name
         }
         nodes = tuple((address, names[address]) for address in own.view)
-        return _make_prepared_state(state, BootstrapProposal(token, nodes, own.members)), ""
+        proposed = BootstrapProposal(token, nodes, own.members, own.backup)
+        return _make_prepared_state(state, proposed), ""
     proposal = responding[first].state.proposal
     if proposal is not None and (own.address, state.name) in proposal.nodes:
-        is_same = tuple(dict(proposal.nodes)) == own.view and proposal.members == own.members
-        if is_same:
+        terms = tuple(dict(proposal.nodes)), proposal.members, proposal.backup
+        if terms == (own.view, own.members, own.backup):
             return _make_prepared_state(state, proposal), ""
     return state, f"{first} has not proposed a cluster yet"
 
@@ -132,20 +178,31 @@ def _find_bootstrap_blocker(own: NodeStatusMessage, others: PeerStatuses) -> str
         return f"the DNS name has {len(own.view)} of the {own.members} addresses for a new cluster"
     if own.address not in own.view:
         return f"no cluster is responding, and this instance ({own.address}) is not in the list"
-    names = {own.state.name}
+    directories, statuses = {get_directory_id(own.state.name)}, [own]
     for address in own.view:
         other = own if address == own.address else others[address]
         if isinstance(other, str):
             return f"a new cluster requires all instances in the list, but {address} {other}"
         if other.view != own.view:
             return (
-                f"{address} sees a different list of instances: {', '.join(other.view) or 'none'}"
+                f"{address} sees a different list of instances: {', '.join(other.view) or 'none'}."
+                " Give all instances the same list"
             )
         if other.members != own.members or not other.may_found:
             return f"{address} has different values for members= or create="
-        if other is not own and other.state.name in names:
+        directory = get_directory_id(other.state.name)
+        if other is not own and directory in directories:
             return f"the data directory of {address} is a duplicate of another instance's"
-        names.add(other.state.name)
+        directories.add(directory)
+        statuses.append(other)
+    for other in statuses:
+        if other.backup == BACKUP_UNKNOWN:
+            return f"{other.address} has not listed the backups yet"
+        if other.backup != own.backup:
+            return (
+                f"{other.address} sees different backups. Give all instances the same restore_from"
+                " and secrets, and stop all members of the old cluster"
+            )
     return ""
 
 
@@ -164,6 +221,8 @@ def _advance_prepared(
             f"{first} began to create the cluster, and must finish. Only if its data directory is"
             " lost and the cluster has never run, delete the data directories of all instances"
         )
+    if own.backup != proposal.backup:  # there may be newer backups by now
+        return empty, ""
     view = tuple(dict(proposal.nodes))
     participants = [by_name.get(name) for _, name in proposal.nodes[1:]]
     if all(peer is not None and peer.state.proposal == proposal for peer in participants):

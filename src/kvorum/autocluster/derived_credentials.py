@@ -1,4 +1,4 @@
-"""Derives the cluster's CA and password from the secret that all nodes share.
+"""Derives the cluster's CA, password and key for backups from the secret that all nodes share.
 
 Anyone who can connect receives a certificate, and can use it to test guesses of the secret. So the
 derivation is slow, and `kvorum.embed.join` rejects short secrets. The salt is constant because the
@@ -8,14 +8,19 @@ nodes share nothing else before their first connection.
 from __future__ import annotations
 
 import hashlib
-from typing import Final
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, Final
 
-from cryptography.hazmat.primitives.asymmetric import ec
+from cryptography import x509
+from cryptography.hazmat.primitives.asymmetric import ec, ed25519
 
-from kvorum.cli.up.ca import create_ca
-from kvorum.cli.up.errors import SetupError
-from kvorum.cli.up.member_certificate import load_ca
-from kvorum.cli.up.member_dir import MemberDir, write_private_file
+from kvorum.provisioning.ca import create_ca
+from kvorum.provisioning.errors import SetupError
+from kvorum.provisioning.member_certificate import load_ca
+from kvorum.provisioning.member_dir import MemberDir, write_private_file
+
+if TYPE_CHECKING:
+    from kvorum.sidecar.backup.signing import SigningKey
 
 _SCRYPT_SALT: Final = b"kvorum embed.join 1"
 _SCRYPT_COST: Final = 1 << 15
@@ -24,32 +29,58 @@ because nodes of different releases must derive the same keys."""
 _KEY_BYTES: Final = 31
 """Every number of this size is below the order of P-256, so it is a valid private key."""
 _PASSWORD_BYTES: Final = 16
+_SIGNING_KEY_BYTES: Final = 32
 
 
-def install_derived_credentials(member_dir: MemberDir, secret: str, *, is_bound: bool) -> str:
-    """Write the CA's files, and return the password of the machines' user. Raises `SetupError` if
-    the directory ``is_bound`` to a cluster that has another secret.
+class DerivedCredentials:
+    """What a secret, given in hexadecimal, stands for."""
 
-    Each node signs its own certificate for the CA. They are interchangeable because they have the
+    def __init__(self, secret: str) -> None:
+        derived = hashlib.scrypt(
+            bytes.fromhex(secret),
+            salt=_SCRYPT_SALT,
+            n=_SCRYPT_COST,
+            r=8,
+            p=1,
+            maxmem=2 * 1024 * _SCRYPT_COST,
+            dklen=_KEY_BYTES + _PASSWORD_BYTES + _SIGNING_KEY_BYTES,
+        )
+        self.ca_key = ec.derive_private_key(
+            int.from_bytes(derived[:_KEY_BYTES]) + 1, ec.SECP256R1()
+        )
+        self.password = derived[_KEY_BYTES:-_SIGNING_KEY_BYTES].hex()
+        """The password of the machines' user."""
+        self._signing_seed = derived[-_SIGNING_KEY_BYTES:]
+
+    @property
+    def signing_key(self) -> SigningKey:
+        from kvorum.sidecar.backup.signing import SigningKey  # most nodes never need it
+
+        return SigningKey(ed25519.Ed25519PrivateKey.from_private_bytes(self._signing_seed))
+
+
+def install_ca(
+    member_dir: MemberDir, credentials: Sequence[DerivedCredentials], *, is_bound: bool
+) -> None:
+    """Write the CA's files, so that the first of the credentials signs, and all are trusted. Raises
+    `SetupError` if the directory ``is_bound`` to a cluster that has none of these secrets.
+
+    Each node signs its own certificate for a CA. They are interchangeable because they have the
     same name and key.
     """
-    derived = hashlib.scrypt(
-        bytes.fromhex(secret),
-        salt=_SCRYPT_SALT,
-        n=_SCRYPT_COST,
-        r=8,
-        p=1,
-        maxmem=2 * 1024 * _SCRYPT_COST,
-        dklen=_KEY_BYTES + _PASSWORD_BYTES,
-    )
-    key = ec.derive_private_key(int.from_bytes(derived[:_KEY_BYTES]) + 1, ec.SECP256R1())
-    ca, existing = create_ca(key), load_ca(member_dir)
-    if existing.key != ca.key or not existing.certificate:
-        if is_bound and existing.key not in ("", ca.key):
-            raise SetupError(
-                f"{member_dir.path} belongs to a cluster with a different secret: pass the secret"
-                " that the cluster was created with"
-            )
-        write_private_file(member_dir.ca_cert_file, ca.certificate)
-        write_private_file(member_dir.ca_key_file, ca.key)
-    return derived[_KEY_BYTES:].hex()
+    cas, existing = [create_ca(one.ca_key) for one in credentials], load_ca(member_dir)
+    accepted, trusted = [one.ca_key.public_key() for one in credentials], []
+    if existing.certificate:
+        try:
+            certificates = x509.load_pem_x509_certificates(existing.certificate.encode())
+        except ValueError:
+            raise SetupError(f"{member_dir.ca_cert_file} is damaged: delete it") from None
+        trusted = [certificate.public_key() for certificate in certificates]
+    if is_bound and trusted and not any(key in trusted for key in accepted):
+        raise SetupError(
+            f"{member_dir.path} belongs to a cluster with a different secret: pass that secret, or"
+            " add it to fallback_secrets for one start if it has been changed"
+        )
+    if trusted != accepted or existing.key != cas[0].key:
+        write_private_file(member_dir.ca_cert_file, "".join(ca.certificate for ca in cas))
+        write_private_file(member_dir.ca_key_file, cas[0].key)

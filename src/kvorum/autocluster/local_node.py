@@ -3,40 +3,34 @@
 from __future__ import annotations
 
 import fcntl
-import json
 import os
 import secrets
 import shutil
-import socket
 import threading
 import time
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final, NoReturn
 
-from kvorum.autocluster import derived_credentials, node_addresses
+from kvorum.autocluster import node_addresses
 from kvorum.autocluster.attached_app_processes import AttachedAppProcesses
 from kvorum.autocluster.bootstrap_protocol import (
+    BACKUP_UNKNOWN,
     NodeLifecycleStage,
     NodeStatusMessage,
     PeerStatuses,
     PersistentNodeState,
+    get_directory_id,
+    is_successor,
 )
+from kvorum.autocluster.derived_credentials import DerivedCredentials, install_ca
 from kvorum.autocluster.membership_policy import NodeJoinOptions
-from kvorum.autocluster.status_exchange import NodeStatusExchanger, state_from_json, state_to_json
-from kvorum.cli.up import default_settings
-from kvorum.cli.up.bootstrap import ADMIN_USER
-from kvorum.cli.up.errors import SetupError
-from kvorum.cli.up.member_certificate import load_member_config, write_member_certificate
-from kvorum.cli.up.member_dir import (
-    AdminConnectionSettings,
-    MemberDir,
-    read_text_or_empty,
-    write_private_file,
-)
+from kvorum.autocluster.node_state import STATE_FILE, load_state, write_state
+from kvorum.autocluster.status_exchange import NodeStatusExchanger
 from kvorum.client import Client
-from kvorum.client.errors import Error
+from kvorum.client.errors import AccessDenied, Error
 from kvorum.client.results import Member
+from kvorum.common.reserved_names import ADMIN_USER
 from kvorum.embed.join_ipc import (
     JOIN_SOCKET_NAME,
     STARTING_MESSAGE,
@@ -45,23 +39,34 @@ from kvorum.embed.join_ipc import (
     connect_to_member_process,
 )
 from kvorum.member.wal.segment_names import wal_exists
+from kvorum.provisioning import default_settings
+from kvorum.provisioning.cluster_settings import find_generated_flags, has_old_config_file
+from kvorum.provisioning.errors import SetupError
+from kvorum.provisioning.member_certificate import load_member_config, write_member_certificate
+from kvorum.provisioning.member_dir import (
+    AdminConnectionSettings,
+    MemberDir,
+    read_text_or_empty,
+    write_private_file,
+)
+from kvorum.provisioning.recovery_files import RecoveryFiles
+from kvorum.provisioning.wait_reasons import save_wait_reason
 
 FAST_POLL_SECONDS: Final = 0.2
 """The polling interval while something is about to change."""
 POLL_SECONDS: Final = 1.0
 """The polling interval at other times."""
 _REQUEST_TIMEOUT_SECONDS: Final = 2.0
-_STATE_FILE: Final = "copy.json"
 _MEMBERS_FILE: Final = "members.txt"
-_CONFIG_HEADER: Final = "# kvorum.embed.join writes this file at every start. Do not edit it.\n"
 _REGENERATED_FILES: Final = (
-    _STATE_FILE,
+    STATE_FILE,
     _MEMBERS_FILE,
     JOIN_SOCKET_NAME,
     "kvorum.log",
     "kvorum.yaml",
     "kvorumctl.env",
     "tls",
+    "waiting",
 )
 """Files without data, which a process may write again just after its directory was deleted."""
 
@@ -95,18 +100,29 @@ class LocalNode:
         options = apps.options
         self.member_dir = member_dir = MemberDir(options.data_dir)
         _parse_address_list(options)
+        # Opening a directory would create it, which must not look like an empty archive.
+        if options.backup_to and not options.backup_to.startswith("file://"):
+            _check_archive(options.backup_to)
         self._lock_fd = _lock_directory(member_dir.path, apps)
+        self._members_file = os.path.join(member_dir.path, _MEMBERS_FILE)
+        self._recovery = RecoveryFiles(member_dir)
+        self._recovery.finish()
         self.state = self._load_or_create_state()
+        self._adopt_recovered_member()
         self.address = node_addresses.parse_address(options.address) if options.address else ""
         apps.listen(self._check_compatible_options)
-        password = derived_credentials.install_derived_credentials(
-            member_dir, options.secret, is_bound=bool(self.state.cluster)
-        )
+        self.credentials = list(map(DerivedCredentials, options.secrets))
+        """One for each accepted secret, starting with the current one."""
+        install_ca(member_dir, self.credentials, is_bound=bool(self.state.cluster))
         self.address = self._find_address()
+        apps.report("address", self.address)
+        if self.state.proposal is None:  # a proposal contains the names
+            name = f"{self.address}-{get_directory_id(self.state.name)}"
+            self.save_state(self.state._replace(name=name))
         self.access = AdminConnectionSettings(
             str(node_addresses.client_url_for(self.address)),
             ADMIN_USER,
-            password,
+            self.credentials[0].password,
             member_dir.ca_cert_file,
         )
         others = (member_dir.load_access() or self.access).members
@@ -114,18 +130,21 @@ class LocalNode:
             member_dir.access_file, self.access._replace(members=others).format_env_file()
         )
         self.view: tuple[str, ...] = ()
-        self.is_serving = self.is_ready = False
+        self.is_serving = self.is_ready = self.has_space = False
+        self.start_problem = ""
+        """Why this node's member cannot start."""
+        self.backup = BACKUP_UNKNOWN if options.restore_from else ""
+        self.login_error = ""
+        """Why the cluster has rejected the last request of `fetch_members`."""
+        self._is_password_stored = not options.fallback_secrets
         self._client: FixedEndpointClient | None = None
-        self._members_file = os.path.join(member_dir.path, _MEMBERS_FILE)
         self.member_addresses = (
             read_text_or_empty(self._members_file).split() if self.state.cluster else []
         )
         """The addresses of the members, when this node last saw them. They are saved because none
         of them may be in the list after a deployment."""
         self.exchanger = NodeStatusExchanger(member_dir, self.build_status)
-        threading.Thread(
-            target=self._watch_for_deletion, name="data-dir-monitor", daemon=True
-        ).start()
+        threading.Thread(target=self._watch_directory, name="data-dir-monitor", daemon=True).start()
 
     @property
     def options(self) -> JoinOptions:
@@ -144,8 +163,12 @@ class LocalNode:
             if options.address
             else address_list.find_own_address()
         )
-        if not secrets.compare_digest(options.secret, self.options.secret):
-            raise SetupError(f"another process is using {directory} with a different secret")
+        if not secrets.compare_digest(" ".join(options.secrets), " ".join(self.options.secrets)):
+            raise SetupError(
+                f"another process is using {directory} with a different secret or fallback_secrets"
+            )
+        if options.backup_to != self.options.backup_to:
+            raise SetupError(f"another process is using {directory} with a different backup_to")
         if address and self.address and address != self.address:
             raise SetupError(
                 f"another instance is using {directory} for {self.address}: each instance needs its"
@@ -154,7 +177,7 @@ class LocalNode:
 
     def _load_or_create_state(self) -> PersistentNodeState:
         member_dir, options = self.member_dir, self.options
-        state = _load_state(member_dir)
+        state = load_state(member_dir)
         was_member = state.stage is NodeLifecycleStage.MEMBER if state else bool(options.cluster)
         has_lost_data = was_member and not (state and self.has_wal())
         if has_lost_data and self.is_only_node():
@@ -168,10 +191,15 @@ class LocalNode:
                 self.quarantine_old_data()
             else:
                 _check_directory_empty(member_dir)
-            host = default_settings.choose_member_name("", socket.gethostname(), ())
-            state = PersistentNodeState(f"{host}-{secrets.token_hex(4)}")
-            _write_state(member_dir, state)
+            state = PersistentNodeState(secrets.token_hex(4))
+            write_state(member_dir, state)
         return state
+
+    def _adopt_recovered_member(self) -> None:
+        """Continue with the cluster that ``kvorumctl recover`` has created here, if it has."""
+        if is_successor(token := self._recovery.read_token(), self.state.cluster):
+            write_private_file(self._members_file, "")
+            self.save_state(PersistentNodeState(self.state.name, NodeLifecycleStage.MEMBER, token))
 
     def is_only_node(self) -> bool:
         """Whether the list has no other node that could have replaced this node's member."""
@@ -190,7 +218,7 @@ class LocalNode:
     def is_directory_deleted(self) -> bool:
         """Whether the directory that this process has locked, or the state in it, is gone."""
         try:
-            os.stat(os.path.join(self.member_dir.path, _STATE_FILE))
+            os.stat(os.path.join(self.member_dir.path, STATE_FILE))
             return not os.path.samestat(os.stat(self.member_dir.path), os.fstat(self._lock_fd))
         except OSError as error:
             return isinstance(error, FileNotFoundError)
@@ -200,13 +228,28 @@ class LocalNode:
             "failed", f"{self.member_dir.path} was deleted while this instance was running"
         )
 
-    def _watch_for_deletion(self) -> NoReturn:
-        """Exit if the directory is deleted, at any stage. The next process starts over."""
+    def restart(self, reason: str) -> NoReturn:
+        """Exit now, which a member's files survive. The application starts a new process."""
+        self.apps.report("restart", reason)
+        os._exit(0)
+
+    def _watch_directory(self) -> NoReturn:
+        """Exit if the directory is deleted or recovered, at any stage. The next process starts
+        over. Until then, tell ``doctor`` what this node waits for."""
+        saved = None
         while not self.is_directory_deleted():
+            with suppress(OSError, ValueError):
+                recovery = self._recovery
+                if recovery.is_running() or is_successor(recovery.read_token(), self.state.cluster):
+                    self.restart("this instance is being recovered")
+                # A member that serves does not poll the others.
+                if self.is_serving and (successor := self.exchanger.successor):
+                    self._follow_successor(successor)
+            reason = self.apps.wait_reason
+            if reason or reason != saved:
+                save_wait_reason(self.member_dir, saved := reason)
             time.sleep(POLL_SECONDS)
-        time.sleep(
-            2 * POLL_SECONDS
-        )  # a member notices it, too, and hands over its leadership first
+        time.sleep(2 * POLL_SECONDS)  # a member notices it, too, and hands over its leadership
         self.report_directory_deleted()
         os._exit(1)
 
@@ -227,12 +270,17 @@ class LocalNode:
             may_found=self.options.create and not self.options.cluster,
             serves=self.is_serving,
             leaves=self.apps.is_leaving,
+            backup=self.backup,
+            cannot_start=bool(self.start_problem),
+            has_data=self.state.stage is NodeLifecycleStage.STANDBY and self.has_wal(),
+            has_space=self.has_space,
+            member_addresses=tuple(self.member_addresses),
         )
 
     def save_state(self, state: PersistentNodeState) -> None:
         """Change the state. Others see it only after it is on disk."""
         if state != self.state:
-            _write_state(self.member_dir, state)
+            write_state(self.member_dir, state)
             self.state = state
 
     def enter_stage(self, stage: NodeLifecycleStage) -> None:
@@ -242,7 +290,32 @@ class LocalNode:
         """Resolve the list again, and exchange status messages with all known nodes."""
         self.view = self._address_list.resolve()
         proposed = dict(self.state.proposal.nodes) if self.state.proposal else {}
-        return self.exchanger.exchange_with_all({*self.view, *self.member_addresses, *proposed})
+        others = self.exchanger.exchange_with_all({*self.view, *self.member_addresses, *proposed})
+        if successor := self.find_successor(others):
+            self._follow_successor(successor)
+        return others
+
+    def find_successor(self, others: PeerStatuses) -> NodeStatusMessage | None:
+        """Return a node that knows of a recovery of this node's cluster."""
+        for status in others.values():
+            if not isinstance(status, str) and is_successor(
+                status.state.cluster, self.state.cluster
+            ):
+                return status
+        return None
+
+    def _follow_successor(self, successor: NodeStatusMessage) -> None:
+        """Stop the outdated member. Its data may have writes that the recovered cluster lacks, so
+        the node only joins that cluster once an operator has taken the data away."""
+        state, token = self.state, successor.state.cluster
+        if state.stage is not NodeLifecycleStage.STANDBY or self.has_wal():
+            stage, latest = NodeLifecycleStage.STANDBY, max(state.successor, token, key=len)
+            self.save_state(PersistentNodeState(state.name, stage, state.cluster, None, latest))
+        else:
+            self.save_state(PersistentNodeState(state.name, state.stage, token))
+            self.apps.report("cluster", token)
+        if state.stage is not NodeLifecycleStage.STANDBY:
+            self.restart(f"the cluster was recovered, according to {successor.address}")
 
     def check_split_brain_risk(self) -> None:
         """Raise `SetupError` if DNS shows enough empty nodes to create two clusters."""
@@ -276,18 +349,27 @@ class LocalNode:
             for status in {**others, self.address: self.build_status()}.values()
             if isinstance(status, NodeStatusMessage) and status.state.cluster == self.state.cluster
             if status.address in member_addresses
-            or status.state.stage is NodeLifecycleStage.STANDBY
+            or (status.state.stage is NodeLifecycleStage.STANDBY and status.has_space)
         ]
 
     def report_ready(self, size: int) -> None:
         """Let the applications continue, in a cluster of this size."""
         desired = self.options.members
+        self._store_password()
         self.apps.report_waiting("")
         if size < desired and not self.is_ready:
             text = f"members={desired}, but the cluster keeps {size} until enough instances run"
             self.apps.report("warning", text)
         self.is_ready = True
         self.apps.report("ready", True)
+
+    def _store_password(self) -> None:
+        """While the secret is changing, store its password in the cluster. Members check logins
+        against a file instead, but the stored one would apply to a copy of the data."""
+        if not self._is_password_stored and self._client is not None:
+            with suppress(Error):
+                self._client.auth.change_password(ADMIN_USER, self.access.password)
+                self._is_password_stored = True
 
     def get_client(self, targets: list[str]) -> FixedEndpointClient:
         """Return a client for these addresses, which is valid until the next call. It is reused if
@@ -300,11 +382,13 @@ class LocalNode:
 
     def fetch_members(self, targets: list[str]) -> list[Member]:
         """Fetch the current members from these nodes; empty if no majority confirms them."""
+        self.login_error = ""
         if not targets:
             return []
         try:
             members = self.get_client(targets).cluster.members()
-        except Error:
+        except Error as error:
+            self.login_error = error.message if isinstance(error, AccessDenied) else ""
             return []
         member_addresses = [
             node_addresses.address_from_peer_url(member.peer_urls[0]) for member in members
@@ -326,25 +410,41 @@ class LocalNode:
         self.member_dir.update_access(endpoints=own if own in voters else ",".join(voters))
         self.apps.report("access", [voters, access.user, access.password, access.cacert])
 
-    def write_member_config(self, cluster: dict[str, Any]) -> dict[str, Any]:
-        """Write the member's settings and certificate, and return the settings."""
-        member_dir, member_addresses = (
+    def write_member_config(self, cluster: dict[str, Any]) -> None:
+        """Write the member's settings, and the files that they refer to."""
+        member_dir, addresses = (
             self.member_dir,
             node_addresses.resolve_listen_addresses(self.address),
         )
-        disk = shutil.disk_usage(member_dir.path).total
-        settings = (
-            default_settings.build_member_settings(
-                member_dir, self.state.name, member_addresses, disk_bytes=disk
-            )
-            | cluster
-        )
+        settings = default_settings.build_member_settings(member_dir, self.state.name, addresses)
+        passwords = "".join(f"{credentials.password}\n" for credentials in self.credentials)
+        write_private_file(member_dir.password_file, passwords)
+        settings |= cluster | {"admin-password-file": member_dir.password_file}
+        if self.options.backup_to:
+            key = self.credentials[0].signing_key.encode().decode()
+            write_private_file(member_dir.signing_key_file, key)
+            settings["backup-to"] = self.options.backup_to
+            settings["backup-signing-key"] = member_dir.signing_key_file
+        header = default_settings.JOIN_HEADER
+        if self.has_wal() and has_old_config_file(member_dir):
+            settings |= find_generated_flags(member_dir)  # the member moves them to the cluster
+        else:
+            header += default_settings.SETTINGS_HINT
         write_private_file(
-            member_dir.config_file,
-            default_settings.render_config_file(settings, header=_CONFIG_HEADER),
+            member_dir.config_file, default_settings.render_config_file(settings, header=header)
         )
         write_member_certificate(member_dir, load_member_config(member_dir.config_file))
-        return settings
+
+
+def _check_archive(url: str) -> None:
+    """Raise `SetupError` for an invalid ``backup_to``. A standby would only notice much later."""
+    from kvorum.sidecar.backup.archive import Archive
+    from kvorum.sidecar.backup.errors import BackupError
+
+    try:
+        Archive(url)
+    except BackupError as error:
+        raise SetupError(f"backup_to: {error}") from None
 
 
 def _parse_address_list(options: JoinOptions) -> node_addresses.NodeAddressList:
@@ -375,29 +475,12 @@ def _lock_directory(directory: str, apps: AttachedAppProcesses) -> int:
         time.sleep(FAST_POLL_SECONDS / 4)
 
 
-def _load_state(member_dir: MemberDir) -> PersistentNodeState | None:
-    path = os.path.join(member_dir.path, _STATE_FILE)
-    if os.path.exists(path):
-        try:
-            return state_from_json(json.loads(read_text_or_empty(path)))
-        except (KeyError, TypeError, ValueError):
-            raise SetupError(
-                f"{path} is damaged: if a majority of the members is running, delete"
-                f" {member_dir.path}, and this instance joins again"
-            ) from None
-    return None
-
-
 def _check_directory_empty(member_dir: MemberDir) -> None:
     """Raise `SetupError` if a directory without a state has other files, such as a member's
     data."""
     names = {name.removesuffix(".part") for name in os.listdir(member_dir.path)}
     if unexpected := names - {"lost+found", *_REGENERATED_FILES}:
         raise SetupError(
-            f"{member_dir.path} contains {min(unexpected)}, but not {_STATE_FILE}: data_dir must be"
+            f"{member_dir.path} contains {min(unexpected)}, but not {STATE_FILE}: data_dir must be"
             " empty at the first start"
         )
-
-
-def _write_state(member_dir: MemberDir, state: PersistentNodeState) -> None:
-    write_private_file(os.path.join(member_dir.path, _STATE_FILE), json.dumps(state_to_json(state)))

@@ -14,6 +14,7 @@ from kvorum.autocluster.bootstrap_protocol import (
     NodeLifecycleStage,
     NodeStatusMessage,
     PeerStatuses,
+    get_directory_id,
 )
 from kvorum.autocluster.local_node import (
     FAST_POLL_SECONDS,
@@ -30,11 +31,11 @@ from kvorum.autocluster.membership_policy import (
     plan_membership_change,
 )
 from kvorum.autocluster.node_addresses import address_from_peer_url, peer_url_for
-from kvorum.autocluster.standby import describe_quorum_wait, describe_resize
-from kvorum.cli.up.member_replacement import is_transient_error
+from kvorum.autocluster.standby import describe_resize, explain_unavailable_cluster
 from kvorum.client.errors import Error
 from kvorum.client.results import Member
 from kvorum.common.log import get_logger
+from kvorum.provisioning.member_replacement import is_transient_error, send_step
 
 _MAX_OBSERVATION_GAP_SECONDS: Final = 5.0
 """After this long without reconciling as the leader, earlier observations no longer count: this
@@ -178,12 +179,13 @@ class MembershipController:
 
     def _find_own_member(self, members: list[Member]) -> Member | None:
         """Return this node's member. Until its first start is complete, it has no name."""
-        name, url = self._node.state.name, peer_url_for(self._node.address)
+        directory, url = get_directory_id(self._node.state.name), peer_url_for(self._node.address)
         return next(
             (
                 member
                 for member in members
-                if member.name == name or (not member.name and url in member.peer_urls)
+                if get_directory_id(member.name) == directory
+                or (not member.name and url in member.peer_urls)
             ),
             None,
         )
@@ -192,24 +194,26 @@ class MembershipController:
         """Find out why the member does not serve. It cannot learn of its removal by itself if all
         the members that it knows have been replaced, too."""
         node = self._node
-        serving = node.filter_serving_peers(node.poll_peers())
+        others = node.poll_peers()
+        serving = node.filter_serving_peers(others)
         if len(node.member_addresses) == 1 and node.member_addresses[0] not in serving:
             # Nobody can remove the only member, so it is still starting. If another node serves
             # this cluster, `_exit_if_split_brain` must decide, or the newer data could be dropped.
-            node.apps.report_waiting(describe_quorum_wait(node))
+            node.apps.report_waiting(explain_unavailable_cluster(node, others))
             return
-        members = node.fetch_members(serving)
+        members = node.fetch_members(serving) if serving else []
         own = self._find_own_member(members)
         node.apps.report_waiting(
-            "this instance's member is catching up" if members else describe_quorum_wait(node)
+            "this instance's member is catching up"
+            if members
+            else explain_unavailable_cluster(node, others)
         )
         if own is not None:
             self._update_peer_url(node.get_client(serving), own)
         elif members:
             lg.warn("this member was removed from its cluster while it was away")
             node.enter_stage(NodeLifecycleStage.STANDBY)
-            node.apps.report("restart", REMOVED_MESSAGE)
-            os._exit(0)
+            node.restart(REMOVED_MESSAGE)
 
     def _update_peer_url(self, client: FixedEndpointClient, own: Member) -> None:
         """Update the member's peer URL if this node has a new address."""
@@ -242,15 +246,11 @@ class MembershipController:
         return healths
 
     def _apply_change(self, client: FixedEndpointClient, change: MembershipChange) -> None:
-        cluster = client.cluster
-        if change.action == "add":
-            cluster.add_member(peer_url_for(change.address), learner=True)
-        elif change.action == "promote":
-            cluster.promote_member(change.id)
-        elif change.action == "remove":
-            cluster.remove_member(change.id)
+        if change.action == "transfer leadership to":
+            client.cluster.move_leader(change.id)
         else:
-            cluster.move_leader(change.id)
+            is_new = change.action == "add"
+            send_step(client, change.action, peer_url_for(change.address) if is_new else change.id)
         text = f"{change.action} {change.address}: {change.reason}"
         lg.info("changed the cluster's members", change=text)
         self._node.apps.report("changed", text)
@@ -268,6 +268,6 @@ def _assess_member_health(member: Member, others: PeerStatuses, cluster: str) ->
     is_unstarted_learner = member.learner and not member.name
     if other.state.stage is NodeLifecycleStage.STANDBY and not is_unstarted_learner:
         return health._replace(has_lost_data=True)
-    is_same = member.name in ("", other.state.name)
+    is_same = get_directory_id(member.name) in ("", get_directory_id(other.state.name))
     is_healthy = is_same and (other.serves or member.learner)
     return health._replace(downtime=0.0 if is_healthy else 1.0, is_leaving=is_same and other.leaves)

@@ -10,6 +10,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final, Literal, NamedTuple
 
+from kvorum.provisioning.member_replacement import plan_step
+
 LEARNER_TIMEOUT_SECONDS: Final = 10.0
 """How long a learner's node may be unresponsive. A learner blocks all other replacements."""
 URGENT_TIMEOUT_SECONDS: Final = 3.0
@@ -47,6 +49,21 @@ class MembershipChange(NamedTuple):
     reason: str
 
 
+def _plan_replacement(
+    reason: str,
+    old: MemberHealth | None = None,
+    new: MemberHealth | str | None = None,
+    *,
+    is_old_running: bool = False,
+) -> MembershipChange:
+    """Return the next step for replacing ``old`` with ``new``."""
+    step = plan_step(old, new, is_old_running=is_old_running)
+    assert step is not None
+    if isinstance(step.subject, str):
+        return MembershipChange(step.action, step.subject, 0, reason)
+    return MembershipChange(step.action, step.subject.address, step.subject.id, reason)
+
+
 def compute_target_size(members: Sequence[MemberHealth], nodes: Sequence[NodeJoinOptions]) -> int:
     """Return how many members the cluster should have now. During a deployment, nodes request
     different sizes. The largest only applies once enough nodes are running for it, because an even
@@ -77,14 +94,12 @@ def plan_membership_change(
     including the leader's. ``replace_after`` is in seconds."""
     for member in members:
         if member.has_lost_data:
-            return MembershipChange("remove", member.address, member.id, "its data is lost")
+            return _plan_replacement("its data is lost", member)
     for member in members:
         if member.learner and (member.is_leaving or member.downtime >= LEARNER_TIMEOUT_SECONDS):
-            return MembershipChange(
-                "remove", member.address, member.id, "it stopped while it was joining"
-            )
+            return _plan_replacement("it stopped while it was joining", member)
         if member.learner:
-            return MembershipChange("promote", member.address, member.id, "it has copied all data")
+            return _plan_replacement("it has copied all data", new=member)
     target = compute_target_size(members, nodes)
     standbys = sorted(
         {node.address for node in nodes if not node.is_leaving}
@@ -111,18 +126,17 @@ def plan_membership_change(
         return _plan_member_removal(members, members, unlisted, leader)
     if not standbys:
         return None  # without a replacement, a member that may return is better than none
-    # A voter that is down goes first, because the majority is counted from all voters.
     longest_down = max(members, key=lambda member: member.downtime)
     is_overdue = longest_down.downtime >= (
         min(replace_after, URGENT_TIMEOUT_SECONDS) if is_leaving else replace_after
     )
     # Replace the last removed member first. Otherwise, one standby could cost several members.
     if is_overdue and len(members) >= target:
-        return MembershipChange(
-            "remove", longest_down.address, longest_down.id, REASON_DOWN_TOO_LONG
-        )
+        return _plan_replacement(REASON_DOWN_TOO_LONG, longest_down, standbys[0])
     if sum(not member.is_leaving for member in members) < target:
-        return MembershipChange("add", standbys[0], 0, "the cluster needs another member")
+        leaving = next((member for member in members if member.is_leaving), None)
+        reason = "the cluster needs another member"
+        return _plan_replacement(reason, leaving, standbys[0], is_old_running=True)
     return None
 
 
@@ -146,11 +160,7 @@ def _plan_member_removal(
     )
     if member.downtime:
         is_down = member.downtime >= URGENT_TIMEOUT_SECONDS
-        return (
-            MembershipChange("remove", member.address, member.id, REASON_DOWN_TOO_LONG)
-            if is_down
-            else None
-        )
+        return _plan_replacement(REASON_DOWN_TOO_LONG, member) if is_down else None
     reason = "its program exits" if member.is_leaving else "members= is lower than before"
     transferees = [
         other
@@ -162,4 +172,4 @@ def _plan_member_removal(
         return MembershipChange(
             "transfer leadership to", transferee.address, transferee.id, "this member must go"
         )
-    return MembershipChange("remove", member.address, member.id, reason)
+    return _plan_replacement(reason, member, is_old_running=True)

@@ -12,11 +12,11 @@ from ipaddress import ip_address
 from itertools import combinations
 from typing import Final
 
-from kvorum.cli.up.change_address import is_local_address
-from kvorum.cli.up.default_settings import MemberAddresses
-from kvorum.cli.up.errors import SetupError
 from kvorum.client.settings import parse_endpoint
 from kvorum.net.urls import URL
+from kvorum.provisioning.change_address import is_local_address
+from kvorum.provisioning.default_settings import MemberAddresses
+from kvorum.provisioning.errors import SetupError
 
 PORTS_PER_NODE: Final = 3
 """How many consecutive ports a node uses."""

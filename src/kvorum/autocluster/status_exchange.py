@@ -14,14 +14,13 @@ from collections.abc import Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from functools import partial
-from typing import Any, Final, cast
+from typing import Final, cast
 
 from kvorum.autocluster.bootstrap_protocol import (
-    BootstrapProposal,
     NodeLifecycleStage,
     NodeStatusMessage,
     PeerStatuses,
-    PersistentNodeState,
+    is_successor,
 )
 from kvorum.autocluster.node_addresses import (
     MAX_NODES,
@@ -29,15 +28,18 @@ from kvorum.autocluster.node_addresses import (
     client_url_for,
     resolve_listen_addresses,
 )
-from kvorum.cli.up.ca import issue_member_certificate
-from kvorum.cli.up.errors import SetupError
-from kvorum.cli.up.member_certificate import load_ca
-from kvorum.cli.up.member_dir import MemberDir, write_private_file
+from kvorum.autocluster.node_state import state_from_json, state_to_json
 from kvorum.net.acceptor_interface import LISTEN_BACKLOG, has_enough_free_fds
 from kvorum.net.tls.acceptor import TlsAcceptor
 from kvorum.net.tls.config import TlsConfig, TlsConfigError
 from kvorum.net.tls_credentials import TlsCredentials
+from kvorum.provisioning.ca import issue_member_certificate
+from kvorum.provisioning.errors import SetupError
+from kvorum.provisioning.member_certificate import load_ca
+from kvorum.provisioning.member_dir import MemberDir, write_private_file
 
+OTHER_SECRET: Final = "has a different secret, or a wrong clock"
+"""How the reason for a missing status begins if one side has rejected the other's certificate."""
 _STEP_TIMEOUT_SECONDS: Final = 1.0
 """How long each step of an exchange may take."""
 _MAX_STATUS_BYTES: Final = 1 << 16
@@ -68,6 +70,8 @@ class NodeStatusExchanger:
         self._server_credentials = TlsCredentials(self._tls_policy, server_side=True)
         self._standbys: dict[str, tuple[float, NodeStatusMessage]] = {}
         """When each standby of this cluster last called, and its status."""
+        self.successor: NodeStatusMessage | None = None
+        """A caller that knows of a recovery of this node's cluster."""
         self._pool = ThreadPoolExecutor(MAX_NODES, "status-exchange")
         serving = self._serve(_open_status_listener(get_status().address))
         threading.Thread(
@@ -76,8 +80,10 @@ class NodeStatusExchanger:
 
     def exchange_with_all(self, addresses: Iterable[str]) -> PeerStatuses:
         """Exchange status messages with these nodes concurrently."""
-        others = sorted(set(addresses) - {self._get_status().address})
-        return dict(zip(others, self._pool.map(self._exchange_with, others), strict=True))
+        own = self._get_status()
+        others = sorted(set(addresses) - {own.address})
+        exchange = partial(exchange_status, self._client_credentials, own=own)
+        return dict(zip(others, self._pool.map(exchange, others), strict=True))
 
     def get_live_standbys(self) -> dict[str, NodeStatusMessage]:
         """Return the status of each standby that has called recently, by address."""
@@ -87,27 +93,6 @@ class NodeStatusExchanger:
                 key: entry for key, entry in self._standbys.items() if entry[0] > since
             }
             return {address: status for address, (_, status) in self._standbys.items()}
-
-    def _exchange_with(self, address: str) -> NodeStatusMessage | str:
-        url = client_url_for(address)
-        try:
-            with (
-                socket.create_connection(
-                    (url.host, url.port + PORTS_PER_NODE - 1), _STEP_TIMEOUT_SECONDS
-                ) as sock,
-                self._client_credentials.context.wrap_socket(
-                    sock, server_hostname=_SERVER_NAME
-                ) as tls_socket,
-                tls_socket.makefile("rb") as file,
-            ):
-                tls_socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-                tls_socket.sendall(self._encode_status())
-                other = _parse_status(file.readline(_MAX_STATUS_BYTES))
-        except ssl.SSLCertVerificationError as error:
-            return f"has a different secret, or a wrong clock ({error.verify_message})"
-        except (OSError, ValueError):
-            return f"is not responding on port {url.port + PORTS_PER_NODE - 1}"
-        return other if other.address == address else f"calls itself {other.address}"
 
     async def _serve(self, listener: socket.socket) -> None:
         """Serve status requests. A connection is cheap until it has presented a certificate."""
@@ -125,8 +110,11 @@ class NodeStatusExchanger:
                 self._renew_certificate()
 
     def _handle_status(self, line: bytes) -> bytes:
-        self._record_standby(_parse_status(line))
-        return self._encode_status()
+        caller, own = _parse_status(line), self._get_status()
+        self._record_standby(caller)
+        if is_successor(caller.state.cluster, own.state.cluster):
+            self.successor = caller
+        return _encode_status(own)
 
     def _record_standby(self, caller: NodeStatusMessage) -> None:
         self.get_live_standbys()  # forget those that have stopped
@@ -140,10 +128,6 @@ class NodeStatusExchanger:
             ):
                 self._standbys[caller.address] = time.monotonic(), caller
 
-    def _encode_status(self) -> bytes:
-        status = self._get_status()
-        return f"{json.dumps(status._asdict() | {'state': state_to_json(status.state)})}\n".encode()
-
     def _issue_certificate(self) -> None:
         ca, name = load_ca(self._member_dir), self._get_status().state.name
         write_private_file(
@@ -156,6 +140,31 @@ class NodeStatusExchanger:
             self._issue_certificate()
         self._client_credentials.reload_if_changed()
         self._server_credentials.reload_if_changed()
+
+
+def exchange_status(
+    credentials: TlsCredentials, address: str, own: NodeStatusMessage
+) -> NodeStatusMessage | str:
+    """Return a node's status, or why there is none."""
+    url = client_url_for(address)
+    port = url.port + PORTS_PER_NODE - 1
+    try:
+        with (
+            socket.create_connection((url.host, port), _STEP_TIMEOUT_SECONDS) as sock,
+            credentials.context.wrap_socket(sock, server_hostname=_SERVER_NAME) as tls_socket,
+            tls_socket.makefile("rb") as file,
+        ):
+            tls_socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            with suppress(OSError):  # the other side's alert says more
+                tls_socket.sendall(_encode_status(own))
+            other = _parse_status(file.readline(_MAX_STATUS_BYTES))
+    except ssl.SSLCertVerificationError as error:
+        return f"{OTHER_SECRET} ({error.verify_message})"
+    except (OSError, ValueError) as error:
+        if "_ALERT_" in str(error):
+            return f"{OTHER_SECRET} (it rejects this instance's certificate)"
+        return f"is not responding on port {port}"
+    return other if other.address == address else f"calls itself {other.address}"
 
 
 class _StatusServerProtocol(asyncio.Protocol):
@@ -193,6 +202,10 @@ def _open_status_listener(address: str) -> socket.socket:
         ) from None
 
 
+def _encode_status(status: NodeStatusMessage) -> bytes:
+    return f"{json.dumps(status._asdict() | {'state': state_to_json(status.state)})}\n".encode()
+
+
 def _parse_status(line: bytes) -> NodeStatusMessage:
     """Parse a status message. Fields of later releases are ignored. Raises ValueError."""
     data = json.loads(line)
@@ -200,26 +213,10 @@ def _parse_status(line: bytes) -> NodeStatusMessage:
         status = NodeStatusMessage(
             **{name: data[name] for name in NodeStatusMessage._fields if name in data}
         )
-        return status._replace(state=state_from_json(data["state"]), view=tuple(status.view))
+        return status._replace(
+            state=state_from_json(data["state"]),
+            view=tuple(status.view),
+            member_addresses=tuple(status.member_addresses),
+        )
     except (KeyError, TypeError) as error:
         raise ValueError(f"invalid status message: {error}") from None
-
-
-def state_to_json(state: PersistentNodeState) -> dict[str, Any]:
-    """The keys are stored on disk and sent to other nodes, so they must not change."""
-    proposal = None
-    if state.proposal is not None:
-        token, nodes, members = state.proposal
-        proposal = {"token": token, "copies": nodes, "members": members}
-    return {"name": state.name, "stage": state.stage, "cluster": state.cluster, "charter": proposal}
-
-
-def state_from_json(data: Any) -> PersistentNodeState:
-    """Raises KeyError, TypeError or ValueError if the value is invalid."""
-    proposal = data["charter"]
-    if proposal is not None:
-        nodes = tuple((address, name) for address, name in proposal["copies"])
-        proposal = BootstrapProposal(proposal["token"], nodes, proposal["members"])
-    return PersistentNodeState(
-        data["name"], NodeLifecycleStage(data["stage"]), data["cluster"], proposal
-    )

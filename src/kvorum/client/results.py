@@ -145,3 +145,6 @@ class MemberStatus:
     """The size of the member's database on disk, in bytes."""
     alarms: list[str]
     """Active alarms, such as NOSPACE and CORRUPT, and other problems that the member reports."""
+    quota: int = 0
+    """The size at which the member refuses writes, in bytes. It is 0 with etcd 3.5, which does not
+    report it, and negative if there is no limit."""

@@ -7,7 +7,7 @@ and receives the response, so the two clients differ only in how they send and w
 from __future__ import annotations
 
 import sys
-from collections.abc import Generator
+from collections.abc import Callable, Generator
 from contextvars import ContextVar
 from time import monotonic
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias, TypeVar
@@ -128,6 +128,8 @@ class SharedConnectionState:
         """Why there is no token, if a later login may succeed."""
         self.fatal_reason = ""
         """Why all calls fail from now on; empty unless the cluster is known to be gone for good."""
+        self.get_wait_reason: Callable[[], str] | None = None
+        """While this is set, the servers are unknown, so calls wait for `connect`."""
         self._members_discovered = False
         self._leaderless_metadata: Metadata = (("token", settings.token),) if settings.token else ()
         """The metadata for requests that a member can handle without a leader."""
@@ -226,12 +228,15 @@ class SharedConnectionState:
         half_close: bool = False,
         deadline: float | None = None,
     ) -> Plan[Any]:
-        endpoint = at or self.endpoint
         retries: RetryState | None = None
         started_at = monotonic()
         if deadline is not None:
             timeout = min(timeout, max(deadline - started_at, CONNECT_TIMEOUT_SECONDS))
         remaining = timeout
+        if self.get_wait_reason is not None:
+            yield from self._wait_until_connected(started_at + timeout)
+            remaining = max(timeout - (monotonic() - started_at), _MIN_ATTEMPT_SECONDS)
+        endpoint = at or self.endpoint
         while True:
             if self.fatal_reason:
                 raise InvalidRequest(self.fatal_reason)
@@ -272,6 +277,13 @@ class SharedConnectionState:
             yield from self._discover_endpoints(endpoint, remaining)
         return response
 
+    def _wait_until_connected(self, deadline: float) -> Plan[None]:
+        while (get_reason := self.get_wait_reason) is not None and not self.fatal_reason:
+            reason = get_reason()
+            if (remaining := deadline - monotonic()) <= 0:
+                raise Unavailable(reason, "UNAVAILABLE")
+            yield SleepStep(min(remaining, _MIN_ATTEMPT_SECONDS))
+
     def fetch_compact_revision(self, timeout: float) -> Plan[int]:
         """Return the revision after which the history is complete. Only watches receive it: a watch
         from the beginning gets it in its second response."""
@@ -307,7 +319,7 @@ class SharedConnectionState:
                 raise to_client_error(error) from None
         else:
             token = pb.AuthenticateResponse.FromString(raw).token
-        self._leaderless_metadata = (("token", token),) if token else ()
+        self._leaderless_metadata = (("token", token), *self.settings.metadata) if token else ()
         self._require_leader_metadata = (("hasleader", "true"), *self._leaderless_metadata)
         # Last, because other threads then stop logging in and use the token.
         self.login_failure = None
@@ -318,6 +330,13 @@ class SharedConnectionState:
         self._needs_token = bool(self.settings.user) and not self.settings.token
 
     # --- servers --------------------------------------------------------------------------------
+
+    def connect(self, settings: ClientSettings) -> None:
+        """Use these servers and credentials, and let calls stop waiting for them."""
+        self.settings = settings
+        self.set_endpoints(list(settings.urls))
+        self.invalidate_token()
+        self.get_wait_reason = None
 
     def set_endpoints(self, urls: list[URL]) -> None:
         """Use these servers of the same cluster from now on, starting with the first."""

@@ -58,6 +58,8 @@ class ClientSettings(NamedTuple):
     prefix: str = ""
     """The prefix of all keys."""
     max_response_bytes: int = MAX_RESPONSE_BYTES
+    metadata: tuple[tuple[str, str], ...] = ()
+    """Additional gRPC metadata for the calls of a client that has logged in."""
 
     def __repr__(self) -> str:
         """Describe the settings without the password."""

@@ -6,6 +6,13 @@ from typing import Final
 
 KEY_PREFIX: Final = "kvorum/"
 """The prefix of all such keys."""
+ADMIN_USER: Final = "kvorum"
+"""The user that the members' machines share. It has the role ``root``, so that the password of the
+user ``root`` can be changed without updating the machines."""
+INSTANCE_METADATA: Final = "kvorum-instance"
+"""The gRPC metadata in which a client of ``embed.join`` sends its instance's address."""
+SETTING_ROLE_PREFIX: Final = "kvorum-config:"
+"""The prefix of the roles that store the cluster's settings."""
 JOIN_USER_PREFIX: Final = "kvorum-join-"
 """The prefix of the user and the role that each join token has."""
 AUTOPILOT_PAUSED_ROLE: Final = "kvorum-autopilot-paused"
@@ -15,3 +22,9 @@ AUTOPILOT_PAUSED_ROLE: Final = "kvorum-autopilot-paused"
 def is_reserved_key(key: bytes, range_end: bytes = b"") -> bool:
     """Whether this is a single reserved key, and not a range or an application's key."""
     return not range_end and key.startswith(KEY_PREFIX.encode())
+
+
+def describe_author(user: str, address: str) -> str:
+    """Return how to name the author of a change. Only the address tells apart those who share
+    `ADMIN_USER`."""
+    return f"{user} at {address}" if user == ADMIN_USER and address else user

@@ -125,7 +125,8 @@ class ClusteringSettings:
         "How much history (old versions of keys) to keep, such as 30m. Reads and watches cannot "
         "go back further. 0 disables automatic compaction, so the database grows with every write "
         "unless something else compacts it. A number without a unit means hours in periodic mode, "
-        "and revisions in revision mode (see auto-compaction-mode).",
+        "and revisions in revision mode (see auto-compaction-mode). Overrides `kvorumctl config "
+        "set`.",
         zero_is_default=True,
     )
     auto_compaction_mode: str = setting(

@@ -87,7 +87,7 @@ class DiskAndCertStatus:
 
 def _is_auto_renewed_cert(path: str, data_dir: str) -> bool:
     """Whether this is the certificate that a member of ``kvorum up`` or ``embed.join`` issues for
-    itself. The paths are those of `kvorum.cli.up.member_dir.MemberDir`."""
+    itself. The paths are those of `kvorum.provisioning.member_dir.MemberDir`."""
     tls_dir = os.path.join(os.path.dirname(os.path.abspath(data_dir)), "tls")
     is_member_cert = os.path.abspath(path) == os.path.join(tls_dir, "member.pem")
     return is_member_cert and os.path.exists(os.path.join(tls_dir, "authority.key"))

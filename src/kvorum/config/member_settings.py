@@ -101,7 +101,7 @@ class MemberSettings:
         "Database size, in bytes, at which the cluster raises a NOSPACE alarm and refuses writes; "
         "0 means 2 GiB, and a negative number disables the quota. Reads and deletions still work "
         "during the alarm. Old versions of keys count toward the size, so also set "
-        "auto-compaction-retention or --autopilot.",
+        "auto-compaction-retention or --autopilot. Overrides `kvorumctl config set`.",
         zero_is_default=True,
     )
     backend_bbolt_freelist_type: str = setting(

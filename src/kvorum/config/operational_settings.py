@@ -90,7 +90,7 @@ class LoggingSettings:
     log_level: str = setting(
         "info",
         "Minimum level of log lines: debug, info, warn, error, panic or fatal. debug also "
-        "enables the pprof and trace pages.",
+        "enables the pprof and trace pages. Overrides `kvorumctl config set`.",
         kind=LogLevelType("debug", "info", "warn", "error", "dpanic", "panic", "fatal"),
     )
     log_format: str = setting("json", "Format of the log: json or console.")

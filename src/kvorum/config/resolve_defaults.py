@@ -68,7 +68,7 @@ def resolve_config(
     checked = ServerConfig(**values)
     notices += [DeferredLogEntry("warn", msg, fields) for msg, fields in validate_config(checked)]
     _fill_dependent_defaults(values, notices)
-    config = ServerConfig(**values)
+    config = ServerConfig(**values, explicit=explicit)
     assert config.data_dir, "all files would be written to the working directory"
     # A leader's heartbeats must reach a follower several times within an election timeout.
     assert config.election_ticks >= 5, (config.election_timeout, config.heartbeat_interval)

@@ -139,6 +139,12 @@ class AuthSettings:
         "to check a password, and to guess one.",
         kind=UINT,
     )
+    admin_password_file: str = setting(
+        "",
+        "File with the passwords that this member accepts for the user kvorum, one per line, "
+        "instead of the stored one. The member then refuses to delete that user or to take away "
+        "its rights. embed.join sets this. Kvorum only.",
+    )
     auth_token_ttl: int = setting(
         300, "How long a simple token stays valid after its last use, in seconds.", kind=UINT
     )

@@ -53,6 +53,8 @@ class ServerConfig(
     """
 
     config_file: str = setting("", "File with the settings.", in_file=False)
+    explicit: frozenset[str] = frozenset()
+    """The names of the settings that the operator has given. They win over those of the cluster."""
 
     def __init__(self, **values: Any) -> None:
         """Set these values. All others keep their defaults, which are attributes of the class.

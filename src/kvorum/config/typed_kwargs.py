@@ -116,6 +116,7 @@ class Settings(TypedDict, total=False):
     # Auth
     auth_token: str
     bcrypt_cost: int
+    admin_password_file: Path
     auth_token_ttl: int
 
     # Profiling and Monitoring

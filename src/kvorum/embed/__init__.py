@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from kvorum.config import make_config as config
     from kvorum.embed.background_member import BackgroundMember, run, start
     from kvorum.embed.cluster import Cluster
-    from kvorum.embed.cluster_join import join, join_async
+    from kvorum.embed.cluster_join import AsyncInstanceClient, InstanceClient, join, join_async
     from kvorum.embed.logging_bridge import log_to
     from kvorum.embed.member import Member
 else:
@@ -40,8 +40,10 @@ else:
     # server, which takes three times as long to import as the client, and a member does not need
     # `join`.
     _LAZY_EXPORTS = {
+        "AsyncInstanceClient": "embed.cluster_join",
         "BackgroundMember": "embed.background_member",
         "Cluster": "embed.cluster",
+        "InstanceClient": "embed.cluster_join",
         "Member": "embed.member",
         "ServerConfig": "config",
         "config": "config",
@@ -69,8 +71,10 @@ else:
 
 
 __all__ = [
+    "AsyncInstanceClient",
     "BackgroundMember",
     "Cluster",
+    "InstanceClient",
     "Member",
     "ServerConfig",
     "config",

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import socket
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from typing import Final, NamedTuple
 
@@ -14,6 +14,8 @@ JOIN_SOCKET_NAME: Final = "join.sock"
 STARTING_MESSAGE: Final = "the member's process is starting"
 STOP_TIMEOUT_SECONDS: Final = 8.0
 """How long a member may take to stop before its process is ended anyway."""
+RETRY_SECONDS: Final = 10.0
+"""The interval between the starts of a process that keeps failing."""
 
 
 class JoinOptions(NamedTuple):
@@ -34,9 +36,23 @@ class JoinOptions(NamedTuple):
     """The token of the cluster that an earlier process of this application belonged to. Unlike the
     data directory, it cannot be deleted, so the application never continues with a different
     cluster."""
-
     started: float = 0.0
     """When the application called ``join``, in seconds since 1970."""
+    fallback_secrets: Sequence[str] = ()
+    backup_to: str = ""
+    restore_from: str = ""
+    settings: dict[str, str] = {}  # noqa: RUF012 - a default, which is never changed
+    """The initial values of a new cluster's settings, by name."""
+
+    @property
+    def secrets(self) -> list[str]:
+        """All accepted secrets, starting with the current one."""
+        return list(dict.fromkeys([self.secret, *self.fallback_secrets]))
+
+    def accepts_cluster(self, token: str) -> bool:
+        """Whether the application may use this cluster. A recovery appends to the token, and other
+        nodes may not have heard of it yet."""
+        return token.startswith(self.cluster) or self.cluster.startswith(token)
 
     def __repr__(self) -> str:
         """Omit the secret, because this text may end up in a log."""

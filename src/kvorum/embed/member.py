@@ -41,6 +41,7 @@ from kvorum.member.server.errors import LOG_LOSS_ERRORS, UnusableDatabaseError
 from kvorum.member.server.maintenance.defragment import defragment
 from kvorum.member.server.repair.health import is_corruption_error
 from kvorum.member.server.server import Server
+from kvorum.member.server.sidecar.author_saver import AuthorSaver
 from kvorum.member.wal.errors import WALError
 from kvorum.member.wal.segment_names import wal_exists
 from kvorum.net.dialer import Dialer
@@ -332,6 +333,7 @@ class Member:
             boot_state,
             make_transport=peer_network.create_transport,
             http=http,
+            authors=AuthorSaver(self.config.member_dir),
         )
         await self._server.check_log_with_peers()
         if self.runs_sidecar_inline:

@@ -284,6 +284,7 @@ class MemberReport(_message.Message):
     COMPACTED_FIELD_NUMBER: _builtins.int
     INTEGRITY_FIELD_NUMBER: _builtins.int
     AUTOPILOT_FIELD_NUMBER: _builtins.int
+    OVERRIDES_FIELD_NUMBER: _builtins.int
     id: _builtins.int
     name: _builtins.str
     state: Global___MemberReport.State.ValueType
@@ -379,6 +380,10 @@ class MemberReport(_message.Message):
     def autopilot(self) -> Global___AutopilotReport:
         """absent without --autopilot"""
 
+    @_builtins.property
+    def overrides(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """the cluster's settings for which it has its own flag"""
+
     def __init__(
         self,
         *,
@@ -428,10 +433,11 @@ class MemberReport(_message.Message):
         compacted: _builtins.int = ...,
         integrity: Global___Integrity | None = ...,
         autopilot: Global___AutopilotReport | None = ...,
+        overrides: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_backup", b"_backup", "_behind", b"_behind", "_call_p99", b"_call_p99", "_calls", b"_calls", "_clock_offset", b"_clock_offset", "_confirmed", b"_confirmed", "_cpu", b"_cpu", "_db_size", b"_db_size", "_db_size_in_use", b"_db_size_in_use", "_disk_free", b"_disk_free", "_disk_size", b"_disk_size", "_last_heard", b"_last_heard", "_last_words", b"_last_words", "_memory", b"_memory", "_quota", b"_quota", "_started", b"_started", "_sync_p50", b"_sync_p50", "_sync_p99", b"_sync_p99", "autopilot", b"autopilot", "backup", b"backup", "behind", b"behind", "call_p99", b"call_p99", "calls", b"calls", "clock_offset", b"clock_offset", "confirmed", b"confirmed", "cpu", b"cpu", "db_size", b"db_size", "db_size_in_use", b"db_size_in_use", "disk_free", b"disk_free", "disk_size", b"disk_size", "integrity", b"integrity", "last_heard", b"last_heard", "last_words", b"last_words", "launch", b"launch", "memory", b"memory", "quota", b"quota", "started", b"started", "sync_p50", b"sync_p50", "sync_p99", b"sync_p99"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_backup", b"_backup", "_behind", b"_behind", "_call_p99", b"_call_p99", "_calls", b"_calls", "_clock_offset", b"_clock_offset", "_confirmed", b"_confirmed", "_cpu", b"_cpu", "_db_size", b"_db_size", "_db_size_in_use", b"_db_size_in_use", "_disk_free", b"_disk_free", "_disk_size", b"_disk_size", "_last_heard", b"_last_heard", "_last_words", b"_last_words", "_memory", b"_memory", "_quota", b"_quota", "_started", b"_started", "_sync_p50", b"_sync_p50", "_sync_p99", b"_sync_p99", "alarms", b"alarms", "applied", b"applied", "autopilot", b"autopilot", "backup", b"backup", "behind", b"behind", "call_p99", b"call_p99", "calls", b"calls", "certificates", b"certificates", "certificates_unknown", b"certificates_unknown", "client_urls", b"client_urls", "clock_offset", b"clock_offset", "cluster_alarms", b"cluster_alarms", "committed", b"committed", "compacted", b"compacted", "confirmed", b"confirmed", "cpu", b"cpu", "db_size", b"db_size", "db_size_in_use", b"db_size_in_use", "disk_free", b"disk_free", "disk_size", b"disk_size", "heard_words", b"heard_words", "id", b"id", "integrity", b"integrity", "last_heard", b"last_heard", "last_words", b"last_words", "launch", b"launch", "leader", b"leader", "learner", b"learner", "links", b"links", "log_index", b"log_index", "log_term", b"log_term", "memory", b"memory", "name", b"name", "peer_urls", b"peer_urls", "quota", b"quota", "release", b"release", "repaired", b"repaired", "secondhand", b"secondhand", "silence", b"silence", "started", b"started", "state", b"state", "sync_history", b"sync_history", "sync_p50", b"sync_p50", "sync_p99", b"sync_p99", "term", b"term", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_backup", b"_backup", "_behind", b"_behind", "_call_p99", b"_call_p99", "_calls", b"_calls", "_clock_offset", b"_clock_offset", "_confirmed", b"_confirmed", "_cpu", b"_cpu", "_db_size", b"_db_size", "_db_size_in_use", b"_db_size_in_use", "_disk_free", b"_disk_free", "_disk_size", b"_disk_size", "_last_heard", b"_last_heard", "_last_words", b"_last_words", "_memory", b"_memory", "_quota", b"_quota", "_started", b"_started", "_sync_p50", b"_sync_p50", "_sync_p99", b"_sync_p99", "alarms", b"alarms", "applied", b"applied", "autopilot", b"autopilot", "backup", b"backup", "behind", b"behind", "call_p99", b"call_p99", "calls", b"calls", "certificates", b"certificates", "certificates_unknown", b"certificates_unknown", "client_urls", b"client_urls", "clock_offset", b"clock_offset", "cluster_alarms", b"cluster_alarms", "committed", b"committed", "compacted", b"compacted", "confirmed", b"confirmed", "cpu", b"cpu", "db_size", b"db_size", "db_size_in_use", b"db_size_in_use", "disk_free", b"disk_free", "disk_size", b"disk_size", "heard_words", b"heard_words", "id", b"id", "integrity", b"integrity", "last_heard", b"last_heard", "last_words", b"last_words", "launch", b"launch", "leader", b"leader", "learner", b"learner", "links", b"links", "log_index", b"log_index", "log_term", b"log_term", "memory", b"memory", "name", b"name", "overrides", b"overrides", "peer_urls", b"peer_urls", "quota", b"quota", "release", b"release", "repaired", b"repaired", "secondhand", b"secondhand", "silence", b"silence", "started", b"started", "state", b"state", "sync_history", b"sync_history", "sync_p50", b"sync_p50", "sync_p99", b"sync_p99", "term", b"term", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__backup: _TypeAlias = _typing.Literal["backup"]  # noqa: Y015
     _WhichOneofArgType__backup: _TypeAlias = _typing.Literal["_backup", b"_backup"]  # noqa: Y015
@@ -1729,6 +1735,8 @@ class SpaceResponse(_message.Message):
     RETENTIONS_FIELD_NUMBER: _builtins.int
     SINCE_FIELD_NUMBER: _builtins.int
     ESTIMATED_FIELD_NUMBER: _builtins.int
+    LARGEST_FIELD_NUMBER: _builtins.int
+    USERS_FIELD_NUMBER: _builtins.int
     live: _builtins.int
     """bytes of the newest version of each key"""
     history: _builtins.int
@@ -1753,6 +1761,12 @@ class SpaceResponse(_message.Message):
     def prefixes(self) -> _containers.RepeatedCompositeFieldContainer[Global___PrefixSize]: ...
     @_builtins.property
     def retentions(self) -> _containers.RepeatedCompositeFieldContainer[Global___Retention]: ...
+    @_builtins.property
+    def largest(self) -> _containers.RepeatedCompositeFieldContainer[Global___PrefixSize]:
+        """What has filled the database, the largest first. Only once it is nearly full."""
+
+    @_builtins.property
+    def users(self) -> _containers.RepeatedCompositeFieldContainer[Global___UserSize]: ...
     def __init__(
         self,
         *,
@@ -1768,10 +1782,12 @@ class SpaceResponse(_message.Message):
         retentions: _abc.Iterable[Global___Retention] | None = ...,
         since: _builtins.int | None = ...,
         estimated: _builtins.bool = ...,
+        largest: _abc.Iterable[Global___PrefixSize] | None = ...,
+        users: _abc.Iterable[Global___UserSize] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_counted", b"_counted", "_full_in", b"_full_in", "_growth", b"_growth", "_since", b"_since", "counted", b"counted", "full_in", b"full_in", "growth", b"growth", "header", b"header", "since", b"since"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_counted", b"_counted", "_full_in", b"_full_in", "_growth", b"_growth", "_since", b"_since", "counted", b"counted", "estimated", b"estimated", "free", b"free", "full_in", b"full_in", "growth", b"growth", "header", b"header", "history", b"history", "live", b"live", "prefixes", b"prefixes", "quota", b"quota", "retentions", b"retentions", "since", b"since"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_counted", b"_counted", "_full_in", b"_full_in", "_growth", b"_growth", "_since", b"_since", "counted", b"counted", "estimated", b"estimated", "free", b"free", "full_in", b"full_in", "growth", b"growth", "header", b"header", "history", b"history", "largest", b"largest", "live", b"live", "prefixes", b"prefixes", "quota", b"quota", "retentions", b"retentions", "since", b"since", "users", b"users"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__counted: _TypeAlias = _typing.Literal["counted"]  # noqa: Y015
     _WhichOneofArgType__counted: _TypeAlias = _typing.Literal["_counted", b"_counted"]  # noqa: Y015
@@ -1791,6 +1807,29 @@ class SpaceResponse(_message.Message):
     def WhichOneof(self, oneof_group: _WhichOneofArgType__since) -> _WhichOneofReturnType__since | None: ...
 
 Global___SpaceResponse: _TypeAlias = SpaceResponse  # noqa: Y015
+
+@_typing.final
+class UserSize(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    USER_FIELD_NUMBER: _builtins.int
+    SIZE_FIELD_NUMBER: _builtins.int
+    user: _builtins.str
+    size: _builtins.int
+    """estimated bytes of the versions that this user has written"""
+    def __init__(
+        self,
+        *,
+        user: _builtins.str = ...,
+        size: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["size", b"size", "user", b"user"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___UserSize: _TypeAlias = UserSize  # noqa: Y015
 
 @_typing.final
 class PrefixSize(_message.Message):

@@ -56,7 +56,7 @@ def _preload_and_warm_up(directory: str) -> None:
     with pause_gc_then_freeze():
         preload_btrees()
         from kvorum import embed
-        from kvorum.cli.server import process_setup
+        from kvorum.daemon import process_setup
         from kvorum.testing import forked_member_main  # noqa: F401 - for the forks
     process_setup.prepare_process()
     warmup_dir = Path(directory, "trial")

@@ -4,17 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import json
-import os
 import random
-import socket
 import subprocess
 import sys
 import threading
 import time
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import Final
 
 import grpc
 import pytest
@@ -29,58 +25,18 @@ from tests.e2e.backup.history_oracle import (
     find_certainly_existing,
     find_possibly_existing,
 )
-from tests.harness.build_cache import ensure_virtualenv
-from tests.harness.flaky_proxy import FlakyProxy
-from tests.harness.free_ports import free_port
 from tests.harness.member_process import FAST_ELECTION_FLAGS, MemberFactory
 from tests.harness.member_process import MemberProcess as Server
 from tests.harness.polling import wait_for
-from tests.harness.prerequisites import require_prerequisite
-from tests.harness.random_seeds import get_session_seed
+from tests.harness.s3_server import (
+    ProxiedS3Bucket,
+    run_in_background,
+)
 from tests.harness.server_binaries import EtcdBinaries
-from tests.harness.user_project import ROOT
 from tests.integration.sidecar.backup.archive_fixture import ArchiveFixture
 
 SAMPLED_REVISION_COUNT: Final = 20
-S3_ACCESS_KEY, S3_SECRET_KEY = "somebody", "a-secret-of-this-test"
 KVORUMCTL, KVORUMUTL = (Path(sys.executable).parent / name for name in ("kvorumctl", "kvorumutl"))
-
-
-def is_port_listening(port: int) -> bool:
-    with socket.socket() as probe:
-        return probe.connect_ex(("127.0.0.1", port)) == 0
-
-
-class ProxiedS3Bucket(NamedTuple):
-    """A bucket on a local S3 server, reached through a fault-injecting proxy."""
-
-    proxy: FlakyProxy
-    url: str
-
-
-@pytest.fixture
-def s3_bucket(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[ProxiedS3Bucket]:
-    bin_dir, reason = ensure_virtualenv(ROOT / "tests/interop/requirements/s3.txt")
-    require_prerequisite(bin_dir is not None, reason)
-    assert bin_dir is not None
-    port = free_port()
-    (tmp_path / "store" / "bucket").mkdir(parents=True)
-    command = [bin_dir / "nanio", "serve", "--data-dir", tmp_path / "store", "--port", str(port)]
-    credentials = {"NANIO_ACCESS_KEY": S3_ACCESS_KEY, "NANIO_SECRET_KEY": S3_SECRET_KEY}
-    with (
-        FlakyProxy(port, get_session_seed()) as proxy,
-        run_in_background((*command, "--host=127.0.0.1"), **credentials),
-    ):
-        for name, value in {
-            "AWS_ACCESS_KEY_ID": S3_ACCESS_KEY,
-            "AWS_SECRET_ACCESS_KEY": S3_SECRET_KEY,
-            "AWS_ENDPOINT_URL": f"http://127.0.0.1:{proxy.port}",
-            "AWS_ALLOW_HTTP": "true",
-            "AWS_REGION": "us-east-1",
-        }.items():
-            monkeypatch.setenv(name, value)
-        wait_for(lambda: is_port_listening(port), "the S3 server")
-        yield ProxiedS3Bucket(proxy, "s3://bucket/prod")
 
 
 def fetch_backup_reports(cluster: Cluster) -> list[insightpb.BackupReport]:
@@ -226,16 +182,6 @@ def restore_and_start_etcd(etcd: Server, url: str, *flags: str) -> None:
     )
     subprocess.run(command, check=True)
     etcd.start()
-
-
-@contextmanager
-def run_in_background(command: Sequence[str | Path], **environ: str) -> Iterator[None]:
-    """Run a command in the background, and terminate it when the block exits."""
-    with subprocess.Popen(command, env=os.environ | environ) as process:
-        try:
-            yield
-        finally:
-            process.terminate()
 
 
 def test_etcd_is_backed_up_and_restored(

@@ -13,12 +13,12 @@ from typing import Final, NamedTuple
 from unittest.mock import patch
 from urllib.request import ProxyHandler, Request, build_opener
 
-from kvorum.cli.up import ca
-from kvorum.cli.up.member_certificate import load_ca
-from kvorum.cli.up.member_dir import MemberDir, write_private_file
 from kvorum.client import rpc_methods
 from kvorum.client.errors import Error
 from kvorum.pb import etcdserverpb as pb
+from kvorum.provisioning import ca
+from kvorum.provisioning.member_certificate import load_ca
+from kvorum.provisioning.member_dir import MemberDir, write_private_file
 from tests.e2e.doctor.availability_oracle import PeriodicClientThread
 from tests.e2e.doctor.clusters import (
     MEMBER_DIR,

@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 
 from kvorum.cli.server import systemd_install
-from kvorum.cli.up import backup_setup
-from kvorum.cli.up.errors import SetupError
-from kvorum.cli.up.member_dir import (
+from kvorum.provisioning import backup_setup
+from kvorum.provisioning.errors import SetupError
+from kvorum.provisioning.member_dir import (
     MemberDir,
     read_env_file_or_empty,
     read_text_or_empty,

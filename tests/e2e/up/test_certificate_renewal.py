@@ -9,16 +9,16 @@ from datetime import UTC, datetime, timedelta
 import pytest
 from cryptography import x509
 
-from kvorum.cli.up.background_tasks import run_maintenance
-from kvorum.cli.up.ca import (
+from kvorum.provisioning.ca import (
     MEMBER_CERT_VALIDITY,
     CertificateAuthority,
     create_ca,
     get_renewal_time,
     issue_member_certificate,
 )
-from kvorum.cli.up.member_certificate import load_member_config
-from kvorum.cli.up.member_dir import read_text_or_empty, write_private_file
+from kvorum.provisioning.maintenance import run_maintenance
+from kvorum.provisioning.member_certificate import load_member_config
+from kvorum.provisioning.member_dir import read_text_or_empty, write_private_file
 from tests.harness.polling import wait_for
 from tests.harness.simulated_hosts import SimulatedHostFactory
 
@@ -54,7 +54,7 @@ def test_start_with_config_file_renews_expired_certificate(
     first.up()
     first.stop()
     member_dir = first.member_dir
-    monkeypatch.setattr("kvorum.cli.up.ca.MEMBER_CERT_VALIDITY", timedelta(seconds=0))
+    monkeypatch.setattr("kvorum.provisioning.ca.MEMBER_CERT_VALIDITY", timedelta(seconds=0))
     ca = CertificateAuthority(
         read_text_or_empty(member_dir.ca_cert_file), read_text_or_empty(member_dir.ca_key_file)
     )

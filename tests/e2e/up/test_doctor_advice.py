@@ -15,11 +15,11 @@ from typing import Any
 
 import pytest
 
-from kvorum.cli.up import change_address, default_settings
-from kvorum.cli.up.member_dir import MemberDir, read_text_or_empty, write_private_file
 from kvorum.client import Error
 from kvorum.client.rpc_methods import ALARM
 from kvorum.pb import etcdserverpb as pb
+from kvorum.provisioning import change_address, default_settings
+from kvorum.provisioning.member_dir import MemberDir, read_text_or_empty, write_private_file
 from tests.harness.forkserver import run_cli_tool
 from tests.harness.free_ports import find_free_port_pair
 from tests.harness.polling import wait_for
@@ -170,7 +170,7 @@ def test_member_follows_changed_default_route_address(
     member_dir, port = MemberDir(str(tmp_path)), find_free_port_pair()
     addresses = default_settings.choose_addresses(f"127.0.0.1:{port}", "192.0.2.7", "", tls=False)
     settings = default_settings.build_member_settings(
-        member_dir, "n1", addresses, disk_bytes=1 << 30
+        member_dir, "n1", addresses
     ) | default_settings.build_new_cluster_settings("n1", addresses, "t")
     write_private_file(
         member_dir.config_file, default_settings.render_config_file(settings) + "# my comment\n"

@@ -16,7 +16,7 @@ import ssl
 import string
 import subprocess
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import ExitStack, suppress
 from importlib.util import find_spec
 from pathlib import Path
@@ -26,14 +26,16 @@ import pytest
 
 from kvorum import InvalidRequest, Unavailable, embed
 from kvorum.autocluster.node_addresses import NodeAddressList, address_from_peer_url, parse_address
-from kvorum.cli.up.errors import SetupError
-from kvorum.cli.up.member_certificate import load_member_config
 from kvorum.config.disk_and_cert_status import DiskAndCertStatus
+from kvorum.provisioning.errors import SetupError
+from kvorum.provisioning.member_certificate import load_member_config
 from kvorum.recipes import Counter
 from tests.e2e.up.writer_processes import (
     CLUSTER_SECRET,
     TIMEOUT_SECONDS,
     WriterAppProcess,
+    WriterFactory,
+    allocate_addresses,
     count_violations,
     find_child_pids,
     is_running,
@@ -50,8 +52,6 @@ from tests.harness.prerequisites import require_prerequisite, skip_unless
 from tests.harness.random_seeds import get_session_seed
 from tests.harness.wal_corruption import WalSegmentEditor, flip_bit_in_middle_entry
 
-WriterFactory = Callable[..., WriterAppProcess]
-
 
 @pytest.fixture
 def long_tests_enabled(pytestconfig: pytest.Config) -> None:
@@ -64,26 +64,6 @@ def network(long_tests_enabled: None) -> Iterator[NamespaceNetwork]:
     net = NamespaceNetwork(5)
     yield net
     net.close()
-
-
-@pytest.fixture
-def writer_factory(tmp_path: Path) -> Iterator[WriterFactory]:
-    writers: list[WriterAppProcess] = []
-
-    def make_writer(
-        library: str = "kvorum", namespace: str = "", **settings: Any
-    ) -> WriterAppProcess:
-        writers.append(
-            WriterAppProcess(tmp_path / str(len(writers)), library, namespace, **settings)
-        )
-        return writers[-1]
-
-    yield make_writer
-    kill_all(writers)
-
-
-def allocate_addresses(count: int) -> list[str]:
-    return sorted(f"127.0.0.1:{find_free_port_range(3)}" for _ in range(count))
 
 
 def get_voter_addresses(writer: WriterAppProcess) -> set[str]:
@@ -139,7 +119,7 @@ def test_only_member_keeps_its_files_while_wal_is_missing(writer_factory: Writer
     wal_dir.rename(moved_dir)
     member.start()
     wait_for(
-        lambda: "must be running, with its data" in member.output,
+        lambda: "log is missing: if you put it back" in member.output,
         "the error",
         timeout=TIMEOUT_SECONDS,
     )

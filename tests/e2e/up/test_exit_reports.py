@@ -12,9 +12,9 @@ from pathlib import Path
 
 import pytest
 
-from kvorum.cli.up.member_dir import MemberDir, read_text_or_empty
 from kvorum.client.errors import Error
 from kvorum.member.ipc.exit_report import read_exit_report_file
+from kvorum.provisioning.member_dir import MemberDir, read_text_or_empty
 from tests.harness.member_process import wait_for_exit_code
 from tests.harness.polling import wait_for
 from tests.harness.simulated_hosts import TIMEOUT_SECONDS, SimulatedHost, SimulatedHostFactory

@@ -22,7 +22,7 @@ from uuid import uuid4
 
 import pytest
 
-from kvorum.cli.up.member_dir import MemberDir
+from kvorum.provisioning.member_dir import MemberDir
 from tests.e2e.up.writer_processes import CLUSTER_SECRET, find_child_pids, is_running, send_signal
 from tests.harness.free_ports import find_free_port_range, free_port
 from tests.harness.polling import wait_for

@@ -14,15 +14,15 @@ from typing import Any
 import pytest
 
 from kvorum.cli.up.bootstrap import discard_incomplete_bootstrap
-from kvorum.cli.up.join_approval import issue_join_token
 from kvorum.cli.up.main import build_parser, prepare_member_dir
-from kvorum.cli.up.member_dir import (
+from kvorum.client.blocking.transport import Transport
+from kvorum.provisioning.join_approval import issue_join_token
+from kvorum.provisioning.member_dir import (
     AdminConnectionSettings,
     MemberDir,
     read_text_or_empty,
     write_private_file,
 )
-from kvorum.client.blocking.transport import Transport
 from tests.harness.simulated_hosts import BASE_ENV, SimulatedHostFactory
 
 
@@ -91,7 +91,7 @@ def test_interrupted_join_can_be_rerun(machines: SimulatedHostFactory) -> None:
     assert joiner.run_ctl("put", "a", "b") == "OK\n"
 
 
-@pytest.mark.parametrize("step", ["_create_users_and_enable_auth", "durable_rename"])
+@pytest.mark.parametrize("step", ["secure_new_cluster", "durable_rename"])
 def test_interrupted_bootstrap_can_be_rerun(machines: SimulatedHostFactory, step: str) -> None:
     """Files left by a process that exits midway do not block the next attempt."""
     first = machines("n1")

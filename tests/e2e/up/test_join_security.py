@@ -17,10 +17,10 @@ from typing import Any, cast
 
 import pytest
 
-from kvorum.cli.up import join_approval
-from kvorum.cli.up.background_tasks import watch_join_requests
-from kvorum.cli.up.ca import CertificateAuthority, compute_ca_hash, create_ca
-from kvorum.cli.up.join_approval import (
+from kvorum.client import AccessDenied, Client, Entry, Unavailable, WatchEvent
+from kvorum.provisioning import join_approval
+from kvorum.provisioning.ca import CertificateAuthority, compute_ca_hash, create_ca
+from kvorum.provisioning.join_approval import (
     JOIN_KEY_PREFIX,
     ClusterSecrets,
     handle_join_request,
@@ -29,20 +29,20 @@ from kvorum.cli.up.join_approval import (
     request_cluster_secrets,
     revoke_join_token,
 )
-from kvorum.cli.up.join_crypto import (
+from kvorum.provisioning.join_crypto import (
     decrypt_join_response,
     encrypt_join_response,
     generate_private_key,
     make_join_request,
 )
-from kvorum.cli.up.join_token import JoinToken, generate_join_token, parse_join_token
-from kvorum.cli.up.member_dir import MemberDir, write_private_file
-from kvorum.cli.up.member_replacement import (
+from kvorum.provisioning.join_token import JoinToken, generate_join_token, parse_join_token
+from kvorum.provisioning.maintenance import watch_join_requests
+from kvorum.provisioning.member_dir import MemberDir, write_private_file
+from kvorum.provisioning.member_replacement import (
+    finish_replacement,
     get_replacement_id,
     record_pending_replacement,
-    remove_replaced_members,
 )
-from kvorum.client import AccessDenied, Client, Entry, Unavailable, WatchEvent
 from tests.harness.polling import wait_for
 from tests.harness.simulated_hosts import SimulatedHostFactory
 from tests.harness.user_project import ROOT
@@ -309,7 +309,8 @@ def test_writing_keys_cannot_trigger_member_removal(cluster: JoinSecurityCluster
         with pytest.raises(AccessDenied):
             record_pending_replacement(app, ids["n1"], ids["n2"])
         assert get_replacement_id(root, ids["n1"]) == 0
-        remove_replaced_members(root, ids["n2"], print)
+        second = next(member for member in root.cluster.members() if member.name == "n2")
+        finish_replacement(root, second, Client, print)
         assert len(root.cluster.members()) == 2
 
 

@@ -5,10 +5,10 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from kvorum.cli.up.ca import CertificateAuthority, issue_member_certificate
-from kvorum.cli.up.join_token import parse_join_token
-from kvorum.cli.up.member_dir import read_text_or_empty
-from kvorum.cli.up.member_replacement import promote_learner
+from kvorum.provisioning.ca import CertificateAuthority, issue_member_certificate
+from kvorum.provisioning.join_token import parse_join_token
+from kvorum.provisioning.member_dir import read_text_or_empty
+from kvorum.provisioning.member_replacement import promote_learner
 from tests.harness.member_process import MemberFactory
 from tests.harness.simulated_hosts import SimulatedHostFactory
 

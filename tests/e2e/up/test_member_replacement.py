@@ -12,8 +12,8 @@ import pytest
 
 from kvorum.cli.ctl.member_token_replace import choose_replacement
 from kvorum.cli.framework.errors import CommandError
-from kvorum.cli.up.member_replacement import record_pending_replacement
 from kvorum.client import Client, Member
+from kvorum.provisioning.member_replacement import record_pending_replacement
 from tests.harness.member_process import MemberFactory
 from tests.harness.simulated_hosts import BASE_ENV, SimulatedHost, SimulatedHostFactory
 

@@ -12,6 +12,7 @@ from typing import Final
 
 import kvorum
 import kvorum.cli.up
+import kvorum.provisioning
 from tests.harness.doc_sections import read_command_blocks, read_first_column
 from tests.harness.member_process import KVORUM_BINARY
 from tests.harness.simulated_hosts import SimulatedHostFactory
@@ -29,7 +30,8 @@ def read_sources(directory: Path) -> str:
 
 
 def test_troubleshooting_messages_exist_in_source() -> None:
-    sources = read_sources(Path(kvorum.cli.up.__file__).parent)
+    packages = kvorum.cli.up, kvorum.provisioning
+    sources = "".join(read_sources(Path(package.__path__[0])) for package in packages)
     documented = read_first_column(TROUBLESHOOTING_PAGE, "`kvorum up` fails")
     assert len(documented) > 10
     assert [text for text in documented if text not in sources] == []
@@ -50,6 +52,7 @@ def test_documented_commands_succeed(machines: SimulatedHostFactory) -> None:
     first.up()
     blocks = [
         *read_command_blocks("operations/setup.md", "A cluster in a minute"),
+        *read_command_blocks("operations/setup.md", "Change the cluster's settings"),
         *read_command_blocks("operations/members.md", "With `kvorum up`"),
         *read_command_blocks(TROUBLESHOOTING_PAGE, "The root password is lost"),
     ]

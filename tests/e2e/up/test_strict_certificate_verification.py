@@ -5,14 +5,14 @@ from __future__ import annotations
 import ssl
 from pathlib import Path
 
-from kvorum.cli.up.ca import (
-    create_ca,
-    issue_member_certificate,
-)
-from kvorum.cli.up.member_dir import read_text_or_empty
 from kvorum.net.tls.self_signed import (
     ensure_self_signed_certificate,
 )
+from kvorum.provisioning.ca import (
+    create_ca,
+    issue_member_certificate,
+)
+from kvorum.provisioning.member_dir import read_text_or_empty
 from tests.harness.tls_handshake import do_tls_handshake
 
 

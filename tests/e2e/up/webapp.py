@@ -13,7 +13,7 @@ from collections.abc import AsyncIterator
 from contextlib import ExitStack, asynccontextmanager
 from typing import Any
 
-from kvorum import OutcomeUnknown, Unavailable, embed
+from kvorum import OutcomeUnknown, QuotaExceeded, Unavailable, embed
 
 JOIN_SETTINGS = json.loads(os.environ["JOIN"])
 
@@ -49,10 +49,19 @@ def create_asgi_app() -> Any:
             yield {"db": db}
 
     async def handle_put(request: Any) -> Response:
+        value = os.urandom(int(request.query_params.get("size", 0)))
         try:
-            await request.state.db.put(request.url.path, "")
-        except (OutcomeUnknown, Unavailable):
+            revision = await request.state.db.put(request.url.path, value)
+        except (OutcomeUnknown, QuotaExceeded, Unavailable):
             return Response(status_code=503)
-        return Response(str(os.getpid()))
+        return Response(str(os.getpid()), headers={"revision": str(revision)})
 
-    return Starlette(routes=[Route("/{key:path}", handle_put)], lifespan=lifespan)
+    async def handle_readiness(request: Any) -> Response:
+        return Response(request.state.db.reason, 200 if request.state.db.ready else 503)
+
+    routes = [
+        Route("/about", Response("needs no store")),
+        Route("/readyz", handle_readiness),
+        Route("/{key:path}", handle_put),
+    ]
+    return Starlette(routes=routes, lifespan=lifespan)

@@ -11,20 +11,25 @@ import subprocess
 import sys
 import time
 from collections import defaultdict
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
-from kvorum.cli.up.member_dir import MemberDir
 from kvorum.common.current_process import read_proc_stat
+from kvorum.provisioning.member_dir import MemberDir
+from tests.harness.free_ports import find_free_port_range
 from tests.harness.network_namespaces import make_netns_command
 from tests.harness.polling import wait_for
 from tests.harness.simulated_hosts import BASE_ENV
 
 CLUSTER_SECRET = "not random, but long enough"
 TIMEOUT_SECONDS = 90.0
+
+
+def allocate_addresses(count: int) -> list[str]:
+    return sorted(f"127.0.0.1:{find_free_port_range(3)}" for _ in range(count))
 
 
 def is_running(pid: int) -> bool:
@@ -43,6 +48,7 @@ class WriterAppProcess:
         directory.mkdir()
         self.address: str = settings["address"]
         self.settings = settings | {"data_dir": str(directory / "data")}
+        self.secret = CLUSTER_SECRET
         self.member_dir = MemberDir(self.settings["data_dir"])
         self.process: subprocess.Popen[bytes] | None = None
         self._library, self._namespace = library, namespace
@@ -80,7 +86,7 @@ class WriterAppProcess:
             )
         assert self.process.stdin is not None
         with self.process.stdin as stdin:
-            stdin.write(CLUSTER_SECRET.encode())
+            stdin.write(self.secret.encode())
 
     def wait_for_line(self, word: str) -> list[str]:
         """Wait for a line that starts with `word`, and return its remaining words."""
@@ -103,6 +109,9 @@ class WriterAppProcess:
         self._read_offset = len(self.output)
         self.wait_for_line("ack")
 
+    def wait_for_text(self, text: str) -> None:
+        wait_for(lambda: text in self.output, repr(text), timeout=TIMEOUT_SECONDS, interval=0.1)
+
     def fetch_keys(self) -> set[str]:
         self.wait_for_write()
         os.kill(self.pids[0], signal.SIGUSR1)
@@ -122,6 +131,9 @@ class WriterAppProcess:
     def delete_data(self) -> None:
         self._old_logs = self.log
         shutil.rmtree(self.member_dir.path)
+
+
+WriterFactory = Callable[..., WriterAppProcess]
 
 
 def send_signal(pids: Iterable[int], signum: int) -> None:

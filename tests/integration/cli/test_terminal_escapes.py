@@ -79,7 +79,7 @@ def test_doctor_and_backup_reports_are_escaped(
     monkeypatch.setattr(backup_commands, "Connection", lambda call: None)
 
     class FakeInvocation(dict[str, str]):
-        args = ()
+        args = explicit_flags = ()
 
     for run_command in (command.run_doctor, backup_commands.run_backup_list):
         run_command(FakeInvocation({"write-out": "simple"}))  # type: ignore[arg-type]

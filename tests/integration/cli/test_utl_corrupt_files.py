@@ -128,8 +128,9 @@ def test_failed_restore_leaves_no_files(kvorumutl: KvorumutlRunner) -> None:
 def test_killed_restore_can_be_retried(kvorumutl: KvorumutlRunner) -> None:
     script = (
         "import os, signal\n"
-        "from kvorum.cli.utl import main, restore_snapshot\n"
-        "restore_snapshot.write_initial_wal = lambda *args: os.kill(os.getpid(), signal.SIGKILL)\n"
+        "from kvorum.cli.utl import main\n"
+        "from kvorum.provisioning import restore\n"
+        "restore.write_initial_wal = lambda *args: os.kill(os.getpid(), signal.SIGKILL)\n"
         "main.runner.main(main.ROOT_COMMAND)\n"
     )
     command = [sys.executable, "-c", script, *RESTORE_ARGS]

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import os
 import signal
+from unittest.mock import Mock
 
 import pytest
 
-from kvorum.embed import cluster_join
+from kvorum.embed import join_supervisor
 from kvorum.embed.join_ipc import JoinOptions, get_pid_namespace
 
 
@@ -19,9 +20,9 @@ def test_process_is_killed_only_in_same_pid_namespace(
     reports. In this container, that PID could belong to an unrelated process."""
     signals: list[tuple[int, int]] = []
     monkeypatch.setattr(os, "kill", lambda pid, number: signals.append((pid, number)))
-    monkeypatch.setattr(cluster_join, "STOP_TIMEOUT_SECONDS", 0)
-    supervisor = cluster_join._MemberSupervisor(
-        JoinOptions._make([None] * len(JoinOptions._fields))
+    monkeypatch.setattr(join_supervisor, "STOP_TIMEOUT_SECONDS", 0)
+    supervisor = join_supervisor.MemberSupervisor(
+        JoinOptions._make([None] * len(JoinOptions._fields)), Mock(), waits=True
     )
     supervisor._handle_report("process", [7, get_pid_namespace() if is_visible else "pid:[1]"])
     supervisor._handle_report("stopping", None)

@@ -8,10 +8,12 @@ from itertools import count
 import pytest
 
 from kvorum.autocluster.bootstrap_protocol import (
+    BACKUP_UNKNOWN,
     NodeLifecycleStage,
     NodeStatusMessage,
     PersistentNodeState,
     advance_bootstrap,
+    make_successor_token,
 )
 from kvorum.autocluster.membership_policy import (
     MemberHealth,
@@ -19,7 +21,7 @@ from kvorum.autocluster.membership_policy import (
     plan_membership_change,
 )
 from kvorum.autocluster.node_addresses import NodeAddressList
-from kvorum.cli.up.errors import SetupError
+from kvorum.provisioning.errors import SetupError
 
 
 class BootstrapSimulation:
@@ -141,6 +143,49 @@ def test_empty_node_refuses_to_choose_between_two_clusters() -> None:
         advance_bootstrap(
             NodeStatusMessage("a", PersistentNodeState("a"), tuple("abc"), 3), others, "new"
         )
+
+
+def test_empty_node_joins_recovered_cluster() -> None:
+    tokens = {"b": "first", "c": make_successor_token("first", "second")}
+    others = {
+        address: NodeStatusMessage(
+            address, PersistentNodeState(address, NodeLifecycleStage.MEMBER, token)
+        )
+        for address, token in tokens.items()
+    }
+    own = NodeStatusMessage("a", PersistentNodeState("a"), tuple("abc"), 3)
+    assert advance_bootstrap(own, others, "new")[0].cluster == tokens["c"]
+
+
+@pytest.mark.parametrize("backup", ["", "older", BACKUP_UNKNOWN])
+@pytest.mark.parametrize("outlier", "abc")
+def test_nodes_must_agree_on_backup(outlier: str, backup: str) -> None:
+    simulation = BootstrapSimulation(0, "abc")
+    nodes = simulation.nodes
+    for address in nodes:
+        nodes[address] = nodes[address]._replace(backup=backup if address == outlier else "newest")
+    simulation.converge()
+    assert not simulation.created_clusters
+    nodes[outlier] = nodes[outlier]._replace(backup="newest")
+    simulation.converge()
+    assert {node.state.proposal and node.state.proposal.backup for node in nodes.values()} == {
+        "newest"
+    }
+
+
+def test_proposal_for_outdated_backup_is_aborted() -> None:
+    simulation = BootstrapSimulation(0, "abc")
+    nodes = simulation.nodes
+    while any(node.state.proposal is None for node in nodes.values()):
+        for address in "abc":
+            if nodes[address].state.proposal is None:
+                simulation.step(address, loss_rate=0)
+    for address in nodes:
+        nodes[address] = nodes[address]._replace(backup="newer")
+    simulation.converge()
+    assert {node.state.proposal and node.state.proposal.backup for node in nodes.values()} == {
+        "newer"
+    }
 
 
 A, B, C, D = (MemberHealth(number, address) for number, address in enumerate("abcd"))

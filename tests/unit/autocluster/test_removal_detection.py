@@ -7,6 +7,7 @@ from unittest.mock import Mock
 import pytest
 
 from kvorum.autocluster import membership_controller
+from kvorum.client.results import Member
 
 
 @pytest.mark.parametrize(
@@ -17,10 +18,11 @@ def test_only_member_is_not_considered_removed_while_starting(
     members: list[str], is_removed: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The instance that does not list this member may be the one with outdated data."""
+    other = Member(1, "c:1-other", [], [], False)
     node = Mock(address="a:1", member_addresses=members)
+    node.state.name = "a:1-directory"
     node.filter_serving_peers.return_value = ["c:1"]
-    node.fetch_members.side_effect = lambda targets: [] if targets == ["a:1"] else [Mock()]
-    monkeypatch.setattr(membership_controller, "os", Mock())
-    monkeypatch.setattr(membership_controller, "describe_quorum_wait", Mock())
+    node.fetch_members.side_effect = lambda targets: [] if targets == ["a:1"] else [other]
+    monkeypatch.setattr(membership_controller, "explain_unavailable_cluster", Mock())
     membership_controller.MembershipController(node)._reconcile()
     assert node.enter_stage.called is is_removed

@@ -330,6 +330,27 @@ _CLUSTER_COMMANDS: Final = (
         ),
     ),
     Command(
+        "config",
+        "Show or change the cluster's quota, history and log level, without a restart",
+        commands=(
+            Command(
+                "get [name]",
+                "Show all settings, or one value",
+                ".ctl.config_commands:run_config_get",
+            ),
+            Command(
+                "reset <name>",
+                "Return a setting to its default",
+                ".ctl.config_commands:run_config_reset",
+            ),
+            Command(
+                "set <name> <value>",
+                "Change quota-backend-bytes, auto-compaction-retention or log-level",
+                ".ctl.config_commands:run_config_set",
+            ),
+        ),
+    ),
+    Command(
         "defrag",
         "Release unused space in the members' databases",
         ".ctl.endpoint_commands:run_defrag",
@@ -436,6 +457,12 @@ _CLUSTER_COMMANDS: Final = (
         "move-leader <member id>",
         "Transfer leadership to another member",
         ".ctl.alarm_downgrade_leader_commands:run_move_leader",
+    ),
+    Command(
+        "recover",
+        "Create a new cluster from the member on this machine, after the majority was lost",
+        ".ctl.recover:run_recover",
+        Flag("yes", BOOL, "confirm that the missing members are stopped for good, without asking"),
     ),
     Command(
         "snapshot",

@@ -23,6 +23,7 @@ from kvorum.client.errors import Compacted, InvalidRequest
 from kvorum.client.operations.kv import TOO_MANY_OPS_MESSAGE
 from kvorum.client.rpc_methods import RANGE, TXN
 from kvorum.common.key_ranges import get_prefix_range_end
+from kvorum.common.reserved_names import describe_author
 from kvorum.common.stdio import escape_for_terminal
 from kvorum.pb import etcdserverpb as pb
 from kvorum.pb import insightpb, mvccpb
@@ -106,7 +107,9 @@ def _find_start_revision(connection: Connection, seconds: float, newest: int) ->
     """Return the newest revision at the given number of seconds ago."""
     revision = fetch_revision_at_time(connection, time.time() - seconds)
     if revision is None:
-        sys.stderr.write("Changes from before the members started are shown without a time\n")
+        sys.stderr.write(
+            "No member knows the revision at that time, so older changes may be shown\n"
+        )
         return max(0, newest - FALLBACK_REVISION_COUNT)
     return revision
 
@@ -162,14 +165,17 @@ def _fetch_revision_authors(
 def format_history(
     events: Sequence[KeyHistoryEvent], writers: dict[int, insightpb.Writer]
 ) -> Iterator[str]:
-    """Yield one line for each group of changes that a user made in the same second."""
+    """Yield one line for each group of changes that a user made in the same second. If the time or
+    the user is unknown, each revision has its own line."""
 
-    def get_group_key(event: KeyHistoryEvent) -> tuple[str, str, bool]:
+    def get_group_key(event: KeyHistoryEvent) -> tuple[str, str, bool, int]:
         writer = writers.get(event.revision, insightpb.Writer())
         time_text = _format_utc(writer.time / 1000) if writer.HasField("time") else ""
-        return time_text, writer.user, event.is_deleted
+        is_known = time_text and writer.HasField("user")
+        author = describe_author(writer.user, writer.address)
+        return time_text, author, event.is_deleted, 0 if is_known else event.revision
 
-    for (time_text, user, is_deleted), grouped in groupby(events, key=get_group_key):
+    for (time_text, user, is_deleted, _), grouped in groupby(events, key=get_group_key):
         group = list(grouped)
         keys = list(dict.fromkeys(escape_for_terminal(event.key) for event in group))
         verb = "deleted" if is_deleted else "wrote"
@@ -262,8 +268,8 @@ def _resolve_revision(connection: Connection, text: str) -> int:
     revision = fetch_revision_at_time(connection, target.timestamp())
     if revision is None:
         raise CommandError(
-            f"no member knows the revision at {text}, because members remember times only since"
-            " they started: specify a revision, or a backup archive (--from)"
+            f"no member knows the revision at {text}, because it is too long ago, or they were"
+            " not running: specify a revision, or a backup archive (--from)"
         )
     return revision
 

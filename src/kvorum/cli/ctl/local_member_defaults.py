@@ -7,8 +7,12 @@ from typing import Final
 
 from kvorum.cli.framework.argparser import Invocation
 from kvorum.cli.framework.errors import EXIT_BAD_ARGS, CommandError
-from kvorum.cli.up.member_dir import MEMBERS_VARIABLE, find_local_member_dir, read_env_file_or_empty
 from kvorum.common.member_env_file import DIR_ENV_VAR, read_member_client_env
+from kvorum.provisioning.member_dir import (
+    MEMBERS_VARIABLE,
+    find_local_member_dir,
+    read_env_file_or_empty,
+)
 
 _ENDPOINT_FLAGS: Final = frozenset(("discovery-srv", "endpoints"))
 _SECURITY_FLAGS: Final = frozenset(

@@ -16,21 +16,18 @@ from kvorum.cli.ctl.replace_corrupt_member import (
 )
 from kvorum.cli.framework.argparser import Invocation
 from kvorum.cli.framework.errors import EXIT_BAD_ARGS, CommandError
-from kvorum.cli.up.errors import SetupError
-from kvorum.cli.up.join_approval import issue_join_token
-from kvorum.cli.up.member_dir import find_local_member_dir
-from kvorum.cli.up.member_replacement import (
-    find_member,
-    get_replacement_id,
-    is_member_running,
-    promote_learner,
-    record_pending_replacement,
-    remove_member,
-    remove_replaced_members,
-)
 from kvorum.client import Client
 from kvorum.client.results import Member
 from kvorum.client.settings import ClientSettings
+from kvorum.provisioning.errors import SetupError
+from kvorum.provisioning.join_approval import issue_join_token
+from kvorum.provisioning.member_dir import find_local_member_dir
+from kvorum.provisioning.member_replacement import (
+    find_member,
+    get_replacement_id,
+    is_member_running,
+    replace_member,
+)
 
 _MANUAL_JOIN_STEPS: Final = """\
 Add the new member with this command, using its own name and address:
@@ -47,7 +44,7 @@ started the member. It then prints a single command for the new machine.
 def run_member_token(invocation: Invocation) -> int:
     """Print a join token. For scripts, standard output contains only the token."""
     require_args(invocation, 0, 0, "member token command accepts no arguments")
-    with _make_client(invocation) as client:
+    with make_client(invocation) as client:
         try:
             token = issue_join_token(find_local_member_dir(os.environ), client)
         except SetupError as error:
@@ -61,7 +58,7 @@ def run_member_token(invocation: Invocation) -> int:
     return 0
 
 
-def _make_client(invocation: Invocation) -> Client:
+def make_client(invocation: Invocation) -> Client:
     """Return a client with the settings from the flags."""
     settings = Connection(invocation).session.settings
     return _make_client_for_urls(
@@ -107,7 +104,7 @@ def run_member_replace(invocation: Invocation) -> int:
     down, or the cluster has a CORRUPT alarm, it is removed first. The cluster records each step, so
     an interrupted command can continue."""
     name, *replacement_names = require_args(invocation, 1, 2, "member name not provided")
-    with _make_client(invocation) as client:
+    with make_client(invocation) as client:
         members = client.cluster.members()
         old = find_member(members, name)
         if old is None:
@@ -119,21 +116,19 @@ def run_member_replace(invocation: Invocation) -> int:
         new = choose_replacement(client, members, old, replacement_names)
         if fetch_corrupt_member_ids(Connection(invocation)):
             if (remaining := remove_corrupt_member(invocation, members, old)) is not None:
-                with _make_client(remaining) as remaining_client:
+                with make_client(remaining) as remaining_client:
                     if new is not None:
-                        _promote_if_learner(remaining_client, new)
+                        replace_member(remaining_client, None, new, _print_line)
                     elif not _print_join_command(remaining_client):
                         re_add_member(remaining_client, old)
             return 0
-        if is_member_running(
-            old, partial(_make_client_for_urls, Connection(invocation).session.settings)
-        ):
-            return _replace_running_member(client, old, new)
-        remove_member(client, old.id)
-        write_stdout(f"Removed {name} from the cluster. It was not running.\n")
-        if new is not None:
-            _promote_if_learner(client, new)
-        elif not _print_join_command(client):
+        connect = partial(_make_client_for_urls, Connection(invocation).session.settings)
+        is_running = is_member_running(old, connect)
+        if is_running and new is None:
+            _explain_adding_replacement(client, old)
+            return 0
+        replace_member(client, old, new, _print_line, is_old_running=is_running)
+        if new is None and not _print_join_command(client):
             write_stdout(_format_manual_join_steps(old, "member promote ID"))
     return 0
 
@@ -167,25 +162,14 @@ def choose_replacement(
     return learners[0] if learners else None
 
 
-def _replace_running_member(client: Client, old: Member, new: Member | None) -> int:
-    if new is None:
-        write_stdout(f"{old.name} stays in the cluster until its replacement can vote. ")
-        if token := _try_create_join_token(client):
-            write_stdout(
-                f"On the new machine, run:\nkvorum up --join {token} --replace {old.name}\n"
-            )
-        else:
-            write_stdout(
-                _format_manual_join_steps(old, f"member replace {old.name}") + _RUN_ON_MEMBER_HINT
-            )
-        return 0
-    record_pending_replacement(client, old.id, new.id)
-    _promote_if_learner(client, new)
-    remove_replaced_members(client, new.id, lambda text: write_stdout(f"{text}\n"))
-    return 0
+def _explain_adding_replacement(client: Client, old: Member) -> None:
+    write_stdout(f"{old.name} stays in the cluster until its replacement can vote. ")
+    if token := _try_create_join_token(client):
+        write_stdout(f"On the new machine, run:\nkvorum up --join {token} --replace {old.name}\n")
+    else:
+        steps = _format_manual_join_steps(old, f"member replace {old.name}")
+        write_stdout(steps + _RUN_ON_MEMBER_HINT)
 
 
-def _promote_if_learner(client: Client, member: Member) -> None:
-    if member.learner:
-        promote_learner(client, member.id)
-        write_stdout(f"{member.name or 'The new member'} has copied all data and can now vote.\n")
+def _print_line(text: str) -> None:
+    write_stdout(f"{text}\n")

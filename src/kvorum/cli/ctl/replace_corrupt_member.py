@@ -14,13 +14,13 @@ from kvorum.cli.ctl.endpoint_commands import query_endpoints
 from kvorum.cli.ctl.printer import write_stdout
 from kvorum.cli.framework.argparser import Invocation
 from kvorum.cli.framework.errors import CommandError
-from kvorum.cli.up.default_settings import format_initial_cluster
-from kvorum.cli.up.member_replacement import retry_request
 from kvorum.client import Client
 from kvorum.client.results import Member
 from kvorum.client.rpc_methods import ALARM, HASH_KV, MEMBER_REMOVE
 from kvorum.common import errors
 from kvorum.pb import etcdserverpb as pb
+from kvorum.provisioning.default_settings import format_initial_cluster
+from kvorum.provisioning.member_replacement import add_learner, retry_request
 
 MemberHashes = dict[str, tuple[int, int]]
 """By member name: the hash of its keys, and the revision of its last compaction."""
@@ -114,12 +114,8 @@ def refuse_if_hash_matches_majority(name: str, hashes: MemberHashes, member_coun
 
 def re_add_member(client: Client, old: Member) -> None:
     """Add a learner with the URLs of a removed member, and print how to start it."""
-    retry_request(
-        lambda: client.cluster.add_member(*old.peer_urls, learner=True), errors.PeerURLExist.message
-    )
-    members = client.cluster.members()
-    new = next(member for member in members if member.peer_urls == old.peer_urls)
-    cluster = format_initial_cluster(members, new.id, old.name)
+    new = add_learner(client, ",".join(old.peer_urls))
+    cluster = format_initial_cluster(client.cluster.members(), new.id, old.name)
     write_stdout(
         f"{old.name} can now join again. Stop it, rename its data directory, and start it in the"
         " same way as before, but with these settings:\n"

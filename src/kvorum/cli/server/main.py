@@ -53,9 +53,13 @@ def main(argv: list[str] | None = None) -> int:
     hide_secrets_from_process_list(args)  # do this before the slow part of the start
 
     with pause_gc_then_freeze():
-        from kvorum.cli.server.startup import run_up_command, start_from_args
+        from kvorum.daemon.startup import start_from_args
 
-    return run_up_command(args[1:]) if args[:1] == ["up"] else start_from_args(args)
+    if args[:1] == ["up"]:
+        from kvorum.cli.up.main import main as up_main
+
+        return up_main(args[1:])
+    return start_from_args(args)
 
 
 if __name__ == "__main__":

@@ -18,12 +18,12 @@ from kvorum.cli.framework import runner
 from kvorum.cli.framework.argparser import BOOL, DURATION, INT, STRING, STRINGS, UINT, Command, Flag
 from kvorum.cli.framework.argparser import Invocation as Flags
 from kvorum.cli.framework.errors import CommandError
-from kvorum.cli.server import process_setup
 from kvorum.client.settings import CONNECT_TIMEOUT_SECONDS, parse_endpoint
 from kvorum.common import log
 from kvorum.config import ServerConfig
 from kvorum.config.tls_validation import check_tls_settings
 from kvorum.config.validation import check_largest_request_fits_budget
+from kvorum.daemon import process_setup
 from kvorum.http2.client.channel import Channel
 from kvorum.http2.core.limits import Limits
 from kvorum.http2.server import GrpcServer

@@ -19,11 +19,11 @@ from kvorum.cli.server.systemd_unit import (
     render_environment_file,
     render_unit,
 )
-from kvorum.cli.up import backup_setup as backup_setup_module
-from kvorum.cli.up.errors import SetupError
-from kvorum.cli.up.member_dir import MemberDir, get_default_member_path
 from kvorum.common.member_env_file import DIR_ENV_VAR
 from kvorum.config import ConfigError, FlagError, ResolvedConfig, ServerConfig, load_config
+from kvorum.provisioning import backup_setup as backup_setup_module
+from kvorum.provisioning.errors import SetupError
+from kvorum.provisioning.member_dir import MemberDir, get_default_member_path
 
 UNIT_PATH: Final = Path("/etc/systemd/system/kvorum.service")
 START_COMMAND: Final = ("systemctl", "enable", "--now", "--no-block", UNIT_PATH.name)

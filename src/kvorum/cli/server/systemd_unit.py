@@ -8,7 +8,7 @@ import re
 from collections.abc import Iterable, Mapping
 from typing import Final, NamedTuple
 
-from kvorum.cli.up.member_dir import SYSTEM_DIR
+from kvorum.provisioning.member_dir import SYSTEM_DIR
 
 _UNQUOTED_WORD: Final = re.compile(r"[\w@%+=:,./-]+", re.ASCII)
 _QUOTED_ESCAPES: Final = str.maketrans(

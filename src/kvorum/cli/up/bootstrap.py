@@ -5,45 +5,38 @@ from __future__ import annotations
 import os
 import secrets
 import shutil
-import tempfile
+from collections.abc import Callable
 from contextlib import suppress
 from typing import Any, Final
 
-from kvorum import embed
-from kvorum.cli.up.ca import create_ca
-from kvorum.cli.up.default_settings import (
+from kvorum.common.fsync import durable_rename
+from kvorum.common.reserved_names import ADMIN_USER
+from kvorum.config import ConfigError
+from kvorum.member.server.errors import StartError
+from kvorum.provisioning.bootstrap import secure_new_cluster
+from kvorum.provisioning.ca import create_ca
+from kvorum.provisioning.cluster_settings import choose_initial_settings
+from kvorum.provisioning.default_settings import (
     MemberAddresses,
     build_new_cluster_settings,
     render_config_file,
 )
-from kvorum.cli.up.errors import SetupError
-from kvorum.cli.up.member_certificate import load_member_config, write_member_certificate
-from kvorum.cli.up.member_dir import AdminConnectionSettings, MemberDir, write_private_file
-from kvorum.cli.up.member_replacement import LinePrinter
-from kvorum.client import Client
-from kvorum.common.fsync import durable_rename
-from kvorum.config import ConfigError
-from kvorum.config.yaml_file import read_config_file
-from kvorum.member.server.errors import StartError
+from kvorum.provisioning.errors import SetupError
+from kvorum.provisioning.member_certificate import load_member_config, write_member_certificate
+from kvorum.provisioning.member_dir import AdminConnectionSettings, MemberDir, write_private_file
+from kvorum.provisioning.member_replacement import LinePrinter
 
-ADMIN_USER: Final = "kvorum"
-"""The user that the members' machines share. It has the role ``root``, so that the password of the
-user ``root`` can be changed without updating the machines."""
-FAST_LOGIN_SETTINGS: Final = {"bcrypt_cost": 4}
-"""Settings used while creating the users. A low cost is safe because the passwords are too long to
-guess. With the default cost, each login would take 60 ms of CPU time."""
-_FAST_START_SETTINGS: Final = {
-    "heartbeat_interval": 10,
-    "election_timeout": 100,
-    **FAST_LOGIN_SETTINGS,
-}
+_FAST_START_SETTINGS: Final = {"heartbeat_interval": 10, "election_timeout": 100}
+
+DataCreator = Callable[[MemberDir, AdminConnectionSettings], None]
+"""Creates `MemberDir.bootstrap_data_dir` for the settings in `MemberDir.draft_config_file`."""
 
 
 def bootstrap_cluster(
     member_dir: MemberDir,
     settings: dict[str, Any],
     addresses: MemberAddresses,
-    print_line: LinePrinter,
+    create_data: DataCreator,
 ) -> None:
     """Create a cluster with one member and with authentication enabled. It is complete once
     `MemberDir.config_file` exists. If this is interrupted earlier, the next attempt starts from
@@ -63,7 +56,7 @@ def bootstrap_cluster(
     write_private_file(member_dir.access_file, access.format_env_file())
     # An interrupted attempt may have left data, whose passwords differ from the access file.
     shutil.rmtree(member_dir.bootstrap_data_dir, ignore_errors=True)
-    _initialize_data_dir(member_dir, access, print_line)
+    create_data(member_dir, access)
     durable_rename(member_dir.bootstrap_data_dir, member_dir.data_dir)
     finalize_bootstrap(member_dir)
 
@@ -88,43 +81,23 @@ def finalize_bootstrap(member_dir: MemberDir) -> None:
         durable_rename(member_dir.draft_config_file, member_dir.config_file)
 
 
-def load_settings_with_client_url(path: str, url: str) -> dict[str, Any]:
-    """Return the settings in a file for `kvorum.embed.run`, with ``url`` as the only address for
-    clients."""
-    values = read_config_file(path).values
-    settings = {name.replace("-", "_"): value for name, value in values.items()}
-    return settings | {"listen_client_urls": url}
-
-
-def _initialize_data_dir(
+def create_empty_data(
     member_dir: MemberDir, access: AdminConnectionSettings, print_line: LinePrinter
 ) -> None:
-    """Run the member briefly on a private socket, and create the users."""
-    with tempfile.TemporaryDirectory() as directory:  # the path of a socket must be short
-        socket_url = f"unix://{directory}/kvorum"
-        settings = load_settings_with_client_url(member_dir.draft_config_file, socket_url) | {
-            "data_dir": member_dir.bootstrap_data_dir,
-            **_FAST_START_SETTINGS,
-        }
-        settings["initial_cluster_state"] = "new"
-        try:
-            with embed.run(**settings), Client(socket_url) as client:
-                _create_users_and_enable_auth(client, access, print_line)
-        except (ConfigError, StartError) as error:
-            raise SetupError(
-                f"The member could not start: {error}. See its log: {member_dir.log_file}"
-            ) from None
-
-
-def _create_users_and_enable_auth(
-    client: Client, access: AdminConnectionSettings, print_line: LinePrinter
-) -> None:
+    """Create the data of a new cluster: see `DataCreator`. Raises SetupError."""
     password = secrets.token_hex(10)
-    client.auth.add_role("root")
-    for name, secret in (("root", password), (access.user, access.password)):
-        client.auth.add_user(name, password=secret)
-        client.auth.grant_role(name, "root")
+    try:
+        secure_new_cluster(
+            member_dir.draft_config_file,
+            access,
+            password,
+            choose_initial_settings(member_dir),
+            data_dir=member_dir.bootstrap_data_dir,
+            initial_cluster_state="new",
+            **_FAST_START_SETTINGS,
+        )
+    except (ConfigError, StartError) as error:
+        raise SetupError(
+            f"The member could not start: {error}. See its log: {member_dir.log_file}"
+        ) from None
     print_line(f"Created the cluster's root user with password {password} (shown only once)")
-    # This comes last: etcd requires the user root with its role, and afterwards refuses this
-    # client, which does not authenticate.
-    client.auth.enable()

@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from kvorum.cli.up.errors import SetupError
 from kvorum.config import ServerConfig
 from kvorum.member.ipc.exit_report import MemberExitReport
 from kvorum.net.urls import URL
+from kvorum.provisioning.errors import SetupError
 
 
 def format_exit_report(report: MemberExitReport) -> str:

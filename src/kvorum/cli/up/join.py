@@ -11,22 +11,31 @@ import socket
 import ssl
 import time
 from contextlib import suppress
+from functools import partial
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from kvorum.cli.up import backup_setup, join_approval
-from kvorum.cli.up.ca import compute_ca_hash
-from kvorum.cli.up.default_settings import choose_member_name, format_initial_cluster
-from kvorum.cli.up.errors import SetupError
-from kvorum.cli.up.join_crypto import generate_private_key
-from kvorum.cli.up.join_token import JoinToken
-from kvorum.cli.up.member_certificate import load_ca
-from kvorum.cli.up.member_dir import (
+from kvorum.client.errors import Error
+from kvorum.client.results import Member
+from kvorum.common import errors
+from kvorum.net.tls.ssl_contexts import set_go_compatible_verify_flags
+from kvorum.provisioning import backup_setup, join_approval
+from kvorum.provisioning.ca import compute_ca_hash
+from kvorum.provisioning.cluster_settings import prepare_for_new_member
+from kvorum.provisioning.default_settings import (
+    choose_member_name,
+    format_initial_cluster,
+)
+from kvorum.provisioning.errors import SetupError
+from kvorum.provisioning.join_crypto import generate_private_key
+from kvorum.provisioning.join_token import JoinToken
+from kvorum.provisioning.member_certificate import load_ca
+from kvorum.provisioning.member_dir import (
     AdminConnectionSettings,
     MemberDir,
     read_text_or_empty,
     write_private_file,
 )
-from kvorum.cli.up.member_replacement import (
+from kvorum.provisioning.member_replacement import (
     RETRY_INTERVAL_SECONDS,
     RETRY_TIMEOUT_SECONDS,
     ClientFactory,
@@ -34,13 +43,9 @@ from kvorum.cli.up.member_replacement import (
     find_member,
     is_member_running,
     is_transient_error,
-    record_pending_replacement,
     remove_member,
+    replace_member,
 )
-from kvorum.client.errors import Error
-from kvorum.client.results import Member
-from kvorum.common import errors
-from kvorum.net.tls.ssl_contexts import set_go_compatible_verify_flags
 
 if TYPE_CHECKING:
     from kvorum.client import Client
@@ -178,6 +183,16 @@ def check_same_cluster(member_dir: MemberDir, token: JoinToken) -> None:
         )
 
 
+def check_capacity(member_dir: MemberDir, access: AdminConnectionSettings) -> None:
+    """Raise SetupError if this machine cannot hold the cluster's data. Raises client errors."""
+    with access.create_client() as client:
+        if reason := prepare_for_new_member(member_dir, client):
+            raise SetupError(
+                f"This machine's disk is too small: {reason} in {member_dir.path}. Free some space,"
+                " or choose another disk with --data-dir and a new token."
+            )
+
+
 class NewMemberSpec(NamedTuple):
     """The member that a machine asks the cluster to add."""
 
@@ -207,24 +222,27 @@ def add_to_cluster(
         local_member = _reuse_or_remove_member_entry(
             client, spec.peer_url, access.create_anonymous_client, print_line
         )
-        # Do this before adding the new member, because the majority is counted from all members,
-        # including those that are down.
-        if old_member is not None and not is_member_running(
+        if old_member is not None and spec.peer_url in old_member.peer_urls:
+            old_member = None  # it was removed above, or is the entry of an interrupted attempt
+        is_old_running = old_member is not None and is_member_running(
             old_member, access.create_anonymous_client
-        ):
-            remove_member(client, old_member.id)
-            print_line(
-                f"Removed {old_member.name or spec.replaces} from the cluster. It was not running."
-            )
-            old_member = None
-        taken_names = {member.name for member in client.cluster.members() if member != local_member}
-        name = choose_member_name(spec.name, spec.host, taken_names)
-        local_member = local_member or _add_learner(
-            client, spec.peer_url, access.create_anonymous_client, print_line
         )
-        if old_member is not None:
-            record_pending_replacement(client, old_member.id, local_member.id)
-        return name, format_initial_cluster(client.cluster.members(), local_member.id, name)
+        leaving = (local_member, None if is_old_running else old_member)
+        taken_names = {member.name for member in client.cluster.members() if member not in leaving}
+        name = choose_member_name(spec.name, spec.host, taken_names)
+        added = replace_member(
+            client,
+            old_member,
+            local_member or spec.peer_url,
+            print_line,
+            is_old_running=is_old_running,
+            is_new_running=False,
+            add=partial(
+                _add_learner, connect=access.create_anonymous_client, print_line=print_line
+            ),
+        )
+        assert added is not None
+        return name, format_initial_cluster(client.cluster.members(), added.id, name)
 
 
 def _find_member_to_replace(

@@ -6,41 +6,40 @@ import argparse
 import errno
 import json
 import os
-import shutil
 import socket
 import sys
 import threading
-from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from typing import Any, Final
 
-from kvorum.cli.up import backup_setup, change_address, default_settings, failure_messages, join
-from kvorum.cli.up.background_tasks import finish_setup_with_retries
+from kvorum.cli.up import failure_messages, join
 from kvorum.cli.up.bootstrap import (
+    DataCreator,
     bootstrap_cluster,
+    create_empty_data,
     discard_incomplete_bootstrap,
     finalize_bootstrap,
 )
-from kvorum.cli.up.errors import SetupError
-from kvorum.cli.up.join_token import parse_join_token
-from kvorum.cli.up.member_certificate import load_member_config, write_member_certificate
-from kvorum.cli.up.member_dir import (
+from kvorum.cli.up.finish_setup import finish_setup_with_retries
+from kvorum.client.errors import Error, OutcomeUnknown, Unavailable
+from kvorum.common.member_env_file import DIR_ENV_VAR
+from kvorum.common.stdio import escape_lines_for_terminal
+from kvorum.config.resolve_defaults import detect_default_host
+from kvorum.daemon import process_setup
+from kvorum.daemon.startup import start_from_args
+from kvorum.member.ipc.exit_report import MemberExitReport
+from kvorum.net.urls import URL, WILDCARD_TO_LOOPBACK
+from kvorum.provisioning import backup_setup, change_address, default_settings
+from kvorum.provisioning.errors import SetupError
+from kvorum.provisioning.join_token import parse_join_token
+from kvorum.provisioning.member_certificate import load_member_config, write_member_certificate
+from kvorum.provisioning.member_dir import (
     SYSTEM_DIR,
     MemberDir,
     get_default_member_path,
     write_private_file,
 )
-from kvorum.client.errors import Error, OutcomeUnknown, Unavailable
-from kvorum.common.member_env_file import DIR_ENV_VAR
-from kvorum.common.stdio import escape_lines_for_terminal
-from kvorum.config.resolve_defaults import detect_default_host
-from kvorum.member.ipc.exit_report import MemberExitReport
-from kvorum.net.urls import URL, WILDCARD_TO_LOOPBACK
-
-MemberRunner = Callable[[list[str], Callable[[MemberExitReport], None]], int]
-"""Runs ``kvorum`` with these flags until it stops, and returns its exit code. The callback is
-called with the reason if the member stops because of an error."""
 
 _DEFAULT_LISTEN_ADDRESS: Final = "0.0.0.0:2379"
 _LOG_TAIL_BYTES: Final = 1 << 16
@@ -54,8 +53,10 @@ in kvorum.yaml, which you can edit.
 """
 
 
-def main(args: argparse.Namespace, run_member: MemberRunner) -> int:
+def main(argv: list[str]) -> int:
     """Return the exit code. If a signal stops the member, the process exits by that signal."""
+    args = build_parser().parse_args(argv)
+    process_setup.configure_signals()
     member_dir = MemberDir(args.data_dir or get_default_member_path(os.environ))
     try:
         is_new = not member_dir.has_member
@@ -85,7 +86,7 @@ def main(args: argparse.Namespace, run_member: MemberRunner) -> int:
         finish_setup_with_retries, member_dir, print_line, print_token=print_token, is_new=is_new
     )
     threading.Thread(target=task, name="up", daemon=True).start()
-    return _run_member(member_dir, run_member)
+    return _run_member(member_dir)
 
 
 def print_line(text: str) -> None:
@@ -156,6 +157,20 @@ def build_parser() -> argparse.ArgumentParser:
         " (default: the setting of this member, or of the cluster that it joins)",
     )
     parser.add_argument(
+        "--restore-from",
+        metavar="URL",
+        help="if this command creates a cluster, start it with the newest backups in this archive",
+    )
+    parser.add_argument(
+        "--signed-by",
+        metavar="KEY",
+        help="with --restore-from: only accept backups with this public key (default: the first"
+        " key in the archive, if it has only one cluster)",
+    )
+    parser.add_argument(
+        "--identity", metavar="FILE", help="with --restore-from: the age key that decrypts backups"
+    )
+    parser.add_argument(
         "--no-tls",
         action="store_true",
         default=False,
@@ -167,6 +182,10 @@ def build_parser() -> argparse.ArgumentParser:
 def prepare_member_dir(member_dir: MemberDir, args: argparse.Namespace) -> None:
     """Create the files of a member, if they do not exist. Raises SetupError, OSError, and client
     errors."""
+    if (args.signed_by or args.identity) and not args.restore_from:
+        raise SetupError("--signed-by and --identity require --restore-from URL.")
+    if args.restore_from and args.join is not None:
+        raise SetupError("--restore-from creates a cluster, so it cannot be used with --join.")
     # An earlier attempt may have been interrupted right before its last step.
     finalize_bootstrap(member_dir)
     if member_dir.has_member:
@@ -245,7 +264,7 @@ def _prepare_restart(member_dir: MemberDir, args: argparse.Namespace) -> None:
             f"{config.name} now listens on {new.listen_url.netloc} and advertises"
             f" {new.advertise_url}."
         )
-    elif args.name or args.no_tls:
+    elif args.name or args.no_tls or args.restore_from:
         print_line(
             f"Flags were ignored: this member already has its settings, in {member_dir.config_file}"
         )
@@ -268,9 +287,19 @@ def _create_cluster(member_dir: MemberDir, args: argparse.Namespace) -> None:
     )
     _require_free_ports(addresses)
     name = default_settings.choose_member_name(args.name or "", socket.gethostname(), ())
+    create_data: DataCreator | None = None
+    if args.restore_from:
+        from kvorum.cli.up.restore import prepare_restore
+
+        backup_to = "" if args.backup_to == backup_setup.BACKUPS_OFF else args.backup_to
+        create_data = prepare_restore(args, backup_to, print_line)
+    # Only now, because this creates a missing directory, which would look like an empty archive.
     backup_config = backup_setup.resolve_backup_config(member_dir, args.backup_to)
     bootstrap_cluster(
-        member_dir, _build_member_settings(member_dir, name, addresses), addresses, print_line
+        member_dir,
+        _build_member_settings(member_dir, name, addresses),
+        addresses,
+        create_data or partial(create_empty_data, print_line=print_line),
     )
     backup_setup.save_backup_config(member_dir, backup_config, print_line)
 
@@ -288,6 +317,7 @@ def _join_cluster(member_dir: MemberDir, args: argparse.Namespace) -> None:
     discard_incomplete_bootstrap(member_dir)
     access = join.fetch_cluster_secrets(member_dir, token, server, machine, print_line=print_line)
     backup_config = backup_setup.resolve_backup_config(member_dir, args.backup_to)
+    join.check_capacity(member_dir, access)
     spec = join.NewMemberSpec(
         str(addresses.peer_advertise_url), host, args.name or "", args.replace or ""
     )
@@ -313,9 +343,7 @@ def _build_member_settings(
     member_dir: MemberDir, name: str, addresses: default_settings.MemberAddresses
 ) -> dict[str, Any]:
     os.makedirs(member_dir.path, mode=0o700, exist_ok=True)
-    return default_settings.build_member_settings(
-        member_dir, name, addresses, disk_bytes=shutil.disk_usage(member_dir.path).total
-    )
+    return default_settings.build_member_settings(member_dir, name, addresses)
 
 
 def _require_free_ports(addresses: default_settings.MemberAddresses) -> None:
@@ -349,7 +377,7 @@ def _require_free_port(url: URL, advice: str) -> None:
             ) from None
 
 
-def _run_member(member_dir: MemberDir, run_member: MemberRunner) -> int:
+def _run_member(member_dir: MemberDir) -> int:
     """Run the member like ``kvorum --config-file``, and return the exit code. The log is in a file,
     so a failure is also reported in the terminal."""
     log_offset = _get_file_size(member_dir.log_file)
@@ -362,7 +390,7 @@ def _run_member(member_dir: MemberDir, run_member: MemberRunner) -> int:
         )
 
     try:
-        code = run_member(["--config-file", member_dir.config_file], on_exit_report)
+        code = start_from_args(["--config-file", member_dir.config_file], on_exit_report)
     except SystemExit as error:
         code = error.code if isinstance(error.code, int) else 1
     if reports:

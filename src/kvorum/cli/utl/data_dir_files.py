@@ -3,26 +3,21 @@ messages."""
 
 from __future__ import annotations
 
-import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final
 
-from kvorum.bolt.errors import BoltError, BoltLockedError
+from kvorum.bolt.errors import BoltError
 from kvorum.cli.framework.errors import CommandError
 from kvorum.common import log
-from kvorum.member.backend import DB_FILE_NAME, BackendError, DatabaseLockedError
+from kvorum.member.backend import DB_FILE_NAME, BackendError
 from kvorum.member.server.repair.datadir_manifest import DataDirManifest
 from kvorum.member.snap.errors import SnapError
 from kvorum.member.wal.errors import WALError
 
-T = TypeVar("T")
-
 ETCD_DB_NAME: Final = "db"
 """The name of etcd's database in ``member/snap``. Kvorum's is `DB_FILE_NAME`."""
-LOCK_RETRY_SECONDS: Final = 0.05
-"""Seconds between two attempts to open a database that is in use."""
 
 
 @contextmanager
@@ -82,16 +77,3 @@ def resolve_database_path(path: Path) -> Path:
     db_path = find_database_in_data_dir(path) if path.is_dir() else path
     check_exists(db_path)
     return db_path
-
-
-def retry_while_locked(attempt: Callable[[], T], timeout: float) -> T:
-    """Try to open a database, and retry for up to ``timeout`` seconds while another process uses
-    it. 0 means no limit."""
-    deadline = time.monotonic() + timeout
-    while True:
-        try:
-            return attempt()
-        except (BoltLockedError, DatabaseLockedError):
-            if timeout and time.monotonic() >= deadline:
-                raise
-            time.sleep(LOCK_RETRY_SECONDS)

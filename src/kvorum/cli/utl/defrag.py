@@ -12,12 +12,12 @@ from kvorum.cli.utl.data_dir_files import (
     find_database_in_data_dir,
     translate_file_errors,
 )
-from kvorum.cli.utl.database_io import (
+from kvorum.common.log import get_logger, to_duration
+from kvorum.provisioning.database_io import (
     copy_defragmented,
     open_database_readonly,
     replace_atomically,
 )
-from kvorum.common.log import get_logger, to_duration
 
 lg = get_logger()
 

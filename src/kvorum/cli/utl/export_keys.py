@@ -12,10 +12,10 @@ from kvorum.cli.framework.errors import EXIT_BAD_ARGS, CommandError
 from kvorum.cli.framework.go_format import encode_lossless
 from kvorum.cli.framework.key_export import check_export_format, export_key_values
 from kvorum.cli.utl.data_dir_files import resolve_database_path, translate_file_errors
-from kvorum.cli.utl.database_io import open_database_readonly
 from kvorum.member.backend.read_view import DatabaseView
 from kvorum.member.mvcc.offline_reader import read_live_records
 from kvorum.pb import mvccpb
+from kvorum.provisioning.database_io import open_database_readonly
 
 
 def run_export(invocation: Invocation) -> int:

@@ -7,7 +7,6 @@ from pathlib import Path
 from kvorum.cli.framework.argparser import Invocation
 from kvorum.cli.framework.errors import CommandError, UsageError
 from kvorum.cli.utl.data_dir_files import resolve_database_path, translate_file_errors
-from kvorum.cli.utl.database_io import open_database_readonly
 from kvorum.cli.utl.printer import OutputField, check_output_format, print_fields
 from kvorum.member.backend.read_view import DatabaseView
 from kvorum.member.mvcc.hash import KeyValueHash
@@ -16,6 +15,7 @@ from kvorum.member.mvcc.offline_reader import (
     read_compact_revision,
     read_last_revision,
 )
+from kvorum.provisioning.database_io import open_database_readonly
 
 
 def run_hashkv(invocation: Invocation) -> int:

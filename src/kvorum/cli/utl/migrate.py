@@ -17,15 +17,9 @@ from kvorum.cli.utl.data_dir_files import (
     get_wal_dir,
     translate_file_errors,
 )
-from kvorum.cli.utl.database_io import (
-    MetaBucketBuffer,
-    copy_database,
-    open_database_readonly,
-    replace_atomically,
-    update_buckets,
-)
 from kvorum.common.fsync import durable_rename, fsync_directory
 from kvorum.common.log import get_logger
+from kvorum.config.cluster_settings import QUOTA, get_values, parse_quota
 from kvorum.member.backend import DB_FILE_NAME, Bucket
 from kvorum.member.backend.raw_file_copy import is_lmdb_file
 from kvorum.member.membership.cluster_version import Version
@@ -43,6 +37,13 @@ from kvorum.member.server.cluster.storage_version import detect_storage_version 
 from kvorum.member.server.repair import datadir_manifest
 from kvorum.member.snap.snapshotter import DB_SUFFIX
 from kvorum.member.wal.reader import find_latest_snapshot, read_log
+from kvorum.provisioning.database_io import (
+    MetaBucketBuffer,
+    copy_database,
+    open_database_readonly,
+    replace_atomically,
+    update_buckets,
+)
 
 MIN_TARGET_VERSION = Version(3, 5)
 BACKUP_SUFFIX = ".old"
@@ -153,6 +154,9 @@ def _convert_to_etcd(data_dir: Path, timeout: float) -> None:
         )
     _check_etcd_database_is_not_newer(snap_dir, timeout)
     with open_database_readonly(kvorum_db, timeout) as source:
+        settings = get_values(
+            role.decode(errors="replace") for role in source.read_bucket(Bucket.AUTH_ROLES)
+        )
         for received in snap_dir.glob(f"*{DB_SUFFIX}"):
             # The member has received this file from a leader, but has not installed it yet. etcd
             # will do that.
@@ -175,3 +179,8 @@ def _convert_to_etcd(data_dir: Path, timeout: float) -> None:
     sys.stdout.write(
         f"etcd can start on {data_dir} now. Kvorum's database is kept as {backup_path}\n"
     )
+    if QUOTA in settings:
+        settings[QUOTA] = str(parse_quota(settings[QUOTA]))
+    if settings:
+        flags = " ".join(f"--{name}={value}" for name, value in sorted(settings.items()))
+        sys.stdout.write(f"etcd ignores the cluster's settings, so start it with: {flags}\n")

@@ -17,11 +17,12 @@ from kvorum.cli.framework.backup_archives import (
 from kvorum.cli.framework.errors import EXIT_BAD_ARGS, EXIT_INTERRUPTED, CommandError
 from kvorum.cli.framework.go_format import encode_lossless
 from kvorum.cli.utl.data_dir_files import translate_file_errors
-from kvorum.cli.utl.database_io import SourceDatabase
-from kvorum.cli.utl.restore_snapshot import parse_restore_target, restore_data_dir
+from kvorum.cli.utl.restore_snapshot import parse_restore_target
 from kvorum.cli.utl.snapshot_digest import SnapshotDigestVerifier
 from kvorum.common.gocompat.text_format import format_byte_size
 from kvorum.member.backend import Bucket
+from kvorum.provisioning.database_io import SourceDatabase
+from kvorum.provisioning.restore import restore_data_dir
 from kvorum.sidecar.backup.object_names import format_time
 
 DOWNLOAD_DIR_SUFFIX: Final = ".loaded"
@@ -55,7 +56,7 @@ def run_archive_restore(invocation: Invocation) -> int:
             restore_data_dir(
                 SourceDatabase(full_backup, True, full_backup.stat().st_size, view, revision),
                 target,
-                digest,
+                digest.check,
             )
     sys.stdout.write(f"Restored revision {revision} to {target.data_dir}\n")
     return 0

@@ -1,76 +1,37 @@
 """``snapshot restore``, which creates the data directory for a member of a new cluster from a
-backup.
-
-Everything is first written to a temporary directory inside the data directory. When it is complete,
-it is renamed to ``member``, so that a data directory never appears complete before it is.
-"""
+backup."""
 
 from __future__ import annotations
 
 import asyncio
 import os
-import shutil
 from pathlib import Path
-from typing import NamedTuple
 
 from kvorum.cli.framework.argparser import Invocation
 from kvorum.cli.framework.errors import EXIT_BAD_ARGS, CommandError
 from kvorum.cli.utl.data_dir_files import (
-    ETCD_DB_NAME,
     resolve_database_path,
     translate_file_errors,
 )
-from kvorum.cli.utl.database_io import (
-    MetaBucketBuffer,
-    SourceDatabase,
-    copy_database,
-    open_database_readonly,
-    update_buckets,
-)
 from kvorum.cli.utl.snapshot_digest import SnapshotDigestVerifier
-from kvorum.common.fsync import durable_rename
-from kvorum.common.log import get_logger
-from kvorum.common.types import Index, Term
-from kvorum.member.backend import DB_FILE_NAME, Bucket
-from kvorum.member.backend.database import BucketWrites
 from kvorum.member.bootstrap.dns_resolver import DnsResolver
-from kvorum.member.bootstrap.init_datadir import write_initial_entries
 from kvorum.member.bootstrap.initial_cluster import (
     InitialCluster,
     check_advertised_peer_urls,
     validate_initial_cluster,
 )
 from kvorum.member.bootstrap.url_match import UrlListComparator
-from kvorum.member.membership import ClusterMember
-from kvorum.member.membership.v2store import encode_v2_store
-from kvorum.member.mvcc.offline_reader import read_last_revision
-from kvorum.member.mvcc.revision import SCHEDULED_COMPACT_KEY, encode_rev_key
-from kvorum.member.raft.types import ConfState, Snapshot, SnapshotMetadata
-from kvorum.member.server.apply.meta_bucket import write_consistent_index
 from kvorum.member.server.errors import StartError
 from kvorum.member.server.repair.startup_check import (
     QUARANTINE_SUFFIX,
     UNFINISHED_RESTORE_DIR,
 )
-from kvorum.member.snap.snapshotter import SnapshotFiles
-from kvorum.member.wal.log import WAL
 from kvorum.member.wal.segment_names import QUARANTINE_DIR_PREFIX
-from kvorum.member.wal.snapshot_record import SnapshotRecord
 from kvorum.net.urls import URL, parse_initial_cluster, parse_urls
-from kvorum.pb import etcdserverpb as pb
-
-lg = get_logger()
-
-
-class RestoreTarget(NamedTuple):
-    """What to create. If ``wal_dir`` is None, the log is inside the data directory.
-    ``revision_bump`` is added to the revision at which the new cluster continues."""
-
-    data_dir: Path
-    wal_dir: Path | None
-    cluster: InitialCluster
-    to_etcd: bool
-    revision_bump: int
+from kvorum.provisioning.database_io import (
+    open_database_readonly,
+)
+from kvorum.provisioning.restore import RestoreTarget, restore_data_dir
 
 
 def run_snapshot_restore(invocation: Invocation) -> int:
@@ -87,7 +48,7 @@ def run_snapshot_restore(invocation: Invocation) -> int:
         source_path = resolve_database_path(backup)
         digest = SnapshotDigestVerifier(source_path, required=not invocation["skip-hash-check"])
         with digest, open_database_readonly(source_path, invocation["timeout"]) as source:
-            restore_data_dir(source, target, digest)
+            restore_data_dir(source, target, digest.check)
     return 0
 
 
@@ -143,95 +104,3 @@ def _parse_initial_cluster(invocation: Invocation) -> InitialCluster:
 
 async def _check_advertised_urls(advertised: tuple[URL, ...], cluster: InitialCluster) -> None:
     await check_advertised_peer_urls(advertised, cluster, UrlListComparator(DnsResolver()))
-
-
-def restore_data_dir(
-    source: SourceDatabase, target: RestoreTarget, digest: SnapshotDigestVerifier
-) -> None:
-    """Create the data directory. If this fails, delete everything that was created."""
-    lg.info("restoring snapshot", path=str(source.path), data_dir=str(target.data_dir))
-    temp_dir = target.data_dir / UNFINISHED_RESTORE_DIR
-    # After an error, an empty directory that already existed stays: it may be a mount point.
-    created_dirs = [
-        path for path in (target.data_dir, target.wal_dir) if path and not path.exists()
-    ]
-    shutil.rmtree(temp_dir, ignore_errors=True)
-    try:
-        target.data_dir.mkdir(mode=0o700, parents=True, exist_ok=True)
-        temp_dir.mkdir(mode=0o700)
-        snap_dir = temp_dir / "snap"
-        snap_dir.mkdir(mode=0o700)
-        initial_members = target.cluster.initial_members()
-        _write_restored_database(
-            source,
-            snap_dir / (ETCD_DB_NAME if target.to_etcd else DB_FILE_NAME),
-            target,
-            initial_members,
-        )
-        # Check this now, because the checksum was computed while the database was copied.
-        digest.check()
-        write_initial_wal(
-            target.wal_dir or temp_dir / "wal", snap_dir, target.cluster, initial_members
-        )
-        durable_rename(temp_dir, target.data_dir / "member")
-    except BaseException:
-        shutil.rmtree(temp_dir, ignore_errors=True)
-        for path in created_dirs:
-            shutil.rmtree(path, ignore_errors=True)
-        raise
-    lg.info("restored snapshot", path=str(source.path), data_dir=str(target.data_dir))
-
-
-def _write_restored_database(
-    source: SourceDatabase, path: Path, target: RestoreTarget, initial_members: list[ClusterMember]
-) -> None:
-    """Copy the database, and replace its members with the new ones. Everything else is kept for the
-    clients of the new cluster."""
-    meta = MetaBucketBuffer({})
-    # The database already contains the results of the log's first entries, see `write_initial_wal`.
-    write_consistent_index(meta, Index(len(initial_members)), Term(1))
-    extra = {}
-    if target.revision_bump:
-        # This record increases the revision. Because of the mark, the first start compacts all
-        # earlier revisions, so that watches from there fail instead of missing changes.
-        latest = encode_rev_key(
-            (source.newest_revision or read_last_revision(source.view)) + target.revision_bump
-        )
-        extra[Bucket.KEY] = [(bytes(latest), b"")]
-        meta.changes[SCHEDULED_COMPACT_KEY] = latest
-    copy_database(source, path, to_etcd=target.to_etcd, extra=extra)
-    members: dict[bytes, bytes | None] = dict.fromkeys(source.read_bucket(Bucket.MEMBERS))
-    members.update((b"%x" % member.id, member.to_json()) for member in initial_members)
-    changes: dict[Bucket, BucketWrites] = {
-        Bucket.META: meta.changes,
-        Bucket.MEMBERS: members,
-        Bucket.MEMBERS_REMOVED: dict.fromkeys(source.read_bucket(Bucket.MEMBERS_REMOVED)),
-    }
-    update_buckets(path, changes)
-    for member in initial_members:
-        lg.info(
-            "added member",
-            cluster_id=f"{target.cluster.cluster_id:x}",
-            # As in etcdutl's log line, because no member is running.
-            local_member_id="0",
-            added_peer_id=f"{member.id:x}",
-            added_peer_peer_urls=list(member.peer_urls),
-            added_peer_is_learner=member.is_learner,
-        )
-
-
-def write_initial_wal(
-    wal_dir: Path, snap_dir: Path, cluster: InitialCluster, initial_members: list[ClusterMember]
-) -> None:
-    """Write a log that starts with the same entries on all members of the new cluster. It ends with
-    a Raft snapshot, because the database already contains the results of these entries."""
-    metadata = pb.Metadata(NodeID=cluster.local_id, ClusterID=cluster.cluster_id)
-    wal = WAL.create(wal_dir, metadata.SerializeToString())
-    try:
-        write_initial_entries(wal, initial_members)
-        voters = ConfState(tuple(member.id for member in initial_members))
-        snapshot_metadata = SnapshotMetadata(voters, Index(len(initial_members)), Term(1))
-        SnapshotFiles(snap_dir).save(Snapshot(encode_v2_store(initial_members), snapshot_metadata))
-        wal.write(wal.encode_snapshot(SnapshotRecord.from_metadata(snapshot_metadata)))
-    finally:
-        wal.close()

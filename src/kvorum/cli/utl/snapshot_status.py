@@ -9,7 +9,6 @@ import google_crc32c
 from kvorum.cli.framework.argparser import Invocation
 from kvorum.cli.framework.errors import EXIT_BAD_ARGS, CommandError
 from kvorum.cli.utl.data_dir_files import resolve_database_path, translate_file_errors
-from kvorum.cli.utl.database_io import SourceDatabase, open_database_readonly
 from kvorum.cli.utl.printer import OutputField, check_output_format, print_fields
 from kvorum.common.gocompat.text_format import format_byte_size
 from kvorum.common.types import KeyValuePair
@@ -17,6 +16,7 @@ from kvorum.member.backend import Bucket
 from kvorum.member.backend.hash import extend_crc
 from kvorum.member.mvcc.kv_codec import decode_key
 from kvorum.member.mvcc.revision import REV_KEY_LEN, main_revision
+from kvorum.provisioning.database_io import SourceDatabase, open_database_readonly
 
 _CHUNK_RECORDS = 500
 

@@ -11,8 +11,6 @@ from google.protobuf.message import DecodeError
 from kvorum.bolt.errors import BoltError, BoltLockedError
 from kvorum.bolt.reader import BoltFile, CorruptKeyRange
 from kvorum.cli.framework.errors import CommandError
-from kvorum.cli.utl.data_dir_files import retry_while_locked
-from kvorum.cli.utl.database_io import MetaBucketBuffer, open_database_readonly
 from kvorum.cli.utl.snapshot_digest import SnapshotDigestVerifier, has_digest
 from kvorum.cli.utl.verify_findings import VerifyFindings
 from kvorum.common.gocompat.text_format import format_byte_size
@@ -23,6 +21,11 @@ from kvorum.member.membership import ClusterMember
 from kvorum.member.mvcc.revision import REV_KEY_LEN, REV_SEPARATOR, main_revision
 from kvorum.member.server.apply.meta_bucket import read_consistent_index
 from kvorum.pb import authpb, leasepb, mvccpb
+from kvorum.provisioning.database_io import (
+    MetaBucketBuffer,
+    open_database_readonly,
+    retry_while_locked,
+)
 
 _CHUNK_RECORDS: Final = 500
 

@@ -257,6 +257,7 @@ class AsyncCluster(_AdminBase):
                 revision=status.header.revision,
                 size=status.dbSize,
                 alarms=list(status.errors),
+                quota=status.dbSizeQuota,
             )
             for endpoint, status in (await self._fetch_member_statuses()).values()
         ]

@@ -247,6 +247,7 @@ class Cluster(_AdminBase):
                 revision=status.header.revision,
                 size=status.dbSize,
                 alarms=list(status.errors),
+                quota=status.dbSizeQuota,
             )
             for endpoint, status in (self._fetch_member_statuses()).values()
         ]

@@ -9,7 +9,7 @@ refused if that is out of date.
 from __future__ import annotations
 
 import base64
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Final
 
 from kvorum.common import errors
@@ -273,6 +273,11 @@ class AuthStore:
         self._backend.put("authUsers", name.encode(), user.SerializeToString())
 
     # Roles
+
+    @property
+    def role_names(self) -> Iterable[str]:
+        """The names of all roles, in no particular order."""
+        return self._roles.keys()
 
     def list_roles(self) -> list[str]:
         """Return the names of all roles, sorted."""

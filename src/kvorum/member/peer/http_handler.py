@@ -264,9 +264,25 @@ class PeerHttpHandler:
         if request.method != "GET":
             return method_not_allowed_response("GET")
         headers = dict(request.headers)
-        response = self._check_compatibility(headers) or self._open_stream(request, headers)
+        response = (
+            self._reject_former_cluster(headers)
+            or self._check_compatibility(headers)
+            or self._open_stream(request, headers)
+        )
         response.headers.append((SERVER_VERSION_HEADER, self._ctx.identity.version))
         return self._add_cluster_id_header(response)
+
+    def _reject_former_cluster(self, headers: Mapping[str, str]) -> HttpResponse | None:
+        """Tell a member of the cluster from which this one was recovered that it was removed, so
+        that it stops. A recovery stores that cluster's ID among those of the removed members."""
+        cluster_id = handshake.parse_member_id(headers.get(CLUSTER_ID_HEADER.lower(), ""))
+        if cluster_id is None or not self._ctx.host.is_removed(cluster_id):
+            return None
+        self._log_stream_rejection(
+            "rejected stream from a member of the former cluster",
+            remote_peer_server_name=headers.get("x-server-from", ""),
+        )
+        return text_response(410, "removed member")
 
     def _open_stream(self, request: HttpRequest, headers: Mapping[str, str]) -> HttpResponse:
         """Open the stream that a peer requests, or reject the request."""

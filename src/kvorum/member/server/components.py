@@ -14,6 +14,7 @@ from kvorum.member.membership import RaftCluster
 from kvorum.member.mvcc.store import Store
 from kvorum.member.mvcc.watch.hub import WatchHub
 from kvorum.member.server.apply.applier import Applier
+from kvorum.member.server.authn.admin_user import AdminUser
 from kvorum.member.server.authn.authenticator import Authenticator
 from kvorum.member.server.authn.login_handler import LoginHandler
 from kvorum.member.server.authn.token_provider import ReloadingTokenProvider
@@ -32,7 +33,7 @@ from kvorum.member.server.kv.permissions import PermissionChecker
 from kvorum.member.server.kv.quota import BackendQuota
 from kvorum.member.server.kv.response_header import ResponseHeaderEncoder
 from kvorum.member.server.maintenance.attribute_publisher import MemberAttributePublisher
-from kvorum.member.server.maintenance.autocompact import AutoCompactor
+from kvorum.member.server.maintenance.cluster_settings import ClusterSettingsFollower
 from kvorum.member.server.maintenance.compaction import CompactionRunner
 from kvorum.member.server.maintenance.index_flush import KeyIndexFlushScheduler
 from kvorum.member.server.maintenance.lease_expiry import ExpiredLeaseRevoker
@@ -60,6 +61,7 @@ class ReplicatedStateComponents(NamedTuple):
     lessor: Lessor
     store: Store
     auth: AuthStore
+    admin: AdminUser
     token_config: ReloadingTokenProvider
     permissions: PermissionChecker
     alarms: AlarmStore
@@ -114,7 +116,7 @@ class MaintenanceComponents(NamedTuple):
     lease_expiry: ExpiredLeaseRevoker
     snapshots: RaftSnapshotter
     publisher: MemberAttributePublisher
-    autocompactor: AutoCompactor | None
+    settings: ClusterSettingsFollower
 
 
 class AuthComponents(NamedTuple):

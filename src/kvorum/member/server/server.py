@@ -37,6 +37,7 @@ from kvorum.member.server.event_dispatcher import ServerEventDispatcher
 from kvorum.member.server.maintenance.lease_expiry import EXPIRY_INTERVAL_SECONDS
 from kvorum.member.server.observability.apply_metrics import bind_memory_budget_metrics
 from kvorum.member.server.repair.health import DataHealth, HealthEvent
+from kvorum.member.server.sidecar.author_saver import AuthorSaver
 from kvorum.member.server.sidecar.request_forwarder import SidecarRequestForwarder
 from kvorum.member.server.sidecar.supervisor import REPORT_INTERVAL_SECONDS
 from kvorum.member.server.snapshots.snapshotter import PURGE_DELAY_SECONDS, PURGE_INTERVAL_SECONDS
@@ -71,6 +72,7 @@ class Server:
         http: HttpClient,
         rng: Random | None = None,
         unix_time: Callable[[], float] = time.time,
+        authors: AuthorSaver | None = None,
     ) -> None:
         """Create all components. From then on, the server owns the files of ``boot_state``.
 
@@ -79,6 +81,7 @@ class Server:
             http: sends HTTP requests to other members.
             rng: the source of random election timeouts.
             unix_time: returns the seconds since 1970.
+            authors: saves who wrote each revision. Without it, a restart forgets that.
 
         Raises:
             StartError, WALError, BackendError: the data directory cannot be used.
@@ -122,6 +125,7 @@ class Server:
             # Members with the same sequence of timeouts would keep campaigning at the same time.
             rng=rng or Random(os.urandom(16)),
             unix_time=unix_time,
+            authors=authors,
         )
         self._create_components(deps)
 
@@ -177,6 +181,7 @@ class Server:
         # A member that joins has no member list yet. It gets the other members from
         # `bootstrap.join`.
         self.peers.list.add_peers((*self._boot_state.remotes, *cluster.remote_members()))
+        self.maintenance.settings.start()
         raft.start()
         # The member had applied its own removal, but was restarted before it stopped.
         if self.id in cluster.removed:
@@ -196,7 +201,7 @@ class Server:
 
     def _start_periodic_tasks(self) -> None:
         """Start all periodic work."""
-        every, autocompactor = self.tasks.call_every, self.maintenance.autocompactor
+        every = self.tasks.call_every
         every(self.config.tick_seconds, self._tick)
         every(SWEEP_INTERVAL_SECONDS, self._expire_requests)
         cache = self.state.backend.record_cache.large
@@ -211,8 +216,6 @@ class Server:
         every(REPORT_INTERVAL_SECONDS, self.sidecar.tick)
         for interval, task in self.coordinator.get_periodic_tasks():
             every(interval, task)
-        if autocompactor is not None:
-            every(autocompactor.interval, autocompactor.compact_if_due)
         if self.autopilot is not None:
             self.autopilot.start()
         self._send_progress_notifications()
@@ -262,6 +265,7 @@ class Server:
         self.health.handle(HealthEvent.MEMBER_STOPPED)
         await consensus.raft.transport.close()
         await self.peers.installer.stop()
+        await self.reporter.save_remaining_authors()
         await self.sidecar.stop()
         self.authn.logins.hasher.close()
         await self.tasks.stop()

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from kvorum.common.log import get_logger
 from kvorum.common.metrics.definitions import AutopilotMetrics, MemberMetricGroups
 from kvorum.common.scheduler import FairScheduler
-from kvorum.config import ServerConfig, parse_compaction_retention
+from kvorum.config import ServerConfig
 from kvorum.member.alarm import AlarmStore
 from kvorum.member.auth import AuthStore
 from kvorum.member.ipc.sidecar_messages import ServerStatus
@@ -35,6 +35,7 @@ from kvorum.member.server.apply.applier import Applier
 from kvorum.member.server.apply.auth_applier import AuthApplier
 from kvorum.member.server.apply.responder import AppliedRequestResponder
 from kvorum.member.server.apply.state_machine import StateMachine
+from kvorum.member.server.authn.admin_user import AdminUser
 from kvorum.member.server.authn.authenticator import Authenticator
 from kvorum.member.server.authn.login_handler import LoginHandler
 from kvorum.member.server.authn.password_hashing import PasswordHasher, hash_password
@@ -84,7 +85,8 @@ from kvorum.member.server.kv.permissions import PermissionChecker
 from kvorum.member.server.kv.quota import BackendQuota
 from kvorum.member.server.kv.response_header import ResponseHeaderEncoder
 from kvorum.member.server.maintenance.attribute_publisher import MemberAttributePublisher
-from kvorum.member.server.maintenance.autocompact import AutoCompactor, make_compaction_policy
+from kvorum.member.server.maintenance.autocompact import AutoCompactor
+from kvorum.member.server.maintenance.cluster_settings import ClusterSettingsFollower
 from kvorum.member.server.maintenance.compaction import CompactionRunner
 from kvorum.member.server.maintenance.index_flush import KeyIndexFlushScheduler
 from kvorum.member.server.maintenance.lease_expiry import (
@@ -114,6 +116,7 @@ from kvorum.member.server.repair.startup_check import (
     wrap_corruption_errors,
 )
 from kvorum.member.server.sidecar.activity_reporter import ActivityReporter
+from kvorum.member.server.sidecar.author_saver import AuthorSaver
 from kvorum.member.server.sidecar.ipc_handlers import SidecarIpcHandlers
 from kvorum.member.server.sidecar.supervisor import SidecarSupervisor
 from kvorum.member.server.snapshots.install import SnapshotInstaller
@@ -159,6 +162,7 @@ class ServerDependencies(NamedTuple):
     http: HttpClient
     rng: Random
     unix_time: Callable[[], float]
+    authors: AuthorSaver | None
 
 
 def open_wal_writer(deps: ServerDependencies) -> WALWriter:
@@ -236,6 +240,7 @@ def make_member_state(
         lessor=lessor,
         store=store,
         auth=auth,
+        admin=AdminUser(config.admin_password_file),
         token_config=ReloadingTokenProvider(config, deps.loop.time),
         permissions=PermissionChecker(auth, store, lessor.has_lease),
         alarms=alarms,
@@ -288,6 +293,7 @@ def make_consensus_components(
             # entries need the applied index.
             get_applied_index=lambda: applier.index,
             clock=state.token_config.clock,
+            accepts_token=state.admin.accepts_token,
             on_auth_toggled=lambda: applier.refresh_auth_state(),
         ),
         permissions=state.permissions,
@@ -341,7 +347,7 @@ def make_peer_components(
     Raft its transport."""
     config, loop, cluster, raft = deps.config, deps.loop, state.cluster, consensus.raft
     events = deps.events
-    source = OutgoingSnapshotSource(cluster, state.backend, loop, state.quota.limit)
+    source = OutgoingSnapshotSource(cluster, state.backend, loop, lambda: state.quota.limit)
     # A received snapshot passes through the transport, `ServerTransportCallbacks`, this installer,
     # and finally `ServerEventDispatcher`, which makes all components reload their state.
     installer = SnapshotInstaller(
@@ -451,23 +457,22 @@ def make_maintenance_components(
             proposer=proposer,
             on_ready=deps.on_ready,
         ),
-        autocompactor=_make_auto_compactor(config, state, consensus, loop.time),
+        settings=_make_settings_follower(deps, state, consensus),
     )
 
 
-def _make_auto_compactor(
-    config: ServerConfig,
-    state: ReplicatedStateComponents,
-    consensus: ConsensusComponents,
-    clock: Callable[[], float],
-) -> AutoCompactor | None:
-    mode, store = config.auto_compaction_mode, state.store
-    # The policy starts at the current revision, because the age of older revisions is unknown.
-    policy = make_compaction_policy(mode, parse_compaction_retention(config), clock(), store.rev)
-    if policy is None:
-        return None
-    raft, proposer = consensus.raft, consensus.proposer
-    return AutoCompactor(policy, mode, store=store, raft=raft, proposer=proposer, clock=clock)
+def _make_settings_follower(
+    deps: ServerDependencies, state: ReplicatedStateComponents, consensus: ConsensusComponents
+) -> ClusterSettingsFollower:
+    compactor = AutoCompactor(
+        deps.config.auto_compaction_mode,
+        store=state.store,
+        raft=consensus.raft,
+        proposer=consensus.proposer,
+        clock=deps.loop.time,
+        call_later=deps.events.tasks.call_later,
+    )
+    return ClusterSettingsFollower(deps.config, state.auth, state.quota, compactor)
 
 
 def make_cluster_coordinator(
@@ -562,6 +567,7 @@ def subscribe_to_applied_batches(
             latency=latency,
             long_reads=state.chunked_reads,
             reject_no_space=maintenance.no_space.raise_alarm_and_reject,
+            is_catching_up=lambda index: index <= raft.last_catch_up_index,
             report_error=deps.events.report_error,
         ),
         maintenance.watches,
@@ -581,6 +587,7 @@ def subscribe_to_applied_batches(
             extend_seconds=deps.config.election_timeout / 1000,
         ),
         maintenance.compactions,
+        maintenance.settings,
         components.peers.list,
         components.coordinator,
         components.repair,
@@ -623,6 +630,7 @@ def make_auth_components(
                 budget_bytes=config.memory_budget,
                 on_busy_change=consensus.writer.set_cpu_saturated,
             ),
+            admin=state.admin,
             token_config=token_config,
             proposer=consensus.proposer,
             reads=consensus.reads,
@@ -634,7 +642,7 @@ def make_sidecar(
     deps: ServerDependencies, components: ServerComponents
 ) -> tuple[ActivityReporter, SidecarSupervisor, SidecarIpcHandlers]:
     """Create the sidecar's event reporter, process supervisor and call handlers."""
-    reporter = ActivityReporter(components, deps.telemetry, deps.unix_time)
+    reporter = ActivityReporter(components, deps.telemetry, deps.unix_time, deps.authors)
     handlers = SidecarIpcHandlers(
         components,
         deps.config,

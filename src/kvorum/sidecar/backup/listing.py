@@ -50,6 +50,8 @@ class BackupListing:
         self.newest_unsigned_time = 0
         """The time in the name of the newest unsigned backup, ignoring those dated later than the
         store received them."""
+        self.oldest_unsigned_time = 0
+        """The same for the oldest one."""
         self.last_stored_at = 0.0
         """When the store received the newest signed backup, by the store's clock."""
 
@@ -78,6 +80,9 @@ class BackupListing:
                 continue
             if backup.time <= info.time + MAX_FUTURE_SKEW_SECONDS:
                 self.newest_unsigned_time = max(self.newest_unsigned_time, backup.time)
+                self.oldest_unsigned_time = min(
+                    self.oldest_unsigned_time or backup.time, backup.time
+                )
             if len(self.unsigned) < limit:
                 self.unsigned.append(backup)
             else:

@@ -209,7 +209,7 @@ class MemberBackupSource:
         await files.refresh()
         revision = int(files.committed_revision)
         with files.open_view() as view:
-            await asyncio.to_thread(_write_full_backup, view, revision, target)
+            await asyncio.to_thread(write_full_backup, view, revision, target)
         return revision
 
     async def fetch_majority_hash(self, revision: int) -> KeyValueHash:
@@ -274,7 +274,7 @@ def _read_revision_crc(store: StoreReader, revision: int) -> int:
     return 0
 
 
-def _write_full_backup(view: ReadView, revision: int, target: Path) -> None:
+def write_full_backup(view: ReadView, revision: int, target: Path) -> None:
     """Write a full backup, which is complete up to ``revision``."""
     scheduled = view.get(Bucket.META, SCHEDULED_COMPACT_KEY)
     # A compaction removes what was overwritten or deleted up to its revision. If that is later than

@@ -72,8 +72,8 @@ DAY_SECONDS: Final = 86400.0
 MAX_UNSIGNED_LISTED: Final = 100_000
 """Maximum number of unsigned backups to list when deleting old ones. If there are more, all
 unsigned backups are kept."""
-KEY_DIRECTORY: Final = "key"
-"""A directory, because unknown files here are deleted."""
+KEY_FILE: Final = "key/signing.key"
+"""It is in a directory, because unknown files here are deleted."""
 
 lg = get_logger()
 
@@ -152,11 +152,20 @@ class BackupStatus:
 class BackupSchedule(NamedTuple):
     """``full_interval`` is the time between full backups, in seconds. Without ``retention``,
     nothing is deleted. ``verify`` is false for encrypted backups, because members cannot decrypt
-    them."""
+    them. With ``trusts_one_key``, backups with other keys are ignored: a restore is given the
+    keys to accept, so members do not vouch for each other's."""
 
     full_interval: float = DAY_SECONDS
     retention: RetentionPolicy | None = None
     verify: bool = True
+    trusts_one_key: bool = False
+
+
+def load_machine_key(directory: Path) -> SigningKey:
+    """Return this machine's own signing key, which is created in a scheduler's ``directory``."""
+    path = directory / KEY_FILE
+    path.parent.mkdir(mode=0o700, exist_ok=True)
+    return SigningKey.load_or_create(path)
 
 
 async def always_true() -> bool:
@@ -371,7 +380,7 @@ class BackupScheduler:
         reason = await asyncio.to_thread(
             detect_cluster_id_conflict, all_timelines, self._unix_time() - DAY_SECONDS
         )
-        if listing.oldest_key not in listing.trusted_keys:
+        if listing.oldest_key not in listing.trusted_keys and not self._schedule.trusts_one_key:
             reason = reason or (
                 f"this archive has backups signed with the key {listing.oldest_key}, which does"
                 " not belong to this cluster. A restore prefers them unless you pass a key of"
@@ -492,13 +501,11 @@ class BackupScheduler:
     def _load_signing_key(self) -> None:
         """Use this machine's own signing key, unless another one was configured. In that case, this
         machine's key, if it exists, endorses the configured one."""
-        path = self._directory / KEY_DIRECTORY / "signing.key"
         if self.archive.signer is None:
-            path.parent.mkdir(mode=0o700, exist_ok=True)
-            self.archive.signer = SigningKey.load_or_create(path)
+            self.archive.signer = load_machine_key(self._directory)
             lg.info("signing backups", public_key=self.archive.signer.public_key)
-        elif path.exists():
-            self._local_key = SigningKey.load_or_create(path)
+        elif (self._directory / KEY_FILE).exists():
+            self._local_key = load_machine_key(self._directory)
 
     async def _upload_loop(self) -> None:
         """Upload waiting files, oldest first, so that the archive never has a gap."""

@@ -68,10 +68,14 @@ class BackupConfig(NamedTuple):
                 archive.signer = SigningKey.load(Path(config.backup_signing_key))
         except BackupError as error:
             raise ConfigError(f"--backup-signing-key: {error}") from None
-        return cls(
-            archive,
-            BackupSchedule(config.backup_full, retention, verify=not config.backup_recipient),
+        schedule = BackupSchedule(
+            config.backup_full,
+            retention,
+            verify=not config.backup_recipient,
+            # Both come from the secret of embed.join. A former secret must not stay trusted.
+            trusts_one_key=bool(config.admin_password_file and config.backup_signing_key),
         )
+        return cls(archive, schedule)
 
 
 class MemberBackupService:
@@ -150,7 +154,8 @@ class MemberBackupService:
                 # If the member that takes the backups is lost, its replacement must know that the
                 # newest backup is corrupt.
                 self._scheduler.state.corruption = self._active_member_report.damage
-            await self._endorse_peer_keys({report.signing_key for report in reports})
+            if not self._schedule.trusts_one_key:
+                await self._endorse_peer_keys({report.signing_key for report in reports})
             if local.taking:
                 reports = [report for report in reports if report.taking]
             best = min(reports, key=lambda report: (report.rank, not report.taking, report.member))

@@ -80,12 +80,15 @@ class SigningKey:
         """Read a private key file, or create it with a new key if it does not exist. Raises
         BackupError."""
         if not path.exists():
-            key = Ed25519PrivateKey.generate()
             temp_path = path.with_name(f"{path.name}.part")
             with create_private_file(temp_path) as file:
-                file.write(key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()))
+                file.write(cls(Ed25519PrivateKey.generate()).encode())
             durable_rename(temp_path, path)
         return cls.load(path)
+
+    def encode(self) -> bytes:
+        """Return the content of a file for `load`."""
+        return self._key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
 
     def sign_backup(self, backup: BackupObject) -> BackupObject:
         """Add a signature to the name of a backup, which must already have a digest."""

@@ -12,6 +12,7 @@ from typing import Any, Final
 
 from kvorum.common.log import get_logger
 from kvorum.common.reserved_names import AUTOPILOT_PAUSED_ROLE, JOIN_USER_PREFIX, is_reserved_key
+from kvorum.config.cluster_settings import list_stored
 from kvorum.member.alarm import get_alarm_name
 from kvorum.member.ipc.key_truncation import (
     EMPTY_LABEL,
@@ -292,6 +293,13 @@ class ClusterEventLog:
         kind = KIND_USERS
         if event.kind in _PAUSE_EVENT_TEMPLATES and AUTOPILOT_PAUSED_ROLE in names.values():
             (active, passive), kind = _PAUSE_EVENT_TEMPLATES[event.kind], KIND_AUTOPILOT
+        if settings := list_stored(names.values()):
+            # The role of the previous value is deleted afterwards.
+            if event.kind != "auth_role_add":
+                return
+            name, _, value = settings[0]
+            active = f"set {name} to {value or 'its default'}"
+            passive = f"{name} was set to {value or 'its default'}"
         if _is_join_token_change(event, names):
             # A token causes about ten changes. One event is enough.
             if event.kind != "auth_user_add":

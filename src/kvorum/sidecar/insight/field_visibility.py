@@ -52,7 +52,7 @@ FIELD_VISIBILITY: Final[Mapping[str, _FieldVisibility]] = {
         " last_words heard_words"
         " behind sync_p50 sync_p99 sync_history clock_offset db_size db_size_in_use quota disk_free"
         " disk_size certificates calls call_p99 alarms memory cpu term leader learner backup"
-        " repaired integrity autopilot"
+        " repaired integrity autopilot overrides"
         " links secondhand log_term log_index confirmed cluster_alarms certificates_unknown"
     ),
     "insightpb.Launch": _FieldVisibility(
@@ -109,8 +109,10 @@ FIELD_VISIBILITY: Final[Mapping[str, _FieldVisibility]] = {
     "insightpb.Step": _FieldVisibility("name seconds"),
     "insightpb.SpaceResponse": _FieldVisibility(
         "header live history free quota full_in growth counted retentions since estimated",
-        readers="prefixes",
+        readers="prefixes largest",
+        root="users",
     ),
+    "insightpb.UserSize": _FieldVisibility(root="user size"),
     "insightpb.PrefixSize": _FieldVisibility(
         readers="prefix keys live history growth growth_history"
     ),

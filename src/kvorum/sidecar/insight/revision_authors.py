@@ -1,9 +1,9 @@
 """Records who wrote each revision, and when.
 
 The log contains the user but not the time, and the database contains neither. So each member
-records both for the revisions that it applies. Memory is limited, so old records are deleted, and
-all of them are lost when the member stops. Only the member that received a request knows the
-client's address.
+records both for the revisions that it applies. Memory is limited, so old records are deleted. After
+a restart, they come from `kvorum.member.ipc.author_log`. Only the member that received a request
+knows the client's address.
 
 A time is recorded only if it is certain to be the time of the write. A member that was down, cut
 off or paused receives old entries late, and records their times as unknown.
@@ -18,6 +18,7 @@ from bisect import bisect_right
 from collections.abc import Iterator, Sequence
 from typing import Final, NamedTuple
 
+from kvorum.member.ipc.author_log import AuthorRecord
 from kvorum.member.ipc.key_truncation import EMPTY_LABEL, Label, truncate_label
 from kvorum.member.ipc.sidecar_messages import ServerActivityReport
 
@@ -58,17 +59,29 @@ class RevisionAuthorTracker:
     """The table of all revisions that the server has reported."""
 
     def __init__(self) -> None:
+        self._reset()
+
+    def _reset(self) -> None:
         self._times = _RevisionTimeTable()
         self._authors = _RevisionAuthorTable()
-        self._latest_revision = 0
+        self._latest_revision = self._latest_time = 0
 
-    def observe(self, report: ServerActivityReport) -> None:
+    def observe(self, report: ServerActivityReport | AuthorRecord) -> None:
+        """Add the writes in a report. Known revisions are skipped: they are in both the files and
+        the reports, and a member applies its latest entries again after a crash."""
         for writes in report.writes:
+            is_known = writes.first_revision <= self._latest_revision
+            if is_known and writes.is_timely and writes.time > self._latest_time:
+                self._reset()  # the data was rolled back, so these are other revisions
             self._mark_unknown_up_to(writes.first_revision - 1, report.time)
-            self._times.record(writes.first_revision, writes.time, is_exact=writes.is_timely)
-            writer_ids = array("H", writes.writer_indexes)
-            self._authors.record(writer_ids, writes.writers)
-            self._latest_revision += len(writer_ids)
+            known_count = self._latest_revision + 1 - writes.first_revision
+            if writer_ids := array("H", writes.writer_indexes)[known_count:]:
+                self._times.record(
+                    self._latest_revision + 1, writes.time, is_exact=writes.is_timely
+                )
+                self._authors.record(writer_ids, writes.writers)
+                self._latest_revision += len(writer_ids)
+        self._latest_time = max(self._latest_time, int(report.time * 1000))
         # The leader may have sent a snapshot, or the sidecar did not get some reports.
         self._mark_unknown_up_to(report.revision, report.time)
 

@@ -9,6 +9,7 @@ from google.protobuf.message import DecodeError, Message
 
 from kvorum.common.request_error_log import log_request_error
 from kvorum.config.disk_and_cert_status import DiskAndCertStatus
+from kvorum.member.ipc.author_log import read_author_log
 from kvorum.member.ipc.sidecar_messages import ServerActivityReport
 from kvorum.sidecar.insight.cached_result import CachedResult
 from kvorum.sidecar.insight.cpu_budget import CpuBudget
@@ -65,6 +66,8 @@ class InsightService:
         self.context = context
         self.traffic = TrafficRecorder()
         self.authors = RevisionAuthorTracker()
+        for record in read_author_log(context.config.member_dir):
+            self.authors.observe(record)
         self.lease_owners = LeaseOwnerTracker()
         self.peers = PeerClient(context)
         self.launches = MemberLaunchInfoTracker(context, self.peers)

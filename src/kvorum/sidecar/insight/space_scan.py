@@ -22,6 +22,26 @@ BATCH_SIZE: Final = 8
 read from disk."""
 LARGE_KEY_DIVISOR: Final = 1000
 """A key gets its own entry if it is larger than the database's size divided by this."""
+SAMPLE_SIZE: Final = 512
+"""A `RevisionSample` has at most this many revisions."""
+
+
+class RevisionSample:
+    """One revision for every ``step`` bytes that were added, so that large values count as much as
+    the space that they take. It shows whose writes fill the database."""
+
+    def __init__(self) -> None:
+        self.revisions: list[int] = []
+        self.step = 1024.0
+        self._pending = 0.0
+
+    def add(self, revision: RevKey, size: float) -> None:
+        self._pending += size
+        while self._pending >= self.step:
+            self._pending -= self.step
+            self.revisions.append(main_revision(revision))
+            if len(self.revisions) == SAMPLE_SIZE:
+                self.revisions, self.step = self.revisions[1::2], 2 * self.step
 
 
 class SpaceUsageScan:
@@ -35,6 +55,7 @@ class SpaceUsageScan:
 
     def __init__(self, store: StoreReader, used: int, revisions: Mapping[int, int]) -> None:
         self.sizes = PrefixSizeTable()
+        self.sample = RevisionSample()
         self.revisions = revisions
         self.freed = dict.fromkeys(revisions, 0)
         self.revision, self.compacted = store.rev, store.compact_rev
@@ -43,10 +64,11 @@ class SpaceUsageScan:
         self._position: bytes | None = None
         self.steps = self._scan_keys()
 
-    def on_key_changed(self, key: bytes, delta: PrefixStorageUsage) -> None:
+    def on_key_changed(self, key: bytes, revision: RevKey, delta: PrefixStorageUsage) -> None:
         """Add a change, if its key has already been counted."""
         if self._position is not None and key <= self._position:
             self.sizes.add(truncate_key(key), delta)
+            self.sample.add(revision, delta.size)
 
     def _scan_keys(self) -> Iterator[None]:
         index = self._store.index
@@ -86,6 +108,7 @@ class SpaceUsageScan:
         for rev in revs:
             stored_size = get_size(rev)  # None if it has been compacted in the meantime
             size = 0 if stored_size is None else estimate_size_on_disk(stored_size)
+            self.sample.add(rev, size)
             if next_version is None and not is_tombstone(rev):
                 usage.live, usage.keys = size, 1
             else:

@@ -31,7 +31,7 @@ from kvorum.sidecar.insight.prefix_sizes import (
     estimate_size_on_disk,
 )
 from kvorum.sidecar.insight.sidecar_context import StoreProvider
-from kvorum.sidecar.insight.space_scan import SpaceUsageScan
+from kvorum.sidecar.insight.space_scan import RevisionSample, SpaceUsageScan
 
 FIRST_SCAN_DELAY_SECONDS: Final = 10.0
 """Seconds between the start and the first scan, because a starting member is busy."""
@@ -109,6 +109,7 @@ class SpaceUsageTracker:
 
     def _reset(self) -> None:
         self.sizes = PrefixSizeTable()
+        self.sample = RevisionSample()
         self.scanned_at: float | None = None
         self.last_scan: SpaceUsageScan | None = None
         self._scan: SpaceUsageScan | None = None
@@ -181,8 +182,9 @@ class SpaceUsageTracker:
         self.sizes.add(
             name if parent_prefix is None or name in self.sizes else parent_prefix, delta
         )
+        self.sample.add(revision, delta.size)
         if self._scan is not None:
-            self._scan.on_key_changed(key, delta)
+            self._scan.on_key_changed(key, revision, delta)
 
     # Periodic work
 
@@ -264,7 +266,7 @@ class SpaceUsageTracker:
         now = self._clock()
         self._next_scan_at = now + max(MIN_SCAN_INTERVAL_SECONDS, IDLE_FACTOR * self._scan_seconds)
         self._scan, self.last_scan = None, scan
-        self.sizes = scan.sizes
+        self.sizes, self.sample = scan.sizes, scan.sample
         is_first = self.scanned_at is None
         self.scanned_at = self.unix_time()
         if is_first:

@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 import grpc
 import yaml
 
-from kvorum.cli.up.member_dir import MemberDir
+from kvorum.provisioning.member_dir import MemberDir
 from tests.harness.free_ports import find_free_port_pair
 from tests.harness.grpc_client import AUTHENTICATE, STATUS, GrpcClient, RpcFailedError, RpcMethod
 from tests.harness.member_process import KVORUM_BINARY, MemberProcess

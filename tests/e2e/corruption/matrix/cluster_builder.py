@@ -8,9 +8,9 @@ import time
 from contextlib import suppress
 from pathlib import Path
 
-from kvorum.cli.up.member_dir import MemberDir
 from kvorum.member.wal.encoder import SEGMENT_SIZE
 from kvorum.pb import etcdserverpb as pb
+from kvorum.provisioning.member_dir import MemberDir
 from tests.e2e.corruption.matrix.authenticated_member import AdminCredentials, AuthenticatedMember
 from tests.e2e.corruption.matrix.pairwise_cases import CorruptionCase
 from tests.e2e.corruption.matrix.workload import LOW_SNAPSHOT_COUNT, VerifyingWorkload

@@ -16,8 +16,9 @@ from urllib.request import urlopen
 
 import pytest
 
-from kvorum.cli.server import main, process_setup, startup
+from kvorum.cli.server import main
 from kvorum.config.server_config import get_settings_by_flag
+from kvorum.daemon import process_setup, startup
 from kvorum.version import ETCD_VERSION, VERSION
 from tests.harness.failpoint_client import FailpointClient
 from tests.harness.free_ports import free_port

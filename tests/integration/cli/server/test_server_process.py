@@ -22,7 +22,7 @@ FAKE_SERVER_SCRIPT = """
 import asyncio, signal, sys
 from types import SimpleNamespace
 signal.signal(signal.SIGHUP, signal.SIG_DFL)  # nohup may have set it to be ignored
-import kvorum.cli.server.member_runner as run
+import kvorum.daemon.member_runner as run
 from kvorum.cli.server.main import main
 from kvorum.member.server.errors import BadInitialClusterError, StartError
 
@@ -31,6 +31,7 @@ class Member:
     server.tasks = SimpleNamespace(call_every=lambda *_: None)
     starts_sidecar_eagerly = False
     def __init__(self, config):
+        self.config = config
         self.died = asyncio.get_running_loop().create_future()
     async def start(self):
         {start}

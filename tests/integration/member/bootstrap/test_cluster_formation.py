@@ -11,9 +11,9 @@ from pathlib import Path
 
 import pytest
 
-from kvorum.cli.utl.database_io import open_database_readonly
 from kvorum.member.backend.bucket import Bucket
 from kvorum.member.membership import ClusterMember
+from kvorum.provisioning.database_io import open_database_readonly
 from tests.harness.grpc_client import PUT, RANGE, GrpcClient
 from tests.harness.member_process import MemberFactory, MemberProcess
 from tests.harness.process_cluster import (

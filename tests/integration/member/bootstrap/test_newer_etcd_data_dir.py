@@ -6,11 +6,11 @@ from pathlib import Path
 
 import pytest
 
-from kvorum.cli.utl.database_io import update_buckets
 from kvorum.cli.utl.migrate import _convert_to_etcd
 from kvorum.embed import Member
 from kvorum.member.backend import Bucket
 from kvorum.member.server.errors import BadDataDirectoryError
+from kvorum.provisioning.database_io import update_buckets
 from tests.harness.embedded_member import async_test, make_member_config, run_member_with_config
 from tests.harness.grpc_client import RANGE
 

@@ -133,7 +133,7 @@ def test_last_deletion_is_not_mistaken_for_current_keys(is_paused: bool) -> None
             member.autopilot.paused, member.compacted = True, 900
     cluster = ClusterState(members, now=0, revision=900, space=pb.SpaceResponse(history=85 * MIB))
     command, advice = suggest_space_reclaim_step(cluster, members[0])
-    assert not command
+    assert command == "kvorumctl config set quota-backend-bytes 300MiB"
     assert "last deletion takes up space until there is a later change. Write or" in advice
 
 

@@ -10,7 +10,6 @@ from typing import Any
 
 from kvorum.cli.ctl.doctor.command import format_diagnosis
 from kvorum.cli.ctl.doctor.local_member_files import add_local_exit_reports
-from kvorum.cli.up.member_dir import MemberDir
 from kvorum.common.member_env_file import DIR_ENV_VAR
 from kvorum.member.ipc.exit_report import (
     EXIT_REPORT_FILE,
@@ -20,6 +19,7 @@ from kvorum.member.ipc.exit_report import (
     encode_exit_report_file,
 )
 from kvorum.pb import insightpb as pb
+from kvorum.provisioning.member_dir import MemberDir
 from kvorum.sidecar.insight.exit_reports import attach_exit_reports
 from tests.integration.sidecar.insight.cluster_state_builders import (
     NOW_MS,

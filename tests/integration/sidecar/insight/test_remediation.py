@@ -97,8 +97,13 @@ def test_compaction_is_not_suggested_twice() -> None:
         "n1", alarms=["NOSPACE"], db_size=8 * GIB, db_size_in_use=8 * GIB, compacted=77
     )
     [finding] = get_findings("full", full, N2, N3)
+    assert finding.command == "kvorumctl config set quota-backend-bytes 16GiB"
+    larger = make_report("n2", quota=64 * GIB, overrides=["quota-backend-bytes"])
+    assert get_findings("full", full, larger, N3)[0].command == finding.command
+    full.overrides.append("quota-backend-bytes")
+    [finding] = get_findings("full", full, N2, N3)
     assert not finding.command
-    assert "raise quota-backend-bytes" in finding.figures
+    assert "raise --quota-backend-bytes on n1" in finding.figures
 
 
 @pytest.mark.parametrize(

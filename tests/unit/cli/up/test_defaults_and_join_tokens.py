@@ -6,17 +6,17 @@ import os
 
 import pytest
 
-from kvorum.cli.up.background_tasks import describe_fault_tolerance, expects_more_members
-from kvorum.cli.up.default_settings import (
+from kvorum.cli.up.finish_setup import describe_fault_tolerance, expects_more_members
+from kvorum.cli.up.main import build_parser
+from kvorum.provisioning.default_settings import (
     MAX_QUOTA_BYTES,
     choose_addresses,
     choose_member_name,
     choose_quota_bytes,
 )
-from kvorum.cli.up.errors import SetupError
-from kvorum.cli.up.join_token import NO_CA_HASH, generate_join_token, parse_join_token
-from kvorum.cli.up.main import build_parser
-from kvorum.cli.up.member_dir import get_default_member_path
+from kvorum.provisioning.errors import SetupError
+from kvorum.provisioning.join_token import NO_CA_HASH, generate_join_token, parse_join_token
+from kvorum.provisioning.member_dir import get_default_member_path
 
 CA_HASH = bytes(range(16))
 

@@ -7,7 +7,7 @@ import base64
 
 import pytest
 
-from kvorum.cli.up.join_crypto import (
+from kvorum.provisioning.join_crypto import (
     decrypt_join_response,
     encrypt_join_response,
     generate_private_key,

@@ -107,6 +107,7 @@ class ApplierHarness:
                 get_applied_index=lambda: self.applier.index,
                 clock=lambda: self.clock,
                 on_auth_toggled=lambda: self.applier.refresh_auth_state(),
+                accepts_token=lambda user, prefix: True,
             ),
             permissions=PermissionChecker(self.auth, self.state.store, self.state.lessor.has_lease),
         )
@@ -125,6 +126,7 @@ class ApplierHarness:
                 lambda _, done: done(False),
             ),
             reject_no_space=self._reject_with_nospace,
+            is_catching_up=lambda index: False,
             report_error=self._fail_test,
         )
         self.applier.index, self.applier.term = read_consistent_index(self.state.backend)

@@ -5,6 +5,7 @@ The expected retention and timing come from etcd's documentation and source code
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Any
 
 import pytest
@@ -17,7 +18,6 @@ from kvorum.member.server.maintenance.autocompact import (
     REVISION_INTERVAL_SECONDS,
     AutoCompactor,
     PeriodicCompactionPolicy,
-    make_compaction_policy,
 )
 
 MINUTE_SECONDS = 60.0
@@ -57,23 +57,23 @@ class FakeAutoCompactionServer:
         else:
             caller.reply(b"")
 
-    def advance_time(self, compactor: AutoCompactor, seconds: float) -> list[tuple[float, int]]:
+    def call_later(self, seconds: float, callback: Callable[[], None]) -> None:
+        self.interval, self.timer = seconds, callback
+
+    def advance_time(self, seconds: float) -> list[tuple[float, int]]:
         """Advance the clock, and return an (elapsed seconds, revision) pair for each compaction
         that this triggers."""
         self.compactions.clear()
-        for _ in range(round(seconds / compactor.interval)):
-            self.time += compactor.interval
-            compactor.compact_if_due()
+        for _ in range(round(seconds / self.interval)):
+            self.time += self.interval
+            self.timer()
         return [(round(elapsed, 6), revision) for elapsed, revision in self.compactions]
 
 
-def make_compactor(server: FakeAutoCompactionServer, mode: str, retention: float) -> AutoCompactor:
-    policy = make_compaction_policy(mode, retention, server.time, server.rev)
-    assert policy is not None
+def start_compactor(server: FakeAutoCompactionServer, mode: str, retention: float) -> None:
     member: Any = server
-    return AutoCompactor(
-        policy, mode, store=member, raft=member, proposer=member, clock=lambda: server.time
-    )
+    compactor = AutoCompactor(mode, member, member, member, lambda: server.time, server.call_later)
+    compactor.set_retention(retention)
 
 
 # Periodic mode. As in etcd, each check records the current revision, but that revision is not used
@@ -83,19 +83,19 @@ def make_compactor(server: FakeAutoCompactionServer, mode: str, retention: float
 
 def test_compaction_waits_for_first_period() -> None:
     server = FakeAutoCompactionServer()
-    compactor = make_compactor(server, "periodic", 10 * MINUTE_SECONDS)
-    assert compactor.interval == MINUTE_SECONDS
-    assert server.advance_time(compactor, 9 * MINUTE_SECONDS) == []
-    assert server.advance_time(compactor, MINUTE_SECONDS) == [(600.0, 1)]
+    start_compactor(server, "periodic", 10 * MINUTE_SECONDS)
+    assert server.interval == MINUTE_SECONDS
+    assert server.advance_time(9 * MINUTE_SECONDS) == []
+    assert server.advance_time(MINUTE_SECONDS) == [(600.0, 1)]
 
 
 def test_long_retention_compacts_hourly() -> None:
     """After the first day, a compaction runs every hour and retains one day of history."""
     server = FakeAutoCompactionServer(rate=1 / MINUTE_SECONDS)
-    compactor = make_compactor(server, "periodic", 24 * HOUR_SECONDS)
-    assert compactor.interval == HOUR_SECONDS / 10
-    assert server.advance_time(compactor, 24 * HOUR_SECONDS - 6 * MINUTE_SECONDS) == []
-    compactions = server.advance_time(compactor, 3 * HOUR_SECONDS)
+    start_compactor(server, "periodic", 24 * HOUR_SECONDS)
+    assert server.interval == HOUR_SECONDS / 10
+    assert server.advance_time(24 * HOUR_SECONDS - 6 * MINUTE_SECONDS) == []
+    compactions = server.advance_time(3 * HOUR_SECONDS)
     day = 24 * HOUR_SECONDS
     assert compactions[:3] == [(day, 1), (day + HOUR_SECONDS, 55), (day + 2 * HOUR_SECONDS, 115)]
 
@@ -105,48 +105,48 @@ def test_long_retention_compacts_hourly() -> None:
 )
 def test_retained_history_spans_one_period(period: float) -> None:
     server = FakeAutoCompactionServer(rate=1000.0 / period)
-    compactor = make_compactor(server, "periodic", period)
-    (_, first), *compactions = server.advance_time(compactor, 3 * period)
+    start_compactor(server, "periodic", period)
+    (_, first), *compactions = server.advance_time(3 * period)
     assert first == 1
     assert compactions
     for elapsed, revision in compactions:
-        retained = period + compactor.interval
+        retained = period + server.interval
         assert abs(revision - 1 - (elapsed - retained) * server.rate) < 2, (elapsed, revision)
 
 
 def test_idle_store_is_compacted_only_once() -> None:
     server = FakeAutoCompactionServer(rate=0.0)
-    compactor = make_compactor(server, "periodic", 10 * MINUTE_SECONDS)
-    assert server.advance_time(compactor, HOUR_SECONDS) == [(600.0, 1)]
+    start_compactor(server, "periodic", 10 * MINUTE_SECONDS)
+    assert server.advance_time(HOUR_SECONDS) == [(600.0, 1)]
 
 
 def test_failed_compaction_is_retried_at_next_check() -> None:
     server = FakeAutoCompactionServer()
-    compactor = make_compactor(server, "periodic", 10 * MINUTE_SECONDS)
+    start_compactor(server, "periodic", 10 * MINUTE_SECONDS)
     server.error_message = errors.Timeout.message
-    assert server.advance_time(compactor, 12 * MINUTE_SECONDS) == [
+    assert server.advance_time(12 * MINUTE_SECONDS) == [
         (600.0, 1),
         (660.0, 1),
         (720.0, 61),
     ]
     server.error_message = ""
-    assert server.advance_time(compactor, 11 * MINUTE_SECONDS) == [(780.0, 121), (1380.0, 721)]
+    assert server.advance_time(11 * MINUTE_SECONDS) == [(780.0, 121), (1380.0, 721)]
 
 
 def test_follower_records_revisions_but_compacts_only_as_leader() -> None:
     server = FakeAutoCompactionServer()
-    compactor = make_compactor(server, "periodic", 10 * MINUTE_SECONDS)
+    start_compactor(server, "periodic", 10 * MINUTE_SECONDS)
     server.leader = False
-    assert server.advance_time(compactor, 25 * MINUTE_SECONDS) == []
+    assert server.advance_time(25 * MINUTE_SECONDS) == []
     server.leader = True
-    assert server.advance_time(compactor, MINUTE_SECONDS) == [(1560.0, 901)]
+    assert server.advance_time(MINUTE_SECONDS) == [(1560.0, 901)]
 
 
 def test_slightly_early_timer_does_not_delay_compaction() -> None:
     server = FakeAutoCompactionServer()
-    compactor = make_compactor(server, "periodic", 10 * MINUTE_SECONDS)
-    compactor.interval -= 0.001
-    assert len(server.advance_time(compactor, 10 * MINUTE_SECONDS)) == 1
+    start_compactor(server, "periodic", 10 * MINUTE_SECONDS)
+    server.interval -= 0.001
+    assert len(server.advance_time(10 * MINUTE_SECONDS)) == 1
 
 
 def test_number_of_recorded_revisions_is_bounded() -> None:
@@ -161,7 +161,7 @@ def test_number_of_recorded_revisions_is_bounded() -> None:
 
 def test_revision_mode_retains_fixed_number_of_revisions() -> None:
     server = FakeAutoCompactionServer(rate=1 / MINUTE_SECONDS)
-    compactor = make_compactor(server, "revision", 10)
-    assert compactor.interval == REVISION_INTERVAL_SECONDS
-    assert server.advance_time(compactor, 5 * MINUTE_SECONDS) == []
-    assert server.advance_time(compactor, 10 * MINUTE_SECONDS) == [(600.0, 1), (900.0, 6)]
+    start_compactor(server, "revision", 10)
+    assert server.interval == REVISION_INTERVAL_SECONDS
+    assert server.advance_time(5 * MINUTE_SECONDS) == []
+    assert server.advance_time(10 * MINUTE_SECONDS) == [(600.0, 1), (900.0, 6)]

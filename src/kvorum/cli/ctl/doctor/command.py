@@ -13,12 +13,16 @@ from typing import Final
 from kvorum.cli.ctl.cluster_events import OUTPUT_FORMATS
 from kvorum.cli.ctl.connection import require_args
 from kvorum.cli.ctl.doctor.diagnosis_collector import EXIT_UNKNOWN, collect_diagnosis
-from kvorum.cli.ctl.doctor.local_member_files import add_local_exit_reports
+from kvorum.cli.ctl.doctor.local_member_files import add_local_exit_reports, add_wait_reason
 from kvorum.cli.ctl.insight_client import format_short_time, message_to_dict
+from kvorum.cli.ctl.local_member_defaults import OTHER_MEMBERS_KEY
 from kvorum.cli.ctl.printer import check_output_format, print_json, write_stdout
 from kvorum.cli.framework.argparser import Invocation
+from kvorum.cli.framework.errors import CommandError
 from kvorum.common.stdio import escape_for_terminal
 from kvorum.pb import insightpb as pb
+from kvorum.provisioning.member_dir import find_local_member_dir
+from kvorum.provisioning.wait_reasons import load_wait_reason
 
 # Monitoring programs such as Nagios expect these codes.
 EXIT_HEALTHY: Final = 0
@@ -42,8 +46,16 @@ _LABEL_WIDTH: Final = 9
 def run_doctor(invocation: Invocation) -> int:
     require_args(invocation, 0, 0, "doctor command accepts no arguments")
     output_format = check_output_format(invocation, OUTPUT_FORMATS)
-    response = collect_diagnosis(invocation)
+    is_local = OTHER_MEMBERS_KEY in invocation.explicit_flags
+    wait_reason = load_wait_reason(find_local_member_dir(os.environ)) if is_local else ""
+    try:
+        response = collect_diagnosis(invocation)
+    except CommandError as error:
+        if wait_reason:
+            raise CommandError(f"{error}\nWaiting: {wait_reason}.", EXIT_UNKNOWN) from None
+        raise
     add_local_exit_reports(response, os.environ)
+    add_wait_reason(response, wait_reason)
     if output_format == "json":
         print_json(message_to_dict(response))
     else:

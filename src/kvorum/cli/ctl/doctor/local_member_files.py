@@ -8,8 +8,6 @@ import os
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Final
 
-from kvorum.cli.up.change_address import has_lost_address, uses_default_route
-from kvorum.cli.up.member_dir import MemberDir, find_local_member_dir, read_text_or_empty
 from kvorum.member.ipc.exit_report import (
     LastKnownMemberIdentity,
     has_run_since_exit,
@@ -17,8 +15,11 @@ from kvorum.member.ipc.exit_report import (
     read_exit_report_file,
 )
 from kvorum.pb import insightpb as pb
+from kvorum.provisioning.change_address import has_lost_address, uses_default_route
+from kvorum.provisioning.member_dir import MemberDir, find_local_member_dir, read_text_or_empty
 from kvorum.sidecar.insight.exit_reports import exit_report_to_proto
 from kvorum.sidecar.insight.launch_info import read_launch_info_file
+from kvorum.sidecar.insight.rules.formatting import format_as_sentence
 from kvorum.sidecar.insight.rules.member_exit_reasons import (
     add_exit_reasons_to_findings,
     update_findings_for_stopped_member,
@@ -26,6 +27,7 @@ from kvorum.sidecar.insight.rules.member_exit_reasons import (
 
 ETCD_DEFAULT_DATA_DIR: Final = "/var/lib/etcd"
 """The usual data directory of a member that was migrated from etcd."""
+_OUTAGE_RULES: Final = ("no-majority", "no-leader", "silent", "cut-off", "link")
 _LOCAL_HOSTS: Final = ("localhost", "127.0.0.1", "[::1]", "0.0.0.0", "[::]")
 
 
@@ -108,6 +110,25 @@ def add_local_exit_reports(diagnosis: pb.DiagnoseResponse, environ: Mapping[str,
                     member,
                     _describe_lost_address(member_dir) if data_dir == member_dir.data_dir else "",
                 )
+
+
+def add_wait_reason(diagnosis: pb.DiagnoseResponse, reason: str) -> None:
+    """Add what the member on this machine has logged that it waits for. Unless the cluster works,
+    that replaces the advice to start members, which may well be running."""
+    if not reason:
+        return
+    is_working = diagnosis.facts[0].severity in (pb.SOUND, pb.WARNING)
+    others = [
+        finding for finding in diagnosis.findings if is_working or finding.rule not in _OUTAGE_RULES
+    ]
+    del diagnosis.findings[:]
+    diagnosis.findings.add(
+        rule="waiting",
+        severity=pb.WARNING if is_working else pb.FAILING,
+        fault="This machine is waiting.",
+        figures=format_as_sentence(reason),
+    )
+    diagnosis.findings.extend(others)
 
 
 def _describe_lost_address(member_dir: MemberDir) -> str:

@@ -8,8 +8,10 @@ from typing import Any
 from google.protobuf.message import Message
 
 from kvorum.common import errors
-from kvorum.common.errors import EtcdError
+from kvorum.common.errors import Code, EtcdError
 from kvorum.common.fair_queue import identify_client
+from kvorum.common.reserved_names import SETTING_ROLE_PREFIX
+from kvorum.config import cluster_settings
 from kvorum.http2.server import ServerCall
 from kvorum.http2.server.memory_budget import GUARANTEED_BYTES
 from kvorum.member.api.rpc.unary import spawn_cancelable_handler
@@ -51,6 +53,7 @@ class AuthService:
     def __init__(self, server: Server) -> None:
         self._server = server
         self._auth = server.state.auth
+        self._admin = server.state.admin
         self._permissions = server.state.permissions
         self._authenticator = server.authn.authenticator
         self._proposer = server.consensus.proposer
@@ -64,18 +67,27 @@ class AuthService:
         self._proposer.propose("auth_disable", request, call)
 
     def user_delete(self, call: ServerCall, request: pb.AuthUserDeleteRequest) -> None:
+        self._admin.check_request("auth_user_delete", request)
         self._proposer.propose("auth_user_delete", request, call)
 
     def user_grant_role(self, call: ServerCall, request: pb.AuthUserGrantRoleRequest) -> None:
         self._proposer.propose("auth_user_grant_role", request, call)
 
     def user_revoke_role(self, call: ServerCall, request: pb.AuthUserRevokeRoleRequest) -> None:
+        self._admin.check_request("auth_user_revoke_role", request)
         self._proposer.propose("auth_user_revoke_role", request, call)
 
     def role_add(self, call: ServerCall, request: pb.AuthRoleAddRequest) -> None:
+        if request.name.startswith(SETTING_ROLE_PREFIX):
+            try:
+                cluster_settings.parse_role(request.name)
+            except ValueError as error:
+                call.fail(Code.INVALID_ARGUMENT, f"kvorum: {error}")
+                return
         self._proposer.propose("auth_role_add", request, call)
 
     def role_delete(self, call: ServerCall, request: pb.AuthRoleDeleteRequest) -> None:
+        self._admin.check_request("auth_role_delete", request)
         self._proposer.propose("auth_role_delete", request, call)
 
     def role_grant_permission(
@@ -108,6 +120,7 @@ class AuthService:
     async def user_change_password(
         self, call: ServerCall, request: pb.AuthUserChangePasswordRequest
     ) -> None:
+        self._admin.check_request("auth_user_change_password", request)
         if request.password:
             await self._hash_password(call, "auth_user_change_password", request)
         self._proposer.propose("auth_user_change_password", request, call)

@@ -24,7 +24,8 @@ class AuthApplier:
 
     ``get_applied_index`` returns the index of the last applied entry, which is the one before the
     entry being applied. ``clock`` returns the time for ``tokens``. ``on_auth_toggled`` is called
-    when authentication was enabled or disabled.
+    when authentication was enabled or disabled. ``accepts_token`` receives a user and a token's
+    prefix, and returns whether that token is valid on this member.
     """
 
     auth: AuthStore
@@ -32,6 +33,7 @@ class AuthApplier:
     get_applied_index: Callable[[], Index]
     clock: Callable[[], float]
     on_auth_toggled: Callable[[], None]
+    accepts_token: Callable[[str, str], bool]
 
     @contextmanager
     def _log_auth_change(self, message: str, **fields: str) -> Iterator[None]:
@@ -52,6 +54,8 @@ class AuthApplier:
             raise errors.AuthFailed
         # The index in the token tells a member that lags behind which entry to wait for.
         prefix, index = request.simple_token, self.get_applied_index()
+        if not self.accepts_token(request.name, prefix):
+            return b""  # tokens are not part of the replicated state, so members may differ
         token = self.tokens.assign(request.name, prefix, index, self.clock())
         return encode_delimited(2, token.encode()) if token else b""
 

@@ -30,6 +30,7 @@ class AppliedRequestResponder:
     that call is affected.
 
     ``reject_no_space`` raises the NOSPACE alarm, and then sends `errors.NoSpace` to a caller.
+    ``is_catching_up`` returns whether the entry with this index was committed before it arrived.
     """
 
     proposer: Proposer
@@ -37,6 +38,7 @@ class AppliedRequestResponder:
     latency: WriteLatencyRecorder
     long_reads: ChunkedReadScheduler
     reject_no_space: Callable[[Caller], None]
+    is_catching_up: Callable[[int], bool]
     report_error: ErrorReporter
 
     def on_applied(self, batch: AppliedBatch) -> None:
@@ -54,7 +56,8 @@ class AppliedRequestResponder:
                 if pending is None:
                     # The request came from another member's client, or the caller has timed out.
                     # But every member raises the alarm when its own database is full.
-                    if outcome is OVER_QUOTA:
+                    # An old entry may only exceed a quota that a later one raises.
+                    if outcome is OVER_QUOTA and not self.is_catching_up(batch.index):
                         self.reject_no_space(NULL_CALLER)
                     continue
                 # The fast path, for nearly all requests.

@@ -12,6 +12,7 @@ from kvorum.common.log import get_logger
 from kvorum.common.types import Principal
 from kvorum.member.auth import AuthStore
 from kvorum.member.auth.tokens import generate_token_prefix
+from kvorum.member.server.authn.admin_user import AdminUser
 from kvorum.member.server.authn.password_hashing import PasswordHasher
 from kvorum.member.server.authn.token_provider import ReloadingTokenProvider
 from kvorum.member.server.consensus.awaitable_requests import propose_and_wait, wait_for_read_index
@@ -33,6 +34,7 @@ class LoginHandler:
     auth: AuthStore
     permissions: PermissionChecker
     hasher: PasswordHasher
+    admin: AdminUser
     token_config: ReloadingTokenProvider
     proposer: Proposer
     reads: LinearizableReadQueue
@@ -57,7 +59,7 @@ class LoginHandler:
                 raise errors.AuthFailed
             # With simple tokens, the response to this entry contains the token. A JSON web token is
             # created below, because no other member has to know it.
-            response = await self._propose_login(name)
+            response = await self._propose_login(name, password)
             # The password may have been changed while it was being compared. etcd checks the auth
             # revision for the same reason.
             if self.auth.get_password_hash(name) == hashed:
@@ -70,14 +72,17 @@ class LoginHandler:
     async def verify_password(self, name: str, password: str, client: object) -> bool:
         """Whether this is the user's password, as far as this member knows. Raises
         errors.MemoryBudgetExhausted."""
-        is_valid = await self.hasher.verify(password, self.auth.get_password_hash(name), client)
+        if self.admin.is_managed(name):
+            is_valid = self.admin.has_password(password)
+        else:
+            is_valid = await self.hasher.verify(password, self.auth.get_password_hash(name), client)
         if not is_valid:
             lg.warn("invalid authentication was requested", user=name)
         return is_valid
 
-    async def _propose_login(self, name: str) -> bytes:
+    async def _propose_login(self, name: str, password: str) -> bytes:
         """Propose the entry that distributes the new token to all members."""
-        prefix = generate_token_prefix(secrets.choice)
+        prefix = self.admin.tag_token(name, password, generate_token_prefix(secrets.choice))
         request = pb.InternalAuthenticateRequest(name=name, simple_token=prefix)
         return await propose_and_wait(self.proposer, "authenticate", request)
 

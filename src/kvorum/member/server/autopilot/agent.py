@@ -98,7 +98,7 @@ class AutopilotAgent:
 
     @property
     def is_paused(self) -> bool:
-        return AUTOPILOT_PAUSED_ROLE in self.components.state.auth.list_roles()
+        return AUTOPILOT_PAUSED_ROLE in self.components.state.auth.role_names
 
     @property
     def is_busy(self) -> bool:

@@ -36,6 +36,9 @@ class BackendQuota:
 
     def __init__(self, backend: SizedBackend, limit: int) -> None:
         self._backend = backend
+        self.set_limit(limit)
+
+    def set_limit(self, limit: int) -> None:
         self.limit = DEFAULT_QUOTA_BYTES if limit == 0 else limit
         self.refresh_size()
 

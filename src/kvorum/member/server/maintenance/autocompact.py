@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
 from typing import Final, Protocol
 
 from kvorum.common import errors
@@ -107,38 +108,50 @@ class RevisionCompactionPolicy:
 class AutoCompactor:
     """Proposes the compactions that the policy requests, if this member leads.
 
-    The owner calls `compact_if_due` every ``interval`` seconds. ``mode`` is the name of the policy
-    in log lines.
+    ``mode`` is the value of ``--auto-compaction-mode``. Nothing is compacted until `set_retention`
+    is called.
     """
 
-    policy: CompactionPolicy
     mode: str
     store: Store
     raft: RaftNode
     proposer: Proposer
     clock: Callable[[], float]
+    call_later: Callable[[float, Callable[[], None]], None]
 
     def __post_init__(self) -> None:
-        self.interval = self.policy.interval
+        self._policy: CompactionPolicy | None = None
 
-    def compact_if_due(self) -> None:
+    def set_retention(self, retention: float) -> None:
+        """Start over with another retention: see `make_compaction_policy`. The policy starts at the
+        current revision, because the age of older revisions is unknown."""
+        self._policy = make_compaction_policy(self.mode, retention, self.clock(), self.store.rev)
+        if self._policy is not None:
+            self.call_later(self._policy.interval, partial(self._on_timer, self._policy))
+
+    def _on_timer(self, policy: CompactionPolicy) -> None:
+        if policy is self._policy:
+            self.call_later(policy.interval, partial(self._on_timer, policy))
+            self._compact_if_due(policy)
+
+    def _compact_if_due(self, policy: CompactionPolicy) -> None:
         """Propose a compaction if the policy requests one."""
         # Followers also call their policy, so that it knows the old revisions if this member is
         # elected.
-        revision = self.policy.get_due_revision(self.clock(), self.store.rev)
+        revision = policy.get_due_revision(self.clock(), self.store.rev)
         if revision is None or not self.raft.is_leader:
             return
         lg.info(f"starting auto {self.mode} compaction", revision=revision)
         request = pb.CompactionRequest(revision=revision)
-        caller = CallbackCaller(lambda error: self._on_compaction_done(revision, error))
+        caller = CallbackCaller(partial(self._on_compaction_done, policy, revision))
         self.proposer.propose("compaction", request, caller)
 
-    def _on_compaction_done(self, revision: Revision, error: str) -> None:
+    def _on_compaction_done(self, policy: CompactionPolicy, revision: Revision, error: str) -> None:
         # Another client may have compacted at this or a later revision, which is just as good.
         if error and error != errors.Compacted.message:
             lg.warn(f"failed auto {self.mode} compaction", revision=revision, error=error)
             return
-        self.policy.record_compaction(self.clock(), revision)
+        policy.record_compaction(self.clock(), revision)
         lg.info(f"completed auto {self.mode} compaction", revision=revision)
 
 

@@ -115,9 +115,15 @@ class FailedStart:
         for view in self.views:
             # Even a learner has more than a backup.
             if running := sorted(self._get_running(view), key=lambda member: member.is_learner):
+                survivor = self._pick_most_up_to_date(running).name
+                if find_directory_manager(Path(config.data_dir).parent):
+                    return (
+                        f"{start_others} Only if a majority cannot return, run `kvorumctl recover`"
+                        f" on {survivor}. Then start this member again to see how it rejoins"
+                    )
                 return (
                     f"{start_others} Only if a majority cannot return, restart"
-                    f" {self._pick_most_up_to_date(running).name} once with --force-new-cluster,"
+                    f" {survivor} once with --force-new-cluster,"
                     " which loses the writes that it has not received. Then replace the other"
                     " members one after another. Start this one again to see how"
                 )

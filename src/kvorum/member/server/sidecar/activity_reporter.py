@@ -26,6 +26,7 @@ from kvorum.member.mvcc.revision import is_tombstone, rev_lower_bound
 from kvorum.member.server.components import ServerComponents
 from kvorum.member.server.consensus.applied_feed import AppliedBatch
 from kvorum.member.server.consensus.proposer import AppliedButOverQuota, Proposal, ProposalOutcome
+from kvorum.member.server.sidecar.author_saver import AuthorSaver
 from kvorum.member.server.sidecar.call_sampler import CallSampler
 from kvorum.member.server.sidecar.revision_authors import RevisionAuthorRecorder
 
@@ -58,6 +59,7 @@ class ActivityReporter:
         components: ServerComponents,
         telemetry: MemberMetricGroups,
         unix_time: Callable[[], float],
+        authors: AuthorSaver | None,
     ) -> None:
         raft, leadership = components.consensus.raft, components.coordinator.leadership
         self._raft = raft
@@ -66,6 +68,7 @@ class ActivityReporter:
         self._lessor = components.state.lessor
         self._started_calls = telemetry.grpc.started
         self._unix_time = unix_time
+        self._authors = authors
         self.calls = CallSampler(components.maintenance.slow_steps)
         components.maintenance.slow_requests.on_slow_request = self.calls.record_slow_request
         self.writes = RevisionAuthorRecorder(
@@ -92,13 +95,13 @@ class ActivityReporter:
         self._sequence += 1
         others, transport = self._cluster.remote_members(), self._raft.transport
         # There is no source until the member accepts clients.
-        source = self._started_calls.source
+        source, now = self._started_calls.source, self._unix_time()
         report = (
             self._sequence,
-            self._unix_time(),
+            now,
             self._is_complete,
             int(self._store.rev),
-            self.writes.drain_segments(),
+            self._take_writes(now),
             *self.calls.drain_samples(),
             self._events,
             self._leases,
@@ -112,6 +115,18 @@ class ActivityReporter:
         self._members_changed = False
         self._reset_report()
         return report
+
+    def _take_writes(self, now: float) -> list[tuple[Any, ...]]:
+        writes, store = self.writes.drain_segments(), self._store
+        if self._authors is not None:
+            self._authors.save(now, int(store.rev), writes, compacted=int(store.compact_rev))
+        return writes
+
+    async def save_remaining_authors(self) -> None:
+        """Save who wrote the revisions since the last report, because the member is stopping."""
+        if self._authors is not None:
+            self._take_writes(self._unix_time())
+            await self._authors.flush()
 
     # Subscriptions
 

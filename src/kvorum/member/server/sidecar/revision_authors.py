@@ -10,6 +10,7 @@ from array import array
 from collections.abc import Callable
 from typing import Any, Final
 
+from kvorum.common.reserved_names import ADMIN_USER, INSTANCE_METADATA
 from kvorum.common.types import Index, Principal, Revision
 from kvorum.member.ipc.key_truncation import MAX_LABEL_CHARS
 from kvorum.member.server.consensus.applied_feed import AppliedBatch
@@ -101,7 +102,7 @@ class RevisionAuthorRecorder:
                 user = principal.user[:MAX_LABEL_CHARS]
                 ids_by_peer = self._ids_by_user.setdefault(user, {})
             peer = getattr(caller, "peer", "")
-            writer_id = ids_by_peer.get(peer) or self._add_writer(user, peer)
+            writer_id = ids_by_peer.get(peer) or self._add_writer(user, peer, caller)
             # Most leases are revoked by the leader when they expire, as the user root.
             if not peer and request.kind == _LEASE_REVOKE:
                 writer_id = _UNKNOWN_WRITER
@@ -115,8 +116,12 @@ class RevisionAuthorRecorder:
         self._last_revision = int(last_revision)
         self._start_segment(is_timely=False)
 
-    def _add_writer(self, user: str, peer: str) -> int:
+    def _add_writer(self, user: str, peer: str, caller: Any) -> int:
+        address = peer.rpartition(":")[0].strip("[]")
+        if user == ADMIN_USER:  # all instances of an application log in as this user
+            call = getattr(caller, "caller", caller)
+            address = dict(getattr(call, "metadata", ())).get(INSTANCE_METADATA, address)
         # A batch can have as many requests as there are writer IDs, but not from as many addresses.
-        self._writers.append((user, peer.rpartition(":")[0].strip("[]")[:MAX_LABEL_CHARS]))
+        self._writers.append((user, address[:MAX_LABEL_CHARS]))
         writer_id = self._ids_by_user[user][peer] = len(self._writers) - 1
         return writer_id

@@ -13,7 +13,7 @@ another.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from datetime import timedelta
@@ -50,7 +50,7 @@ class OutgoingSnapshotSource:
     cluster: RaftCluster
     backend: Backend
     loop: asyncio.AbstractEventLoop
-    quota_bytes: int
+    get_quota_bytes: Callable[[], int]
 
     def __post_init__(self) -> None:
         self.logged_bytes = 0
@@ -108,7 +108,7 @@ class OutgoingSnapshotSource:
                 self.in_flight[message.to] = database.index
                 started_at = self.loop.time()
                 lg.info("sending merged snapshot", **log_fields)
-                if not image and 0 < self.quota_bytes < database.size:
+                if not image and 0 < self.get_quota_bytes() < database.size:
                     lg.warn(
                         "the uncompressed database exceeds this member's quota; the etcd member"
                         " needs a larger --quota-backend-bytes, or it will raise the NOSPACE alarm",

@@ -68,7 +68,7 @@ class DiagnoseHandler(InsightHandler):
         connected = [
             member for member, (is_connected, _) in status.contacts.items() if is_connected
         ]
-        size = status.size if status.alarms else 0
+        size = (status.size, status.quota) if status.alarms else None
         is_paused = pb.AutopilotReport.FromString(status.autopilot).paused
         cache_key = (status.alarms, status.compacted, size, status.leader, connected, is_paused)
         if cache_key != self._cache_key:

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from kvorum.common.gocompat.json import parse_json
 from kvorum.common.types import MemberID
+from kvorum.config.cluster_settings import find_overrides
 from kvorum.member.alarm import get_alarm_name
 from kvorum.member.ipc.exit_report import decode_exit_report
 from kvorum.member.ipc.sidecar_messages import ServerStatus
@@ -111,6 +112,7 @@ class MemberStatusHandler(InsightHandler):
         report.integrity.MergeFromString(status.integrity)
         if status.autopilot:
             report.autopilot.MergeFromString(status.autopilot)
+        report.overrides.extend(sorted(find_overrides(self.context.config.explicit)))
         report.compacted = max(0, status.compacted)
         report.state, report.learner = _get_raft_role(status, local_member), local_member.is_learner
         report.term, report.leader = status.term, status.leader

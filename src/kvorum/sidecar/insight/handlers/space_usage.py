@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from math import inf
 from typing import Any, Final
@@ -15,6 +16,7 @@ from kvorum.sidecar.insight.key_prefix_totals import (
     sum_under_prefixes,
 )
 from kvorum.sidecar.insight.prefix_sizes import PrefixStorageUsage
+from kvorum.sidecar.insight.rules.quota import QUOTA_WARNING_FRACTION
 from kvorum.sidecar.insight.space_tracker import (
     MIN_GROWTH_WINDOW_SECONDS,
     SECONDS_PER_DAY,
@@ -26,6 +28,7 @@ from kvorum.sidecar.insight.space_tracker import (
 
 DEFAULT_ROWS: Final = 10
 MAX_ROWS: Final = 100
+LARGEST_ROWS: Final = 3
 SECONDS_PER_HOUR: Final = 3600
 GROWTH_WINDOWS_SECONDS: Final = (
     MIN_GROWTH_WINDOW_SECONDS,
@@ -162,7 +165,10 @@ class SpaceUsageHandler(FanOutHandler):
         if tracker.scanned_at is not None:
             response.counted = int(tracker.scanned_at * 1000)
             response.estimated = tracker.is_estimated
-            self._add_prefix_sizes(response, request)
+            view = PrefixGrowthView(tracker)
+            self._add_prefix_sizes(response, request, view)
+            if status.alarms or 0 < QUOTA_WARNING_FRACTION * status.quota <= status.size:
+                self._add_largest(response, view)
             if response.estimated:  # compacted history is still counted until the next scan
                 response.history = min(response.history, max(0, status.used - response.live))
         return response
@@ -182,9 +188,19 @@ class SpaceUsageHandler(FanOutHandler):
         elif response.quota and rate is not None and rate > 0:
             response.full_in = available / rate
 
-    def _add_prefix_sizes(self, response: pb.SpaceResponse, request: pb.SpaceRequest) -> None:
+    def _add_largest(self, response: pb.SpaceResponse, view: PrefixGrowthView) -> None:
+        sample, authors = self.insight.sizes.sample, self.insight.authors
+        response.largest.extend(
+            view.iter_prefix_sizes(select_top_prefixes(view.sizes, LARGEST_ROWS))
+        )
+        users = Counter(filter(None, (authors.get(revision).user for revision in sample.revisions)))
+        for user, count in users.most_common(LARGEST_ROWS):
+            response.users.add(user=user, size=round(count * sample.step))
+
+    def _add_prefix_sizes(
+        self, response: pb.SpaceResponse, request: pb.SpaceRequest, view: PrefixGrowthView
+    ) -> None:
         tracker = self.insight.sizes
-        view = PrefixGrowthView(tracker)
         response.live = max(0, round(sum(usage.live for usage in tracker.sizes.values())))
         response.history = max(0, round(sum(usage.history for usage in tracker.sizes.values())))
         rows = min(request.limit, MAX_ROWS) if request.limit > 0 else DEFAULT_ROWS

@@ -29,6 +29,7 @@ from kvorum.sidecar.insight.rules.quota import (
     get_data_bytes,
     get_quota_usage,
     has_quota_headroom,
+    suggest_larger_quota,
 )
 from kvorum.sidecar.insight.rules.thresholds import SLOW_FSYNC_SECONDS
 
@@ -51,16 +52,11 @@ LIVE_DATA: Final = "current keys take up most of the quota"
 LAST_DELETION: Final = "the last deletion takes up space until there is a later change"
 RECENT_HISTORY: Final = "the history is not yet known to be older than --autopilot-min-history"
 UNARCHIVED_HISTORY: Final = "the backups still need the history"
-LAST_DELETION_REMEDY: Final = (
-    "Write or delete any key. If writes are refused and no key can be deleted, first double"
-    " quota-backend-bytes on each member and restart them one at a time."
-)
 _REMEDIES: Final = {
     PAUSED: "Run `kvorumctl autopilot resume`.",
-    LIVE_DATA: "Delete some with `kvorumctl del --prefix`, or raise quota-backend-bytes on each"
-    " member and restart them one at a time.",
-    LAST_DELETION: LAST_DELETION_REMEDY,
-    RECENT_HISTORY: "Wait, lower that setting, or raise quota-backend-bytes.",
+    LIVE_DATA: "Delete some with `kvorumctl del --prefix`, or {raise_quota}.",
+    LAST_DELETION: "Write or delete any key, or {raise_quota}.",
+    RECENT_HISTORY: "Wait, lower that setting, or {raise_quota}.",
     UNARCHIVED_HISTORY: "Check them with `kvorumctl backup status`.",
 }
 
@@ -291,7 +287,11 @@ def describe_status(cluster: ClusterState) -> str:
     if not is_enabled(cluster):
         return ""
     decision = decide(cluster)
-    return f"{decision.describe()}. {_REMEDIES.get(decision.obstacle, '')}".rstrip()
+    return f"{decision.describe()}. {describe_remedy(cluster, decision.obstacle)}".rstrip()
+
+
+def describe_remedy(cluster: ClusterState, obstacle: str) -> str:
+    return _REMEDIES.get(obstacle, "").format(raise_quota=suggest_larger_quota(cluster)[1])
 
 
 def check_autopilot_blocked(cluster: ClusterState) -> Iterator[pb.Finding]:

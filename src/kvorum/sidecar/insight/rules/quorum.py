@@ -82,13 +82,19 @@ def _make_force_new_cluster_finding(
     best = max(survivors, key=lambda member: (member.log_term, member.log_index))
     reason = ", which has the most recent log" if len(survivors) > 1 else ""
     subject = "that machine is" if len(lost) == 1 else "those machines are"
+    steps = f"run `kvorumctl recover` on {best.name}, which shows what may be lost."
+    if not best.launch.has_tokens:
+        steps = (
+            f"stop all members, start {best.name} once with --force-new-cluster, and add new"
+            " members. The latest writes may be lost. With embed.join, run `kvorumctl recover`"
+            " there instead."
+        )
     return pb.Finding(
         severity=pb.WARNING,
         fault=f"Only if {join_names(lost)} {is_or_are(len(lost))} permanently lost, rebuild the"
         f" cluster from {best.name}{reason}.",
         figures=f"First confirm that {subject} switched off and will stay off, or you will have two"
-        f" clusters with different data. Then stop all members, start {best.name} once with"
-        " --force-new-cluster, and add new members. The latest writes may be lost.",
+        f" clusters with different data. Then {steps}",
     )
 
 

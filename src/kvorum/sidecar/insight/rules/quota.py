@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from typing import Final
 
+from kvorum.config.cluster_settings import QUOTA
 from kvorum.pb import insightpb as pb
 from kvorum.sidecar.insight.rules.cluster_state import ClusterState
+from kvorum.sidecar.insight.rules.formatting import format_size, join_names
 
 QUOTA_WARNING_FRACTION: Final = 0.8
 """Share of the quota that is used."""
@@ -28,3 +31,40 @@ def has_quota_headroom(cluster: ClusterState) -> bool:
     return all(
         get_quota_usage(member) < QUOTA_WARNING_FRACTION for member in cluster.responsive_members
     )
+
+
+def _has_own_quota(member: pb.MemberReport) -> bool:
+    return QUOTA in member.overrides or member.release == "etcd"
+
+
+def suggest_larger_quota(cluster: ClusterState) -> tuple[str, str]:
+    """Return the command that doubles the quota, if there is one, and the same as advice that fits
+    after "or"."""
+    members = cluster.responsive_members
+    fullest = max(members, key=get_quota_usage, default=pb.MemberReport())
+    if _has_own_quota(fullest) or any(member.release == "etcd" for member in members):
+        names = join_names(member.name for member in members if member.quota <= fullest.quota)
+        return "", f"raise --{QUOTA} on {names}, restarting one member at a time"
+    members = [member for member in members if not _has_own_quota(member)]
+    size = 2 * max((max(member.quota, member.db_size) for member in members), default=0)
+    for member in members:
+        if member.disk_size and member.db_size + member.disk_free < size:
+            return "", f"enlarge {member.name}'s disk, so that the quota can be doubled"
+    unit, shift = ("GiB", 30) if size >> 30 > 1 else ("MiB", 20)
+    return f"kvorumctl config set {QUOTA} {-(-size >> shift)}{unit}", "double the quota"
+
+
+def check_quotas_differ(cluster: ClusterState) -> Iterator[pb.Finding]:
+    """Report different quotas."""
+    quotas = {member.name: member.quota for member in cluster.responsive_members if member.quota}
+    if len(set(quotas.values())) > 1:
+        names = join_names(member.name for member in filter(_has_own_quota, cluster.members))
+        step = f"Make --{QUOTA} on {names} match the others, or remove it."
+        sizes = join_names(f"{format_size(quota)} on {name}" for name, quota in quotas.items())
+        yield pb.Finding(
+            severity=pb.WARNING,
+            fault="The members have different quotas.",
+            figures=f"They are {sizes}. All writes stop at the smallest one."
+            f" {step if names else 'Upgrade or restart the members that differ from the setting.'}",
+            link="#/members",
+        )

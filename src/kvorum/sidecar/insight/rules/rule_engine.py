@@ -15,6 +15,7 @@ from kvorum.sidecar.insight.rules import (
     heavy_clients,
     member_outliers,
     quorum,
+    quota,
     space_and_alarms,
 )
 from kvorum.sidecar.insight.rules.cluster_state import ClusterState
@@ -105,6 +106,7 @@ RULES: Final = (
         space_and_alarms.check_database_nearly_full,
         "The database has enough free space again.",
     ),
+    DiagnosticRule("quotas", quota.check_quotas_differ, "The members have the same quota again."),
     DiagnosticRule(
         "autopilot", autopilot.check_autopilot_blocked, "The autopilot is no longer held back."
     ),

@@ -11,9 +11,11 @@ from kvorum.sidecar.insight.rules import autopilot, remediation
 from kvorum.sidecar.insight.rules.cluster_state import ClusterState
 from kvorum.sidecar.insight.rules.formatting import (
     format_age,
+    format_as_sentence,
     format_fraction,
     format_percent,
     format_size,
+    join_names,
 )
 from kvorum.sidecar.insight.rules.quota import (
     QUOTA_CRITICAL_FRACTION,
@@ -21,7 +23,9 @@ from kvorum.sidecar.insight.rules.quota import (
     get_data_bytes,
     get_quota_usage,
     has_quota_headroom,
+    suggest_larger_quota,
 )
+from kvorum.sidecar.insight.rules.report_sanitizer import is_safe_name
 
 MIN_RECLAIMABLE_FRACTION: Final = 0.2
 """Minimum share of free pages in the database at which defragmentation is worthwhile."""
@@ -34,6 +38,8 @@ CRITICAL_DISK_THRESHOLDS: Final = (0.05, 1 << 30)
 and defragmentation needs as much space as the database."""
 MIN_GROWTH_FRACTION: Final = 0.25
 """A prefix is named if it causes at least this share of the growth."""
+MIN_NAMED_FRACTION: Final = 0.1
+"""A prefix or a user is named if it has at least this share of a full database."""
 SECONDS_PER_WEEK: Final = 7 * 86400
 SECONDS_PER_DAY: Final = 86400
 _CORRUPT_ALARM_TEXT: Final = "Reads and writes are refused until the CORRUPT alarm is cleared."
@@ -59,7 +65,7 @@ def check_nospace_alarm(cluster: ClusterState) -> Iterator[pb.Finding]:
         fault="Writes are refused: the database is full."
         if is_still_full
         else "Writes are refused, although the database has free space again.",
-        figures=f"{used} {step}",
+        figures=" ".join(filter(None, (used, describe_contents(cluster), step))),
         command=command,
         link="#/space",
         member=alarmed[0].name,
@@ -91,14 +97,28 @@ def suggest_space_reclaim_step(cluster: ClusterState, member: pb.MemberReport) -
     space = cluster.space or pb.SpaceResponse()
     # The only history that survives a compaction at the current revision is its deletions.
     if member.compacted >= cluster.revision and space.history > space.live:
-        return "", f"{autopilot.LAST_DELETION.capitalize()}. {autopilot.LAST_DELETION_REMEDY}"
-    largest = max(space.prefixes, key=lambda row: row.live, default=pb.PrefixSize())
-    name = largest.prefix.decode("utf-8", "replace")
-    location = f" ({format_size(largest.live)} is under {name})" if name and largest.live else ""
-    return "", (
-        f"Current keys take up this space{location}. Delete some with `kvorumctl del --prefix`, or"
-        " raise quota-backend-bytes on each member and restart them one at a time."
-    )
+        remedy = autopilot.describe_remedy(cluster, autopilot.LAST_DELETION)
+        return suggest_larger_quota(cluster)[0], f"{autopilot.LAST_DELETION.capitalize()}. {remedy}"
+    remedy = autopilot.describe_remedy(cluster, autopilot.LIVE_DATA)
+    return suggest_larger_quota(cluster)[0], f"Current keys take up this space. {remedy}"
+
+
+def describe_contents(cluster: ClusterState) -> str:
+    """Name the prefixes and the users that have filled the database, as far as they are known."""
+    space = cluster.space or pb.SpaceResponse()
+    min_size = MIN_NAMED_FRACTION * (space.live + space.history + space.free)
+    sizes = {row.prefix.decode("utf-8", "replace"): row.live + row.history for row in space.largest}
+    prefixes = [
+        f"{format_size(size)} is under {name}"
+        for name, size in sorted(sizes.items(), key=lambda item: -item[1])
+        if name and size >= min_size and is_safe_name(name)
+    ]
+    users = [
+        f"the user {row.user} wrote about {format_size(row.size)}"
+        for row in space.users
+        if row.size >= min_size and is_safe_name(row.user)
+    ]
+    return " ".join(format_as_sentence(join_names(parts)) for parts in (prefixes, users) if parts)
 
 
 def _suggest_step_with_autopilot(cluster: ClusterState) -> tuple[str, str]:
@@ -113,7 +133,9 @@ def _suggest_step_with_autopilot(cluster: ClusterState) -> tuple[str, str]:
         return "kvorumctl autopilot pause", (
             f"{decision.describe()}. To free space yourself, pause it, {_RERUN_DOCTOR_TEXT}"
         )
-    return "", autopilot.describe_status(cluster)
+    needs_quota = decision.obstacle in (autopilot.LIVE_DATA, autopilot.LAST_DELETION)
+    command = suggest_larger_quota(cluster)[0] if needs_quota else ""
+    return command, autopilot.describe_status(cluster)
 
 
 def is_growth_handled_by_autopilot(cluster: ClusterState) -> bool:
@@ -171,7 +193,7 @@ def check_database_nearly_full(cluster: ClusterState) -> Iterator[pb.Finding]:
         fault="The database is nearly full."
         if remaining is None
         else f"The database will be full in {format_age(remaining)}.",
-        figures=" ".join(filter(None, (used, growth_text, step))),
+        figures=" ".join(filter(None, (used, growth_text, describe_contents(cluster), step))),
         command=command,
         link="#/space",
         member=fullest.name,

@@ -1,7 +1,7 @@
 """Changes the address of an existing member.
 
 This module only edits the member's files. The member then connects to the others from its new
-address, and publishes its new URLs: see `background_tasks.finish_member_setup`. So an interrupted
+address, and publishes its new URLs: see `kvorum.cli.up.finish_setup`. So an interrupted
 move is completed by the next start.
 """
 
@@ -14,11 +14,11 @@ from contextlib import suppress
 from ipaddress import ip_address
 from typing import Final
 
-from kvorum.cli.up import default_settings
-from kvorum.cli.up.errors import SetupError
-from kvorum.cli.up.member_dir import MemberDir, read_text_or_empty, write_private_file
 from kvorum.config import ServerConfig
 from kvorum.net.urls import URL, WILDCARD_TO_LOOPBACK
+from kvorum.provisioning import default_settings
+from kvorum.provisioning.errors import SetupError
+from kvorum.provisioning.member_dir import MemberDir, read_text_or_empty, write_private_file
 
 _DEFAULT_ROUTE_MARKER: Final = "default route"
 """Follows the address in `MemberDir.address_file` if the machine's default route used that

@@ -5,15 +5,15 @@ from __future__ import annotations
 from datetime import datetime
 from typing import Final
 
-from kvorum.cli.up.ca import (
+from kvorum.common.log import get_logger
+from kvorum.config import ConfigError, ResolvedConfig, ServerConfig, load_config
+from kvorum.provisioning.ca import (
     CertificateAuthority,
     get_renewal_time,
     issue_member_certificate,
 )
-from kvorum.cli.up.errors import SetupError
-from kvorum.cli.up.member_dir import MemberDir, read_text_or_empty, write_private_file
-from kvorum.common.log import get_logger
-from kvorum.config import ConfigError, ResolvedConfig, ServerConfig, load_config
+from kvorum.provisioning.errors import SetupError
+from kvorum.provisioning.member_dir import MemberDir, read_text_or_empty, write_private_file
 
 _LOOPBACK_HOSTS: Final = ("localhost", "127.0.0.1", "::1")
 """The hosts at which local clients can reach a member that listens on all addresses."""

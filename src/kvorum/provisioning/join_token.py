@@ -15,8 +15,8 @@ import secrets
 import time
 from typing import Final, NamedTuple
 
-from kvorum.cli.up.errors import SetupError
 from kvorum.common.reserved_names import JOIN_USER_PREFIX
+from kvorum.provisioning.errors import SetupError
 
 TOKEN_TTL_SECONDS: Final = 3600
 """How long a token is valid, in seconds."""

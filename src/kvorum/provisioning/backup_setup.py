@@ -14,8 +14,8 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
-from kvorum.cli.up.errors import SetupError
-from kvorum.cli.up.member_dir import (
+from kvorum.provisioning.errors import SetupError
+from kvorum.provisioning.member_dir import (
     MemberDir,
     read_env_file_or_empty,
     read_text_or_empty,

@@ -11,7 +11,6 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import NameOID
 
-from kvorum.cli.up.join_token import HASH_BYTES
 from kvorum.net.tls.self_signed import (
     EXTENDED_KEY_USAGE,
     PEM,
@@ -20,6 +19,7 @@ from kvorum.net.tls.self_signed import (
     create_certificate_builder,
     encode_private_key,
 )
+from kvorum.provisioning.join_token import HASH_BYTES
 
 CA_VALIDITY: Final = timedelta(days=365 * 20)
 """Longer than most clusters live, because a new CA requires new certificates on all machines."""
@@ -35,7 +35,7 @@ class CertificateAuthority(NamedTuple):
     """The CA that signs the certificates of a cluster's members."""
 
     certificate: str
-    """PEM."""
+    """PEM. The certificates of other trusted CAs may follow."""
     key: str
     """PEM."""
 
@@ -90,9 +90,8 @@ def issue_member_certificate(ca: CertificateAuthority, name: str, hosts: Iterabl
         .add_extension(EXTENDED_KEY_USAGE, critical=False)
         .sign(ca_key, hashes.SHA256())
     )
-    return (
-        certificate.public_bytes(PEM).decode() + ca.certificate + encode_private_key(key).decode()
-    )
+    chain = certificate.public_bytes(PEM) + ca_certificate.public_bytes(PEM)
+    return (chain + encode_private_key(key)).decode()
 
 
 def get_renewal_time(certificate: str) -> datetime:

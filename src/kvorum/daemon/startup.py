@@ -5,11 +5,10 @@ from __future__ import annotations
 import os
 import sys
 from collections.abc import Callable
+from dataclasses import replace
 from typing import TYPE_CHECKING, NoReturn
 
 from kvorum import compiled_modules
-from kvorum.cli.server import process_setup
-from kvorum.cli.up.member_dir import find_member_dir_by_data_dir
 from kvorum.common import failpoint, log
 from kvorum.common.buildinfo import format_version_output
 from kvorum.common.exit_codes import EXIT_BAD_FLAGS, EXIT_FAILED, EXIT_OK
@@ -19,6 +18,8 @@ from kvorum.config import ConfigError, FlagError, ResolvedConfig, ServerConfig, 
 from kvorum.config.flag_parser import ParsedCommandLine
 from kvorum.config.logging_setup import configure_logging
 from kvorum.config.startup_log_fields import build_startup_log_fields
+from kvorum.daemon import process_setup
+from kvorum.provisioning.member_dir import find_member_dir_by_data_dir
 
 if TYPE_CHECKING:
     from kvorum.member.ipc.exit_report import MemberExitReport
@@ -51,15 +52,6 @@ def start_from_args(
     except ConfigError as error:
         return _report_bad_settings(args, error)
     return _prepare_and_run(args, loaded, on_error)
-
-
-def run_up_command(args: list[str]) -> int:
-    """Run ``kvorum up`` with these arguments, which creates a member's settings and starts it."""
-    from kvorum.cli.up.main import build_parser, main
-
-    options = build_parser().parse_args(args)
-    process_setup.configure_signals()
-    return main(options, start_from_args)
 
 
 def _start_failpoints() -> None:
@@ -97,23 +89,28 @@ def _prepare_and_run(
     # Import the member's modules here, so that the errors above are reported without delay.
     with pause_gc_then_freeze():
         preload_btrees()
-        from kvorum.cli.server.member_runner import run_member
+        from kvorum.daemon.member_runner import run_member
 
     _log_compilation_status()
-    _start_maintenance_tasks(loaded.config)
-    return run_member(loaded.config, on_error)
+    return run_member(_start_maintenance_tasks(loaded.config), on_error)
 
 
-def _start_maintenance_tasks(config: ServerConfig) -> None:
-    """Start the background tasks of a member that ``kvorum up`` created, no matter how it is
-    started."""
+def _start_maintenance_tasks(config: ServerConfig) -> ServerConfig:
+    """Start the background tasks of a member that ``kvorum up`` or ``embed.join`` created, however
+    it is started. Return the settings to run it with."""
     member_dir = find_member_dir_by_data_dir(config.data_dir)
-    if member_dir is not None:
-        from kvorum.cli.up.background_tasks import start_maintenance_threads
-        from kvorum.cli.up.backup_setup import export_backup_credentials
+    if member_dir is None:
+        return config
+    from kvorum.provisioning.backup_setup import export_backup_credentials
+    from kvorum.provisioning.cluster_settings import find_generated_flags
+    from kvorum.provisioning.maintenance import start_maintenance_threads
 
-        export_backup_credentials(member_dir)
-        start_maintenance_threads(member_dir, config)
+    # These only apply until the cluster has its own values.
+    is_own_file = os.path.abspath(config.config_file) == member_dir.config_file
+    generated = find_generated_flags(member_dir) if is_own_file else {}
+    export_backup_credentials(member_dir)
+    start_maintenance_threads(member_dir, config)
+    return replace(config, explicit=config.explicit.difference(generated))
 
 
 def _log_compilation_status() -> None:

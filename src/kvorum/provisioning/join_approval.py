@@ -16,16 +16,21 @@ import time
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from kvorum.cli.up.backup_setup import load_backup_config
-from kvorum.cli.up.ca import CertificateAuthority, compute_ca_hash, is_valid_ca
-from kvorum.cli.up.errors import SetupError
-from kvorum.cli.up.join_crypto import (
+from kvorum.client.errors import AccessDenied, Error
+from kvorum.client.results import Entry
+from kvorum.common import errors, reserved_names
+from kvorum.common.log import get_logger
+from kvorum.net.urls import parse_url
+from kvorum.provisioning.backup_setup import load_backup_config
+from kvorum.provisioning.ca import CertificateAuthority, compute_ca_hash, is_valid_ca
+from kvorum.provisioning.errors import SetupError
+from kvorum.provisioning.join_crypto import (
     decrypt_join_response,
     encrypt_join_response,
     make_join_request,
     parse_join_request,
 )
-from kvorum.cli.up.join_token import (
+from kvorum.provisioning.join_token import (
     NEW_TOKEN_HINT,
     NO_CA_HASH,
     JoinToken,
@@ -35,19 +40,14 @@ from kvorum.cli.up.join_token import (
     is_token_user,
     parse_unexpired_token_id,
 )
-from kvorum.cli.up.member_certificate import load_ca, load_member_config
-from kvorum.cli.up.member_dir import MemberDir
-from kvorum.cli.up.member_replacement import (
+from kvorum.provisioning.member_certificate import load_ca, load_member_config
+from kvorum.provisioning.member_dir import MemberDir
+from kvorum.provisioning.member_replacement import (
     RETRY_INTERVAL_SECONDS,
     RETRY_TIMEOUT_SECONDS,
     LinePrinter,
     retry_request,
 )
-from kvorum.client.errors import AccessDenied, Error
-from kvorum.client.results import Entry
-from kvorum.common import errors, reserved_names
-from kvorum.common.log import get_logger
-from kvorum.net.urls import parse_url
 
 if TYPE_CHECKING:
     from kvorum.client import Client

@@ -5,14 +5,15 @@ from __future__ import annotations
 import fcntl
 import os
 import shutil
-from collections.abc import Iterator, Mapping
+import time
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from itertools import chain
 from pathlib import Path
-from typing import NamedTuple
+from typing import Final, NamedTuple, TypeVar
 
+from kvorum.bolt.errors import BoltLockedError
 from kvorum.bolt.reader import BoltFile
-from kvorum.cli.utl.data_dir_files import retry_while_locked
 from kvorum.common.fsync import durable_rename
 from kvorum.common.types import KeyValuePair
 from kvorum.member.backend import Bucket, CorruptDatabaseError, DatabaseLockedError
@@ -31,6 +32,10 @@ from kvorum.member.snap.bolt_convert import (
 from kvorum.member.snap.bolt_edit import update_bolt_buckets
 from kvorum.member.snap.snapshotter import TEMPORARY_PREFIX
 
+T = TypeVar("T")
+
+LOCK_RETRY_SECONDS: Final = 0.05
+"""Seconds between two attempts to open a database that is in use."""
 _CHUNK_RECORDS = 2000
 """The number of records that are copied at a time."""
 
@@ -71,6 +76,44 @@ class MetaBucketBuffer:
     def delete(self, bucket: str, key: bytes) -> None:
         assert bucket == Bucket.META, bucket
         self.changes[key] = None
+
+
+class BucketBuffer:
+    """The small buckets of a database as a `BucketStore`, and pending changes to them."""
+
+    def __init__(self, source: SourceDatabase) -> None:
+        self._source = source
+        self.changes: dict[Bucket, dict[bytes, bytes | None]] = {}
+
+    def get(self, bucket: str, key: bytes) -> bytes | None:
+        return dict(self.range(bucket, key, key + b"\0")).get(key)
+
+    def put(self, bucket: str, key: bytes, value: bytes) -> None:
+        self.changes.setdefault(Bucket(bucket), {})[key] = value
+
+    def delete(self, bucket: str, key: bytes) -> None:
+        self.changes.setdefault(Bucket(bucket), {})[key] = None
+
+    def range(self, bucket: str, lo: bytes, hi: bytes | None) -> list[KeyValuePair]:
+        content = self._source.read_bucket(bucket) | self.changes.get(Bucket(bucket), {})
+        return [
+            (key, value)
+            for key, value in sorted(content.items())
+            if value is not None and lo <= key and (hi is None or key < hi)
+        ]
+
+
+def retry_while_locked(attempt: Callable[[], T], timeout: float) -> T:
+    """Try to open a database, and retry for up to ``timeout`` seconds while another process uses
+    it. 0 means no limit."""
+    deadline = time.monotonic() + timeout
+    while True:
+        try:
+            return attempt()
+        except (BoltLockedError, DatabaseLockedError):
+            if timeout and time.monotonic() >= deadline:
+                raise
+            time.sleep(LOCK_RETRY_SECONDS)
 
 
 @contextmanager

@@ -86,6 +86,12 @@ class MemberDir:
         """The environment variables with the credentials for the backup archive."""
         self.staged_backup_file = self._join_path("join.backups")
         """The cluster's backup settings, stored here until this machine has joined."""
+        self.password_file = self._join_path("tls", "passwords")
+        """With ``embed.join``: the passwords of the machines' user, one for each secret."""
+        self.signing_key_file = self._join_path("tls", "backup.key")
+        """With ``embed.join``: the key that signs backups."""
+        self.recovery_lock_file = self._join_path("recovery.lock")
+        self.wait_reason_file = self._join_path("waiting")
         self.replaced_member_file = self._join_path("replaced")
         """The member that this machine replaces, as the user typed it. After an interruption, that
         member may already be removed from the cluster."""

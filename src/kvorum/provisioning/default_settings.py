@@ -6,15 +6,21 @@ import re
 from collections.abc import Collection, Iterable
 from typing import Any, Final, NamedTuple
 
-from kvorum.cli.up.errors import SetupError
-from kvorum.cli.up.member_dir import MemberDir
 from kvorum.client.results import Member
 from kvorum.client.settings import parse_endpoint
+from kvorum.common.gocompat.text_format import format_byte_size
 from kvorum.net.urls import URL, WILDCARD_TO_LOOPBACK
+from kvorum.provisioning.errors import SetupError
+from kvorum.provisioning.member_dir import MemberDir
 
 MAX_QUOTA_BYTES: Final = 8 << 30
 """The largest quota that etcd recommends, in bytes. Each new member has to copy all of it."""
 COMPACTION_RETENTION: Final = "1h"
+BCRYPT_COST: Final = 4
+"""For the users that Kvorum creates. A low cost is safe because the passwords are too long to
+guess. With the default cost, each login would take 60 ms of CPU time."""
+_LOG_RESERVE_BYTES: Final = 150 << 20
+"""A new member's write-ahead log takes two files of 64 MB."""
 _LOG_ROTATION: Final = '{"maxsize": 50, "maxbackups": 4}'
 """Rotate the log at this size, in megabytes, and keep this number of old files."""
 _INVALID_NAME_CHARS: Final = re.compile(r"[^A-Za-z0-9_.-]+")
@@ -23,10 +29,15 @@ _BAD_ADDRESS_MESSAGE: Final = (
     "expected HOST or HOST:PORT, such as 10.0.0.1:2379 or [fd00::1]:2379, but got"
 )
 
-_CONFIG_HEADER: Final = """\
+UP_HEADER: Final = """\
 # This member's settings. `kvorum up` chose them once, and now uses this file like
 # `kvorum --config-file`. You can edit it: all flags that `kvorum help` lists are valid keys.
 """
+JOIN_HEADER: Final = "# kvorum.embed.join writes this file at every start. Do not edit it.\n"
+SETTINGS_HINT: Final = """\
+# The quota, the history to keep and the log level belong to the cluster: see `kvorumctl config`.
+"""
+"""It also tells these files from those of earlier releases, which had flags for these settings."""
 
 
 class MemberAddresses(NamedTuple):
@@ -92,6 +103,19 @@ def choose_quota_bytes(disk_bytes: int) -> int:
     return min(disk_bytes // 4, MAX_QUOTA_BYTES)
 
 
+def describe_missing_space(free_bytes: int, database_bytes: int) -> str:
+    """Return why a disk cannot hold a new member; empty if it can. A member needs space for a
+    second copy of the database, to receive or defragment it."""
+    needed = 2 * database_bytes + _LOG_RESERVE_BYTES
+    if free_bytes >= needed:
+        return ""
+    return (
+        f"a member needs {format_byte_size(needed)} of disk space for the cluster's"
+        f" {format_byte_size(database_bytes)} of data, but only"
+        f" {format_byte_size(free_bytes)} is free"
+    )
+
+
 def choose_member_name(requested: str, host: str, taken: Collection[str]) -> str:
     """Return a unique name for a member: the value of ``--name``, or one based on the host's name.
     Raises SetupError if the value of ``--name`` is taken."""
@@ -118,7 +142,7 @@ def format_initial_cluster(members: Iterable[Member], local_id: int, name: str) 
 
 
 def build_member_settings(
-    member_dir: MemberDir, name: str, addresses: MemberAddresses, *, disk_bytes: int
+    member_dir: MemberDir, name: str, addresses: MemberAddresses
 ) -> dict[str, Any]:
     """Return the settings for ``--config-file``, except for the ``initial-cluster`` settings."""
     settings: dict[str, Any] = {
@@ -128,8 +152,6 @@ def build_member_settings(
         "advertise-client-urls": str(addresses.advertise_url),
         "listen-peer-urls": str(addresses.peer_listen_url),
         "initial-advertise-peer-urls": str(addresses.peer_advertise_url),
-        "quota-backend-bytes": choose_quota_bytes(disk_bytes),
-        "auto-compaction-retention": COMPACTION_RETENTION,
         # etcd and earlier releases ignore unknown keys in this file, so they can still use it.
         "autopilot": True,
         "log-outputs": [member_dir.log_file],
@@ -164,7 +186,7 @@ def build_join_settings(initial_cluster: str) -> dict[str, Any]:
     return {"initial-cluster": initial_cluster, "initial-cluster-state": "existing"}
 
 
-def render_config_file(settings: dict[str, Any], *, header: str = _CONFIG_HEADER) -> str:
+def render_config_file(settings: dict[str, Any], *, header: str = UP_HEADER + SETTINGS_HINT) -> str:
     """Return the text of a file for ``--config-file``."""
     import yaml
 

@@ -14,12 +14,11 @@ from typing import Final
 
 import uvloop
 
-from kvorum.cli.server import process_setup
-from kvorum.cli.up.member_dir import find_member_dir_by_data_dir
 from kvorum.common import log
 from kvorum.common.exit_codes import EXIT_FAILED, EXIT_LOG_LOST
 from kvorum.config import ServerConfig
 from kvorum.config.server_config import format_single_member_cluster
+from kvorum.daemon import managed_dir, process_setup
 from kvorum.embed import Member
 from kvorum.embed.exit_reporter import REFRESH_INTERVAL_SECONDS, MemberExitReporter
 from kvorum.member.backend import DB_FILE_NAME, BackendError
@@ -79,8 +78,8 @@ async def _serve_with_restarts(
 ) -> signal.Signals | None:
     """Run a member. Return the signal that stopped it, or None if it was removed from its cluster.
 
-    If a file turns out to be corrupt, the member starts again, which replaces the file. Raises
-    StartFailedError, MemberDiedError.
+    If a file turns out to be corrupt, the member starts again, which replaces the file. It also
+    starts again after a recovery. Raises StartFailedError, MemberDiedError.
     """
     loop = asyncio.get_running_loop()
     loop.set_exception_handler(process_setup.on_loop_exception)
@@ -105,15 +104,22 @@ async def _serve_with_restarts(
         member.server.tasks.call_every(REFRESH_INTERVAL_SECONDS, exit_reporter.refresh_peer_list)
         process_setup.notify_init_daemon()
         fatal_task = asyncio.ensure_future(member.wait_fatal())
-        member_list_task = loop.create_task(_maintain_member_list(config, member))
-        await asyncio.wait((stop_signal, fatal_task), return_when=asyncio.FIRST_COMPLETED)
+        member_list_task = loop.create_task(managed_dir.maintain_member_list(config, member))
+        recovery_task = loop.create_task(managed_dir.wait_for_recovery_request(config))
+        await asyncio.wait(
+            (stop_signal, fatal_task, recovery_task), return_when=asyncio.FIRST_COMPLETED
+        )
         member_list_task.cancel()
+        recovery_task.cancel()
         if stop_signal.done():
             fatal_task.cancel()
             signum = stop_signal.result()
             lg.info("received signal; shutting down", signal=process_setup.SIGNAL_NAMES[signum])
             await _stop_member(member)
             return signum
+        if fatal_task.cancel():
+            await _stop_member(member)
+            continue
         cause = fatal_task.exception() or fatal_task.result()
         if not isinstance(cause, MemberRemovedError):
             await member.step_down()
@@ -131,26 +137,11 @@ def _is_restart_loop(restarts: deque[float], now: float) -> bool:
     return len(restarts) == MAX_RESTARTS and now - restarts[0] < RESTART_WINDOW_SECONDS
 
 
-async def _maintain_member_list(config: ServerConfig, member: Member) -> None:
-    """If ``kvorum up`` created this member, keep the list of members in its directory current."""
-    member_dir = find_member_dir_by_data_dir(config.data_dir)
-    if member_dir is not None:
-        from kvorum.cli.up.background_tasks import sync_member_urls_to_env_file
-
-        server = member.server
-        await sync_member_urls_to_env_file(
-            member_dir, server.state.cluster, server.consensus.raft.id
-        )
-
-
 async def _start_member(config: ServerConfig) -> Member | None:
     """Start a member. Return None if it was removed from its cluster. Raises StartFailedError."""
-    member = Member(config)
-    # Otherwise, the first dashboard user would have to wait for the sidecar, and events would be
-    # logged late.
-    member.starts_sidecar_eagerly |= config.ui != "off"
     try:
-        await member.start()
+        while not await _start_unless_recovering(member := _create_member(config)):
+            pass
     except MemberRemovedError:
         return None
     except Exception as error:
@@ -159,6 +150,30 @@ async def _start_member(config: ServerConfig) -> Member | None:
     # 83 ms to scan it.
     gc.freeze()
     return member
+
+
+def _create_member(config: ServerConfig) -> Member:
+    member = Member(config)
+    # Otherwise, the first dashboard user would have to wait for the sidecar, and events would be
+    # logged late.
+    member.starts_sidecar_eagerly |= config.ui != "off"
+    return member
+
+
+async def _start_unless_recovering(member: Member) -> bool:
+    """Start a member, which waits for a majority. Return False if a recovery has interrupted it."""
+    await managed_dir.prepare_start(member.config)
+    start = asyncio.ensure_future(member.start())
+    recovery = asyncio.ensure_future(managed_dir.wait_for_recovery_request(member.config))
+    try:
+        await asyncio.wait((start, recovery), return_when=asyncio.FIRST_COMPLETED)
+    finally:
+        recovery.cancel()
+        if start.cancel():
+            await asyncio.wait((start,))
+    if not start.cancelled():
+        start.result()
+    return not start.cancelled()
 
 
 async def _stop_member(member: Member) -> None:

@@ -1,0 +1,109 @@
+"""The subcommands of ``config``, for the settings that belong to the cluster."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+
+from kvorum.cli.ctl.connection import require_args
+from kvorum.cli.ctl.insight_client import MEMBERS, query_any_member
+from kvorum.cli.ctl.member_token_replace import make_client
+from kvorum.cli.ctl.printer import check_output_format, print_json, write_stdout
+from kvorum.cli.framework.argparser import Invocation
+from kvorum.cli.framework.errors import EXIT_BAD_ARGS, CommandError
+from kvorum.common.stdio import escape_for_terminal
+from kvorum.config import cluster_settings
+from kvorum.config.cluster_settings import DEFAULTS, QUOTA
+from kvorum.pb import insightpb as pb
+from kvorum.provisioning.cluster_settings import set_setting
+from kvorum.sidecar.insight.rules.formatting import format_size
+
+_ETCD_TEXT = "etcd members ignore the cluster's settings. Use flags until all members run Kvorum"
+
+
+def run_config_get(invocation: Invocation) -> int:
+    """Print all settings, or only the value of one."""
+    names = require_args(invocation, 0, 1, "config get command accepts at most one name")
+    output_format = check_output_format(invocation, frozenset({"json", "simple"}))
+    with _reject_bad_arguments():
+        for name in names:
+            cluster_settings.check_name(name)
+    with make_client(invocation) as client:
+        stored = cluster_settings.get_values(client.auth.roles())
+    values = {name: stored.get(name, DEFAULTS[name]) for name in names or cluster_settings.NAMES}
+    if output_format == "json":
+        print_json(values)
+    elif names:
+        write_stdout(f"{values[names[0]]}\n")
+    else:
+        for name, value in values.items():
+            size = f" ({format_size(int(value))})" if name == QUOTA and value.isdecimal() else ""
+            write_stdout(f"{name:<27}{value}{size}{'' if name in stored else ', the default'}\n")
+    return 0
+
+
+def run_config_set(invocation: Invocation) -> int:
+    name, value = require_args(invocation, 2, 2, "config set command requires a name and a value")
+    with _reject_bad_arguments():
+        cluster_settings.check_value(name, value)
+    return _change(invocation, name, value)
+
+
+def run_config_reset(invocation: Invocation) -> int:
+    [name] = require_args(invocation, 1, 1, "config reset command requires a name")
+    with _reject_bad_arguments():
+        cluster_settings.check_name(name)
+    return _change(invocation, name, "")
+
+
+@contextmanager
+def _reject_bad_arguments() -> Iterator[None]:
+    try:
+        yield
+    except ValueError as error:
+        raise CommandError(str(error), EXIT_BAD_ARGS) from None
+
+
+def _change(invocation: Invocation, name: str, value: str) -> int:
+    check_output_format(invocation, frozenset({"simple"}))
+    effective = value or DEFAULTS[name]
+    members = query_any_member(invocation, MEMBERS, pb.MembersRequest(), _ETCD_TEXT).members
+    if value and any(member.release == "etcd" for member in members):
+        raise CommandError(_ETCD_TEXT)
+    following = [member for member in members if name not in member.overrides]
+    notes = [
+        f"{member.name} keeps its own value until it is restarted without --{name}."
+        for member in members
+        if name in member.overrides
+    ]
+    if name == QUOTA:
+        notes += _check_quota(cluster_settings.parse_quota(effective), following)
+    with make_client(invocation) as client:
+        set_setting(client, name, value)
+    for line in (f"{name} is now {effective}{'' if value else ', the default'}.", *notes):
+        write_stdout(f"{escape_for_terminal(line)}\n")
+    return 0
+
+
+def _check_quota(quota: int, members: Sequence[pb.MemberReport]) -> list[str]:
+    """Return what the operator should know. Raises CommandError if the quota would stop writes."""
+    notes = []
+    for member in members:
+        if member.silence and any(quota < other.quota for other in members):
+            raise CommandError(
+                f"{member.name} is not responding, and its database may be too large for a lower"
+                " quota. Start or remove it first. Nothing was changed"
+            )
+        if member.db_size >= quota:
+            raise CommandError(
+                f"a quota of {format_size(quota)} would refuse all writes, because the database of"
+                f" {member.name} already has {format_size(member.db_size)}. Nothing was changed"
+            )
+        if member.disk_size and member.db_size + member.disk_free < quota:
+            notes.append(f"The disk of {member.name} would be full before the quota is reached.")
+    if any("NOSPACE" in member.alarms for member in members):
+        if all(member.HasField("autopilot") and not member.autopilot.paused for member in members):
+            notes.append("If that leaves enough space, the autopilot clears the NOSPACE alarm.")
+        else:
+            notes.append("To accept writes again, run: kvorumctl alarm disarm")
+    return notes

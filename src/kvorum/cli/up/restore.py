@@ -1,0 +1,63 @@
+"""``kvorum up --restore-from``: the first member of a cluster gets its data from backups."""
+
+from __future__ import annotations
+
+import argparse
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Final
+
+from kvorum.cli.up.bootstrap import DataCreator
+from kvorum.common import log
+from kvorum.member.bootstrap.initial_cluster import InitialCluster
+from kvorum.provisioning.archive_restore import open_archives, plan_restore, restore
+from kvorum.provisioning.cluster_settings import choose_initial_settings
+from kvorum.provisioning.errors import SetupError
+from kvorum.provisioning.member_certificate import load_member_config
+from kvorum.provisioning.member_dir import AdminConnectionSettings, MemberDir
+from kvorum.provisioning.member_replacement import LinePrinter
+from kvorum.sidecar.backup.signing import is_public_key
+
+_KEY_ADVICE: Final = "Pass the public key of the cluster to restore with --signed-by"
+
+
+def prepare_restore(
+    args: argparse.Namespace, backup_to: str, print_line: LinePrinter
+) -> DataCreator | None:
+    """Choose the backups, and return what restores them; None if the archive is empty. Raises
+    SetupError."""
+    if args.signed_by and not is_public_key(args.signed_by):
+        raise SetupError("--signed-by: expected a public key of 64 hexadecimal digits.")
+    keys = [args.signed_by] if args.signed_by else []
+    with _as_sentence():
+        archives = open_archives(args.restore_from, backup_to, keys, args.identity)
+        plan = plan_restore(archives, _KEY_ADVICE)
+    if plan is None:
+        print_line("The archive has no backups, so the cluster starts empty.")
+        return None
+
+    def create_data(member_dir: MemberDir, access: AdminConnectionSettings) -> None:
+        log.set_log_level("warn")  # until the member starts, the log goes to the terminal
+        config = load_member_config(member_dir.draft_config_file)
+        with _as_sentence():
+            restore(
+                archives,
+                plan,
+                InitialCluster(config.name, config.initial_members, config.initial_cluster_token),
+                member_dir.bootstrap_data_dir,
+                password=access.password,
+                initial_settings=choose_initial_settings(member_dir),
+            )
+        print_line(
+            f"Restored {plan.describe()}. Users keep their passwords, but the cluster has a new CA."
+        )
+
+    return create_data
+
+
+@contextmanager
+def _as_sentence() -> Iterator[None]:
+    try:
+        yield
+    except SetupError as error:
+        raise SetupError(f"{str(error)[0].upper()}{str(error)[1:]}.") from None

@@ -1,0 +1,78 @@
+"""What a member's process does only if ``kvorum up`` or ``embed.join`` manages its directory. Other
+members never import the modules for that."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from pathlib import Path
+from typing import Final
+
+from kvorum.common.log import get_logger
+from kvorum.config import ServerConfig
+from kvorum.embed import Member
+from kvorum.member.backend import DB_FILE_NAME
+from kvorum.member.server.errors import StartError
+from kvorum.member.server.repair import datadir_manifest
+from kvorum.member.server.repair.startup_check import find_directory_manager
+from kvorum.member.wal.segment_names import wal_exists
+from kvorum.provisioning.errors import SetupError
+from kvorum.provisioning.member_dir import find_member_dir_by_data_dir
+
+RECOVERY_POLL_SECONDS: Final = 1.0
+
+lg = get_logger()
+
+
+async def prepare_start(config: ServerConfig) -> None:
+    """Wait for a recovery, and back up a cluster that was just recovered or restored. Raises
+    StartError, ConfigError and OSError."""
+    if (member_dir := find_member_dir_by_data_dir(config.data_dir)) is None:
+        return
+    from kvorum.provisioning.recovery_files import RecoveryFiles
+
+    files = RecoveryFiles(member_dir)
+    while files.is_running():  # noqa: ASYNC110 - another process holds the lock
+        await asyncio.sleep(RECOVERY_POLL_SECONDS / 10)
+    files.finish()
+    if config.backup_to and _has_data_but_never_ran(config):
+        from kvorum.provisioning.archive_restore import store_first_backup
+
+        try:
+            await store_first_backup(config)
+        except SetupError as error:
+            raise StartError(str(error)) from None
+
+
+def _has_data_but_never_ran(config: ServerConfig) -> bool:
+    return (
+        wal_exists(Path(config.wal_path))
+        and os.path.exists(os.path.join(config.snap_dir, DB_FILE_NAME))
+        and not os.path.exists(os.path.join(config.member_dir, datadir_manifest.FILE_NAME))
+    )
+
+
+async def wait_for_recovery_request(config: ServerConfig) -> None:
+    """Return when ``kvorumctl recover`` needs the member's files."""
+    member_dir = find_member_dir_by_data_dir(config.data_dir)
+    # The process of embed.join exits instead, because its own state changes, too.
+    if member_dir is None or find_directory_manager(Path(member_dir.path)) == "embed.join":
+        await asyncio.Future[None]()
+        return
+    from kvorum.provisioning.recovery_files import RecoveryFiles
+
+    # In a thread, because the disk may hang.
+    while not await asyncio.to_thread(RecoveryFiles(member_dir).is_running):  # noqa: ASYNC110
+        await asyncio.sleep(RECOVERY_POLL_SECONDS)
+    lg.warn("stopping for `kvorumctl recover`; the member starts again afterwards")
+
+
+async def maintain_member_list(config: ServerConfig, member: Member) -> None:
+    """Keep the list of members in the directory current."""
+    if (member_dir := find_member_dir_by_data_dir(config.data_dir)) is not None:
+        from kvorum.provisioning.maintenance import sync_member_urls_to_env_file
+
+        server = member.server
+        await sync_member_urls_to_env_file(
+            member_dir, server.state.cluster, server.consensus.raft.id
+        )

@@ -1,0 +1,308 @@
+"""Starts or finds the process for `kvorum.embed.join`, restarts it, and handles its reports."""
+
+from __future__ import annotations
+
+import json
+import logging
+import math
+import os
+import signal
+import socket
+import subprocess
+import sys
+import threading
+import time
+from concurrent.futures import Future, wait
+from contextlib import suppress
+from typing import Any, Final
+from weakref import WeakSet
+
+from kvorum.client.errors import InvalidRequest, Unavailable
+from kvorum.client.session import SharedConnectionState
+from kvorum.client.settings import DEFAULT_TIMEOUT_SECONDS, parse_endpoint, resolve_settings
+from kvorum.common.reserved_names import INSTANCE_METADATA
+from kvorum.embed.join_ipc import (
+    RETRY_SECONDS,
+    STARTING_MESSAGE,
+    STOP_TIMEOUT_SECONDS,
+    JoinOptions,
+    connect_to_member_process,
+    get_pid_namespace,
+    read_lines,
+)
+
+_RESTART_BACKOFF_SECONDS: Final = (0.1, 1.0, 2.0, 5.0, RETRY_SECONDS)
+"""Seconds between the starts of a process that keeps failing. The last value is repeated."""
+_CONNECT_TIMEOUT_SECONDS: Final = 1.0
+"""How long the client tries to connect to one member. During an election, it tries them all, and
+two frozen ones must not delay it for long."""
+_EXCLUDED_ENV_PREFIXES: Final = ("ETCD_", "NOTIFY_SOCKET", "PYTHONOPTIMIZE", "PYTHONINSPECT")
+"""Prefixes of environment variables that are meant for the application or for another server."""
+
+log: Final = logging.getLogger("kvorum.join")
+
+_connections: Final[WeakSet[socket.socket]] = WeakSet()
+"""This application's connections to the processes of members."""
+
+
+def _close_inherited_connections() -> None:
+    """Close the connections in a forked child, which would otherwise keep members running after its
+    parent exits."""
+    for connection in list(_connections):
+        connection.close()
+
+
+os.register_at_fork(after_in_child=_close_inherited_connections)
+
+
+class MemberSupervisor:
+    """Keeps the member's process running, and handles its reports, in a thread. Unless the
+    application ``waits`` for `ready`, nobody could receive an error, so failures are retried."""
+
+    def __init__(
+        self, options: JoinOptions, session: SharedConnectionState, *, waits: bool
+    ) -> None:
+        self.ready = Future[None]()
+        """Done when the application can continue, or if the instance cannot run."""
+        self._waits = waits
+        self._options = options
+        self._stopped = Future[None]()
+        self._leaving = threading.Event()
+        self._lock = threading.Lock()
+        self._owner_pid = os.getpid()
+        self._is_started = False
+        self._connection: socket.socket | None = None
+        self._member_pid: int | None = None
+        """The ID of the member's process, while this application is connected to it and can see
+        it."""
+        self._kill_deadline = math.inf
+        """When that process must have reacted to `release_member`, on the monotonic clock."""
+        self._is_restart_expected = False
+        """Whether the connection ends for a normal reason."""
+        self._session = session
+        session.get_wait_reason = self._explain_missing_connection
+        self._address = ""
+        self._connection_info: list[Any] = []
+        """The endpoints, the user, the password, and the path of the CA's certificate."""
+        self._reason = STARTING_MESSAGE
+        self._failures = 0
+
+    def start(self) -> None:
+        threading.Thread(target=self._run_thread, name="kvorum-join", daemon=True).start()
+        self._is_started = True
+
+    @property
+    def reason(self) -> str:
+        """Why the instance is not ready; empty if it is."""
+        return self._session.fatal_reason or self._reason
+
+    def check_ready(self) -> None:
+        """Raise InvalidRequest or Unavailable unless the application can continue."""
+        if self._session.fatal_reason:
+            raise InvalidRequest(self._session.fatal_reason)
+        if not self.ready.done():
+            raise Unavailable(f"cannot join the cluster: {self._reason}")
+
+    def _explain_missing_connection(self) -> str:
+        if os.getpid() != self._owner_pid:
+            raise InvalidRequest(
+                "this process was forked before its parent had joined the cluster: with wait=False,"
+                " call embed.join in each worker, after the fork"
+            )
+        return f"this instance has not joined the cluster yet: {self._reason}"
+
+    def release_member(self) -> Future[None]:
+        """Release the member. The result is done once it has stopped, or has confirmed that other
+        applications still use it."""
+        if os.getpid() == self._owner_pid:  # in a forked child, it belongs to the parent
+            with self._lock:
+                self._leaving.set()
+                self._kill_deadline = (
+                    time.monotonic() + self._options.handover + STOP_TIMEOUT_SECONDS - 1
+                )
+                if self._connection is not None:
+                    _send_line(self._connection, "")
+                if self._is_started:
+                    return self._stopped
+        completed = Future[None]()
+        completed.set_result(None)
+        return completed
+
+    def kill_if_overdue(self) -> None:
+        """End the process if it hangs, or if no other application uses it and this one cannot wait.
+        A member's files survive this."""
+        if os.getpid() == self._owner_pid and time.monotonic() >= self._kill_deadline:
+            with self._lock, suppress(OSError):
+                if self._member_pid is not None:
+                    os.kill(self._member_pid, signal.SIGKILL)
+            wait([self._stopped], STOP_TIMEOUT_SECONDS)
+
+    @property
+    def _is_awaited(self) -> bool:
+        return self._waits and not self.ready.done()
+
+    def _run_restart_loop(self) -> None:
+        while not self._session.fatal_reason:
+            started_at = time.monotonic()
+            if not self._supervise_process() or self._leaving.is_set():
+                return
+            self._reason = self._reason or STARTING_MESSAGE
+            if self._is_restart_expected or self._session.fatal_reason:
+                continue
+            if self._is_awaited and self._failures == len(_RESTART_BACKOFF_SECONDS):
+                return
+            log.warning("the member's process has exited; restarting it")
+            delay = _RESTART_BACKOFF_SECONDS[min(self._failures, len(_RESTART_BACKOFF_SECONDS) - 1)]
+            self._leaving.wait(started_at + delay - time.monotonic())
+            self._failures += 1
+
+    def _run_thread(self) -> None:
+        try:
+            self._run_restart_loop()
+        finally:
+            if self._is_awaited:
+                self._fail_permanently(f"the member cannot start: {self._reason}")
+            self._stopped.set_result(None)
+
+    def _supervise_process(self) -> bool:
+        """Connect to the member's process or start it, and handle its reports until the connection
+        ends. Return False if the application is leaving, or is a fork in which gevent kept this
+        thread."""
+        with self._lock:
+            if self._leaving.is_set() or os.getpid() != self._owner_pid:
+                return False
+            child, connection = None, connect_to_member_process(self._options.data_dir)
+            # A process that has just begun to stop closes the connection without a report.
+            self._is_restart_expected = connection is not None
+            if connection is None:
+                try:
+                    child, connection = _spawn_member_process()
+                except OSError as error:
+                    self._handle_report("refused", f"cannot start the member's process: {error}")
+                    return True
+                self._member_pid = child.pid
+            self._connection = connection
+            _connections.add(connection)
+            _send_line(connection, json.dumps(self._options._asdict()))
+        is_released = False
+        with connection:
+            for line in read_lines(connection):
+                kind, value = json.loads(line)
+                self._is_restart_expected, is_released = kind == "restart", kind == "released"
+                self._handle_report(kind, value)
+            if os.getpid() != self._owner_pid:
+                return False
+            with self._lock:
+                self._connection = self._member_pid = None
+        if child is not None and is_released:
+            threading.Thread(target=child.wait, name="kvorum-join", daemon=True).start()
+        elif child is not None:
+            child.wait()
+        elif self._is_restart_expected:
+            self._leaving.wait(_RESTART_BACKOFF_SECONDS[0])
+        return True
+
+    def _handle_report(self, kind: str, value: Any) -> None:
+        if kind in ("access", "serves"):
+            # After a failover, the client returns to this instance's member as soon as that works.
+            # It is then unaffected by failures of the others.
+            self._connection_info = value if kind == "access" else self._connection_info
+            self._update_session()
+        elif kind == "address":
+            self._address = value
+        elif kind == "ready" and value:
+            self._failures = 0
+            if not self.ready.done():
+                self.ready.set_result(None)
+        elif kind == "stopping":
+            self._kill_deadline = 0.0
+        elif kind == "process":
+            pid, namespace = value
+            self._member_pid = pid if namespace == get_pid_namespace() else None
+        elif kind == "cluster" and not self._options.accepts_cluster(value):
+            self._fail_permanently(
+                "this program's cluster was replaced by a new one: restart the program"
+            )
+        elif kind == "cluster":
+            self._options = self._options._replace(cluster=value)
+        elif kind == "lost" or (kind == "refused" and self._is_awaited):
+            self._fail_permanently(value)
+        elif kind in ("refused", "failed"):
+            self._reason = value
+            log.error("%s", value)
+        elif kind == "reason" and not (value == STARTING_MESSAGE and self._failures):
+            self._reason = value
+        elif kind == "waiting" and value:
+            log.warning("waiting for the cluster: %s", value)
+        elif kind == "warning":
+            log.warning("%s", value)
+        elif kind == "restart":
+            log.info("%s", value)
+        elif kind == "changed":
+            log.info("changed the cluster's members: %s", value)
+
+    def _update_session(self) -> None:
+        endpoints, user, password, cacert = self._connection_info
+        session = self._session
+        if session.settings.password == password:
+            session.set_endpoints([parse_endpoint(url, secure=True) for url in endpoints])
+            return
+        try:
+            settings = resolve_settings(
+                (endpoints,),
+                (user, password),
+                (cacert, None, None),
+                tls=None,
+                timeout=DEFAULT_TIMEOUT_SECONDS,
+            )
+        except InvalidRequest as error:  # the directory is gone, and the process will start over
+            self._reason = str(error)
+            return
+        metadata = ((INSTANCE_METADATA, self._address),) if self._address else ()
+        session.connect(
+            settings._replace(connect_timeout=_CONNECT_TIMEOUT_SECONDS, metadata=metadata)
+        )
+
+    def _fail_permanently(self, reason: str) -> None:
+        """Make all calls fail. Otherwise, recipes and locks would wait for a server forever."""
+        self._session.fatal_reason = reason
+        if self._is_awaited:
+            self.ready.set_result(None)
+        else:
+            log.error("%s", reason)
+
+
+def _spawn_member_process() -> tuple[subprocess.Popen[bytes], socket.socket]:
+    """Start the member's process, and return it with a connection to it. Raises OSError."""
+    environment = {
+        name: value
+        for name, value in os.environ.items()
+        if not name.startswith(_EXCLUDED_ENV_PREFIXES)
+    }
+    # The application may have found Kvorum through a path that it added itself. Its own directory
+    # comes first in that list, and is left out because its modules could hide those of Python.
+    paths = sys.path if sys.flags.safe_path else sys.path[1:]
+    root = os.path.dirname(os.path.dirname(os.path.dirname(os.path.abspath(__file__))))
+    environment["PYTHONPATH"] = os.pathsep.join([*filter(None, paths), root])
+    parent_socket, child_socket = socket.socketpair()
+    parent_socket.settimeout(None)  # the application may have set a default
+    with child_socket:
+        try:
+            child = subprocess.Popen(
+                [sys.executable, "-P", "-m", "kvorum.autocluster"],
+                stdin=child_socket.fileno(),
+                stdout=subprocess.DEVNULL,
+                env=environment,
+                # Ctrl-C must reach only the application, which needs the member to release its
+                # locks.
+                start_new_session=True,
+            )
+        except OSError:
+            parent_socket.close()
+            raise
+    return child, parent_socket
+
+
+def _send_line(connection: socket.socket, line: str) -> None:
+    with suppress(OSError):  # the process has just exited
+        connection.sendall(f"{line}\n".encode())

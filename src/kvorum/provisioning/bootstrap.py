@@ -1,0 +1,57 @@
+"""The first run of a new cluster's members. They accept no clients until authentication is
+enabled."""
+
+from __future__ import annotations
+
+import tempfile
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from functools import partial
+from typing import Any
+
+from kvorum import embed
+from kvorum.client import Client
+from kvorum.common import errors
+from kvorum.config.yaml_file import read_config_file
+from kvorum.provisioning.cluster_settings import propose_initial_settings
+from kvorum.provisioning.default_settings import BCRYPT_COST
+from kvorum.provisioning.member_dir import AdminConnectionSettings
+from kvorum.provisioning.member_replacement import retry_request
+
+
+@contextmanager
+def run_privately(settings: Mapping[str, Any]) -> Iterator[str]:
+    """Run a member that only this user's processes can use, and provide its client URL. Raises the
+    errors of `kvorum.embed.run`."""
+    with tempfile.TemporaryDirectory() as directory:  # the path of a socket must be short
+        url = f"unix://{directory}/kvorum"
+        with embed.run(**{**settings, "listen_client_urls": url}):
+            yield url
+
+
+def secure_new_cluster(
+    config_file: str,
+    access: AdminConnectionSettings,
+    root_password: str,
+    initial_settings: Mapping[str, Any],
+    **overrides: Any,
+) -> None:
+    """Run the member of a configuration file until its cluster has users and settings. All initial
+    members do this concurrently, and it can be repeated. ``overrides`` are arguments of
+    `kvorum.embed.run`. Raises its errors, and those of the client."""
+    values = read_config_file(config_file).values
+    settings = {name.replace("-", "_"): value for name, value in values.items()}
+    # Backups start with the real run, so that none is from before authentication was enabled.
+    settings = {name: value for name, value in settings.items() if not name.startswith("backup_")}
+    with (
+        run_privately(settings | {"bcrypt_cost": BCRYPT_COST} | overrides) as url,
+        Client(url, user=access.user, password=access.password) as client,
+    ):
+        auth = client.auth
+        retry_request(partial(auth.add_role, "root"), errors.RoleAlreadyExist.message)
+        for name, password in (("root", root_password), (access.user, access.password)):
+            add_user = partial(auth.add_user, name, password=password)
+            retry_request(add_user, errors.UserAlreadyExist.message)
+            retry_request(partial(auth.grant_role, name, "root"), "")
+        propose_initial_settings(client, initial_settings)
+        retry_request(auth.enable, "")

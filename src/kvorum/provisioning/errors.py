@@ -1,0 +1,7 @@
+"""The exception that aborts the setup of a member."""
+
+from __future__ import annotations
+
+
+class SetupError(Exception):
+    """Raised when a member cannot be set up. The message tells the user the cause and the fix."""

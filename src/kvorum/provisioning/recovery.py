@@ -1,0 +1,99 @@
+"""Creates a new cluster from one surviving member, after the majority was lost.
+
+This is a restore whose source is the survivor: the cluster gets a new ID, and its revision is
+raised. It includes the whole log, because entries above the commit index may have been
+acknowledged. `recovery_files` explains how it can be interrupted.
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+from contextlib import ExitStack
+from pathlib import Path
+from typing import Final
+
+from kvorum.bolt.errors import BoltError
+from kvorum.common.fsync import durable_rename
+from kvorum.common.gocompat.text_format import format_byte_size
+from kvorum.config import ConfigError, ServerConfig
+from kvorum.member.backend import DB_FILE_NAME, BackendError, DatabaseLockedError
+from kvorum.member.bootstrap.initial_cluster import InitialCluster
+from kvorum.member.server.errors import StartError
+from kvorum.member.server.repair.startup_check import lock_database
+from kvorum.member.wal.errors import WALError
+from kvorum.provisioning.bootstrap import run_privately
+from kvorum.provisioning.database_io import open_database_readonly, retry_while_locked
+from kvorum.provisioning.errors import SetupError
+from kvorum.provisioning.member_dir import MemberDir, write_private_file
+from kvorum.provisioning.recovery_files import TOKEN_FILE, RecoveryFiles
+from kvorum.provisioning.successor import create_successor
+from kvorum.provisioning.survey import read_log_end
+
+STOP_TIMEOUT_SECONDS: Final = 60.0
+"""How long the member's process may take to release its files."""
+
+
+def recover(
+    member_dir: MemberDir, config: ServerConfig, former_cluster: int, token: str, revision_bump: int
+) -> Path:
+    """Turn a member into the only one of a new cluster with this token. Return where its old files
+    are kept. Raises SetupError and OSError; the member's data is unchanged then."""
+    if config.wal_dir:
+        raise SetupError(f"cannot recover a member with wal-dir: see {member_dir.config_file}")
+    files = RecoveryFiles(member_dir)
+    _check_free_space(files.current)
+    with files.lock(), ExitStack() as stack:
+        stack.callback(files.install)  # after an error, this deletes the unfinished files
+        try:
+            database = files.current / "snap" / DB_FILE_NAME
+            retry_while_locked(
+                lambda: stack.enter_context(lock_database(database)), STOP_TIMEOUT_SECONDS
+            )
+            if read_log_end(config).cluster != former_cluster:
+                raise SetupError("this member has just been recovered by another command")
+            recovered = _build(files, config, former_cluster, token, revision_bump)
+        except DatabaseLockedError:
+            raise SetupError("the member does not stop. Stop it, then try again") from None
+        except (BackendError, BoltError, ConfigError, StartError, WALError) as error:
+            raise SetupError(f"this member's files cannot be used: {error}") from None
+        write_private_file(str(recovered / TOKEN_FILE), token)
+        _copy_owner(files.current, recovered)
+        durable_rename(recovered, files.committed)
+        kept = files.install()
+    assert kept is not None
+    return kept
+
+
+def _build(
+    files: RecoveryFiles, config: ServerConfig, former_cluster: int, token: str, revision_bump: int
+) -> Path:
+    """Return the directory ``member`` for the new cluster."""
+    copy, result = files.work_dir / "copy", files.work_dir / "result"
+    files.work_dir.mkdir(mode=0o700)
+    shutil.copytree(files.current, copy / "member", ignore=shutil.ignore_patterns("*.tmp"))
+    # A member is ready once it has applied its whole log. This one does not listen for others.
+    alone = {"name": config.name, "data_dir": str(copy), "force_new_cluster": True}
+    with run_privately(alone | {"log_outputs": [str(files.work_dir / "log")]}):
+        pass
+    cluster = InitialCluster(config.name, {config.name: config.initial_advertise_peer_urls}, token)
+    with open_database_readonly(copy / "member" / "snap" / DB_FILE_NAME, 1.0) as source:
+        create_successor(source, former_cluster, cluster, result, revision_bump=revision_bump)
+    return result / "member"
+
+
+def _check_free_space(directory: Path) -> None:
+    needed = 2 * sum(path.stat().st_size for path in directory.rglob("*") if path.suffix != ".tmp")
+    if (free := shutil.disk_usage(directory).free) < needed:
+        raise SetupError(
+            f"a recovery needs {format_byte_size(needed)} of free space in {directory.parent}, but"
+            f" only {format_byte_size(free)} is free"
+        )
+
+
+def _copy_owner(source: Path, directory: Path) -> None:
+    """If root recovers the member of a service, the service's user must still own its files."""
+    owner = source.stat()
+    if os.geteuid() == 0 and owner.st_uid != 0:
+        for path in (*directory.rglob("*"), directory):
+            os.chown(path, owner.st_uid, owner.st_gid, follow_symlinks=False)

@@ -1,0 +1,148 @@
+"""Finds out which members of a cluster are running, and how much of the log each has. It uses
+their peer ports, which respond even without a majority."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Mapping
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from kvorum.common.types import MemberID
+from kvorum.config import ServerConfig
+from kvorum.config.tls_policies import build_peer_dial_tls_policy
+from kvorum.member.backend import DB_FILE_NAME, BackendError, DatabaseLockedError
+from kvorum.member.bootstrap.force_new_cluster import drop_stale_entries
+from kvorum.member.membership import ClusterMember, RaftCluster
+from kvorum.member.peer.http_client import HttpClient
+from kvorum.member.server.repair.log_loss import ACKNOWLEDGEMENTS_PATH, parse_ack_report
+from kvorum.member.server.repair.peer_client import PeerClient, fetch_cluster_view
+from kvorum.member.wal.errors import WALError
+from kvorum.member.wal.reader import find_latest_snapshot, read_log
+from kvorum.member.wal.segment_names import wal_exists
+from kvorum.net.dialer import Dialer
+from kvorum.net.tls.config import TlsConfigError
+from kvorum.net.tls_credentials import TlsCredentials
+from kvorum.pb import etcdserverpb as pb
+from kvorum.provisioning.database_io import BucketBuffer, open_database_readonly
+from kvorum.provisioning.errors import SetupError
+from kvorum.provisioning.wait_reasons import Presence
+
+_ATTEMPTS: Final = 2
+"""A busy member may miss one timeout."""
+_LOCK_TIMEOUT_SECONDS: Final = 1.0
+_START_ATTEMPTS: Final = 30
+"""A member that is starting has locked its database, but does not respond yet."""
+
+MemberFinder = Callable[[list[str]], Mapping[str, str]]
+"""Receives the peer URLs of some members, and returns the names of others by peer URL."""
+
+
+class LogEnd(NamedTuple):
+    """The IDs in a member's log, and the term and the index of its last entry."""
+
+    cluster: int
+    member: int
+    last_entry: tuple[int, int]
+
+
+class SurveyedMember(NamedTuple):
+    member: ClusterMember
+    cluster: int = 0
+    """The ID of the cluster that responds at the member's URL; 0 if nothing does."""
+    last_entry: tuple[int, int] | None = None
+    """None if it is unknown, as with etcd."""
+    has_quorum: bool = False
+
+    @property
+    def name(self) -> str:
+        return self.member.name or f"{self.member.id:x}"
+
+
+class Survey(NamedTuple):
+    """The cluster, as the member on this machine knows it."""
+
+    log: LogEnd
+    members: list[SurveyedMember]
+
+    @property
+    def others(self) -> list[SurveyedMember]:
+        return [other for other in self.members if other.member.id != self.log.member]
+
+    def get_presence(self, one: SurveyedMember) -> Presence:
+        if one.cluster == self.log.cluster or one.member.id == self.log.member:
+            return Presence.RUNNING
+        return Presence.OTHER_CLUSTER if one.cluster else Presence.DOWN
+
+
+def read_log_end(config: ServerConfig) -> LogEnd:
+    """Read the log of a member, which may be running. Raises WALError and OSError."""
+    snapshot = find_latest_snapshot(Path(config.wal_path))
+    log = read_log(Path(config.wal_path), snapshot)
+    metadata, entries = (
+        pb.Metadata.FromString(log.metadata),
+        drop_stale_entries(log.entries, snapshot),
+    )
+    last = entries[-1] if entries else snapshot
+    return LogEnd(metadata.ClusterID, metadata.NodeID, (last.term, last.index))
+
+
+def survey_cluster(config: ServerConfig, find_members: MemberFinder = lambda _: {}) -> Survey:
+    """Query all members that the one with these settings knows, and those that ``find_members``
+    adds. Raises SetupError if that member's files cannot be used."""
+    if not wal_exists(Path(config.wal_path)):
+        raise SetupError(f"there is no member's log in {config.data_dir}")
+    try:
+        return asyncio.run(_survey(config, read_log_end(config), find_members))
+    except (BackendError, OSError, TlsConfigError, WALError) as error:
+        raise SetupError(f"this member's files cannot be used: {error}") from None
+
+
+async def _survey(config: ServerConfig, log: LogEnd, find_members: MemberFinder) -> Survey:
+    policy = build_peer_dial_tls_policy(config)
+    http = HttpClient(Dialer(policy and TlsCredentials(policy)))
+    try:
+        members = list(await _list_members(config, log, http))
+        known = [url for member in members for url in member.peer_urls]
+        # Their IDs are unknown, and they have no vote in this member's majority.
+        members += [
+            ClusterMember(MemberID(-number), (url,), name, is_learner=True)
+            for number, (url, name) in enumerate(find_members(known).items(), 1)
+            if url not in known
+        ]
+        peers = PeerClient(http, log.cluster)
+        return Survey(log, await asyncio.gather(*(_query(peers, member) for member in members)))
+    finally:
+        await http.close()
+
+
+async def _list_members(config: ServerConfig, log: LogEnd, http: HttpClient) -> list[ClusterMember]:
+    url, attempts = str(config.initial_advertise_peer_urls[0]), _START_ATTEMPTS
+    while (view := await fetch_cluster_view(http, url)) is None or view.cluster_id != log.cluster:
+        try:
+            return _read_members(config, log)
+        except DatabaseLockedError:
+            if not (attempts := attempts - 1):
+                raise
+    return view.members
+
+
+def _read_members(config: ServerConfig, log: LogEnd) -> list[ClusterMember]:
+    path = Path(config.snap_dir, DB_FILE_NAME)
+    with open_database_readonly(path, _LOCK_TIMEOUT_SECONDS) as source:
+        cluster = RaftCluster(log.cluster, MemberID(log.member), BucketBuffer(source))
+        cluster.restore()
+    return cluster.sorted_members()
+
+
+async def _query(peers: PeerClient, member: ClusterMember) -> SurveyedMember:
+    for url in member.peer_urls * _ATTEMPTS:
+        if (view := await fetch_cluster_view(peers.http, url)) is not None:
+            break
+    else:
+        return SurveyedMember(member)
+    if view.cluster_id != peers.cluster_id:
+        return SurveyedMember(member, view.cluster_id)
+    report = parse_ack_report(await peers.request([url], f"{ACKNOWLEDGEMENTS_PATH}0"))
+    last_entry = report and (report.last_term, report.last_index)
+    return SurveyedMember(member, view.cluster_id, last_entry, await peers.is_up_to_date([url]))
