@@ -7,6 +7,7 @@ stream for it. Otherwise, the pool opens another connection.
 from __future__ import annotations
 
 from collections.abc import Callable
+from math import inf
 from time import monotonic
 from typing import Final
 
@@ -32,6 +33,7 @@ class PooledConnection:
         self.calls: dict[StreamCall, str] = {}
         self.pending_calls = 0
         self.last_used = monotonic()
+        self.last_succeeded = -inf
 
     @property
     def is_busy(self) -> bool:
@@ -57,6 +59,8 @@ class PooledConnection:
         def on_call_done(code: int, message: str) -> None:
             del self.calls[stream]
             self.last_used = monotonic()
+            if code == Code.OK:
+                self.last_succeeded = self.last_used
             previous_callback(code, message)
 
         stream.rpc.on_done = on_call_done

@@ -269,7 +269,9 @@ async def _probe_connection(connection: PooledConnection, timeout_seconds: float
                     await stream.recv()
                     await stream.recv()
     except TimeoutError:
-        return _TIMED_OUT
+        # A member reads expensive requests one at a time, and the probe waits behind them.
+        is_working = monotonic() - connection.last_succeeded < timeout_seconds / 2
+        return "" if is_working else _TIMED_OUT
     except RpcError as error:
         return error.message if _should_fail_over(error) else ""
     return ""

@@ -12,7 +12,8 @@ import pytest
 from kvorum.common import errors
 from kvorum.http2.core import RpcError
 from kvorum.pb import etcdserverpb as pb
-from kvorum.proxy import range_cache
+from kvorum.proxy import range_cache, upstream
+from kvorum.proxy.connection_pool import PooledConnection
 from kvorum.proxy.expensive_request_isolation import MAX_SHARED_CALLS, ConnectionLaneSelector
 from kvorum.proxy.grpc_service import GrpcProxy, ProxyOptions
 from kvorum.proxy.incremental_rewriter import (
@@ -278,3 +279,18 @@ async def test_proxy_registers_as_resolver_user(members: MemberFactory, tmp_path
     async with await log_in(member, "root") as root, await log_in(proxy, "a") as client:
         assert list(await root.read_serializable(b"shop/", b"shop0")) == [b"shop/proxies/a:1"]
         assert [entry.clientURLs for entry in (await client("MemberList")).members] == [["a:1"]]
+
+
+@pytest.mark.parametrize("code", [errors.Code.OK, errors.Code.CANCELLED])
+@async_test
+async def test_probe_may_wait_while_other_calls_succeed(code: int) -> None:
+    connection = PooledConnection(Mock(open_stream_unless_full=AsyncMock(return_value=Mock())))
+    call = await connection.start_call("/Txn", ())
+    assert call is not None
+
+    async def time_out(*_: object) -> None:
+        call.rpc.on_done(code, "")
+        raise TimeoutError
+
+    connection.channel.open_stream_unless_full = time_out  # type: ignore[assignment]
+    assert bool(await upstream._probe_connection(connection, 60)) is (code != errors.Code.OK)
