@@ -53,7 +53,11 @@ def main() -> int:
         if code in (0, -signal.SIGINT, -signal.SIGTERM):
             return 0
         log.seek(start)
-        lines = log.read().decode(errors="replace").splitlines()[-FAILURE_LOG_LINES:]
+        lines = log.read().decode(errors="replace").splitlines()
+    # A member that is still running may have logged more since.
+    while len(lines) > 1 and "\tinfo\t" in lines[-1]:
+        lines.pop()
+    lines = lines[-FAILURE_LOG_LINES:]
     print(
         f"Kvorum has stopped. Its log, {LOG_PATH}, ends with:\n", *lines, sep="\n", file=sys.stderr
     )
