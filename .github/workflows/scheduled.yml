@@ -35,6 +35,9 @@ jobs:
           - name: autopilot
             needs-root: true
             command: sudo -E env "PATH=$PATH" make test ARGS="--long tests/e2e/autopilot"
+          - name: bad-year
+            needs-root: true
+            command: sudo -E env "PATH=$PATH" make etcd37 test ARGS="--long tests/e2e/up"
           - name: fast-failover
             needs-root: true
             command: sudo -E env "PATH=$PATH" make etcd37 test ARGS="--long tests/e2e/chaos/test_fast_failover.py"
