@@ -123,9 +123,8 @@ async def test_writes_that_read_large_values_do_not_delay_other_calls(
             for _ in range(900)
         ]
         await txns[200]
-        await other("Txn", success=[put], failure=[read])
-        assert sum(txn.done() for txn in txns) < 800
-        await asyncio.gather(*txns)
+        revision = (await other("Txn", success=[put], failure=[read])).header.revision
+        assert sum(txn.header.revision < revision for txn in await asyncio.gather(*txns)) < 800
 
 
 def test_shared_lane_limits_calls_per_client() -> None:
