@@ -3,17 +3,21 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Any, Final
 
 from google.protobuf.message import Message
 
 from fuzz import fuzzing_protobuf_encoder, message_generator
+from fuzz.fixtures.base import FixtureConfig
 from fuzz.fixtures.etcd_kvorum_pair import KvorumEtcdPairFixture
 from fuzz.replayable_random_source import ReplayableRandomSource
 from fuzz.server_processes import Server
 from fuzz.targets.http1_case import Http1Case
+from kvorum.pb import etcdserverpb as pb
 from kvorum.pb import leasepb, raftpb
 
+MEMBER_ADD: Final = "/etcdserverpb.Cluster/MemberAdd"
 PATHS: Final = (
     *(
         "/raft",
@@ -97,9 +101,20 @@ class PeerRequestCase:
         )
 
 
+class PeerPortFixture(KvorumEtcdPairFixture):
+    """Kvorum's cluster has a learner that never starts, because a member that is alone rejects all
+    Raft messages unread."""
+
+    def __init__(self, directory: Path, config: FixtureConfig) -> None:
+        super().__init__(directory, config)
+        request = pb.MemberAddRequest(peerURLs=["http://127.0.0.1:2"], isLearner=True)
+        reply = self.kvorum.client.call_raw(MEMBER_ADD, request.SerializeToString())
+        assert len(pb.MemberAddResponse.FromString(reply.body).members) == 2, reply
+
+
 class PeerPortTarget:
     name = "peers"
-    create_fixture = KvorumEtcdPairFixture
+    create_fixture = PeerPortFixture
 
     def generate_case(self, choices: ReplayableRandomSource) -> PeerRequestCase:
         message_type: type[Message] = raftpb.Message
