@@ -25,14 +25,14 @@ from unittest.mock import patch
 import lmdb
 
 from kvorum.common import thread_pool
-from kvorum.member.backend import commit_thread, defrag, integrity_check, lmdb_pages, raw_file_copy
+from kvorum.member.backend import defrag, disk_thread, integrity_check, lmdb_pages, raw_file_copy
 from kvorum.member.mvcc import store, store_reader
 from kvorum.member.mvcc.index import disk_index, file_manager, layered_index
 from kvorum.member.server import event_dispatcher
 from kvorum.member.server.apply import applier
 from kvorum.member.server.autopilot import measurements
 from kvorum.member.server.consensus import raftnode
-from kvorum.member.server.disk import aio_fsync, disk_thread
+from kvorum.member.server.disk import aio_fsync
 from kvorum.member.server.kv import chunked_reads, range_requests, txn
 from kvorum.member.server.maintenance import index_flush
 from kvorum.member.server.repair import replace_db, scrubber, startup_check
@@ -193,7 +193,6 @@ def _build_fakes(
         (thread_pool.ThreadPool, InlineExecutor),
         (disk_thread.DiskThread, _make_disk_thread_class(scheduler)),
         (aio_fsync.AioFileSyncer, _make_kernel_sync_class(scheduler, system)),
-        (commit_thread.CommitThread, _make_worker_class(scheduler)),
         (raw_file_copy.LmdbFileSnapshotReader, sim_image.FakeLmdbFileCopy),
         (raw_file_copy.is_lmdb_file, sim_image.is_database_image),
         (integrity_check._check_pages, lambda path: None),
@@ -259,17 +258,22 @@ class InlineExecutor:
 
 def _make_disk_thread_class(scheduler: EventScheduler) -> type:
     class FakeDiskThread:
-        """A fake `kvorum.member.server.disk.disk_thread.DiskThread`."""
+        """A fake `kvorum.member.backend.disk_thread.DiskThread`."""
 
         def __init__(self, name: str, loop: object) -> None:
             process = _get_current_process(scheduler)
             self._thread = SimWorkerThread(process, process.sample_sync_duration)
+            self._results: list[Callable[[], None]] = []
 
         def submit(self, job: Callable[[], Any], on_done: Callable[[Any], None]) -> None:
             self._thread.submit(job, on_done)
 
         def close(self) -> None:
-            self._thread.drain_without_callbacks()
+            self._results = self._thread.run_queued_jobs()
+
+        def deliver_results(self) -> None:
+            while self._results:
+                self._results.pop(0)()
 
     return FakeDiskThread
 
@@ -307,24 +311,3 @@ def _make_kernel_sync_class(scheduler: EventScheduler, system: FakeStdlibModules
             pass
 
     return FakeKernelSync
-
-
-def _make_worker_class(scheduler: EventScheduler) -> type:
-    class FakeWorker:
-        """A fake `kvorum.member.backend.commit_thread.CommitThread`."""
-
-        def __class_getitem__(cls, item: object) -> type:
-            return cls
-
-        def __init__(self, name: str, loop: object, on_done: Callable[[Any], None]) -> None:
-            process = _get_current_process(scheduler)
-            self._thread = SimWorkerThread(process, process.sample_sync_duration)
-            self._on_done = on_done
-
-        def submit(self, work: Callable[[], Any]) -> None:
-            self._thread.submit(work, self._on_done)
-
-        def stop(self) -> None:
-            self._thread.drain()
-
-    return FakeWorker

@@ -12,6 +12,7 @@ from collections import deque
 from collections.abc import Callable, Coroutine
 from concurrent.futures import Executor
 from contextvars import Context
+from functools import partial
 from random import Random
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
@@ -81,11 +82,13 @@ class SimWorkerThread:
     def pending(self) -> bool:
         return bool(self._queue)
 
-    def drain_without_callbacks(self) -> None:
-        """Run all queued jobs now, without calling their callbacks."""
+    def run_queued_jobs(self) -> list[Callable[[], None]]:
+        """Run all queued jobs now. Return their callbacks, bound to the results."""
+        callbacks: list[Callable[[], None]] = []
         while self._queue:
-            work, _ = self._queue.popleft()
-            _call_capturing_error(work)
+            work, on_done = self._queue.popleft()
+            callbacks.append(partial(on_done, _call_capturing_error(work)))
+        return callbacks
 
     def drain(self) -> None:
         """Run all queued jobs and their callbacks now."""

@@ -20,6 +20,7 @@ from kvorum.http2.server.http1 import Http1Connection
 from kvorum.member.api.origin_checks import SameOriginChecker
 from kvorum.member.api.rpc import kv, unary
 from kvorum.member.mvcc.index.database_index_pairing import DatabaseIndexPairing
+from kvorum.member.mvcc.index.index_subprocess import SubprocessIndexWriter
 from kvorum.member.mvcc.watch.hub import WatchHub
 from kvorum.member.mvcc.watch.stream import WatchStream
 from kvorum.member.server.repair import serve_db, startup_check
@@ -45,10 +46,8 @@ def _accept_any_index() -> None:
 @register_mutation("no-worker-timeout", target="files", seed=18)
 def _wait_for_hung_workers() -> None:
     """Make a member wait forever for a hung subprocess."""
-    patch_attribute(
-        worker_processes._ProcessWatchdog, "check_progress", lambda _: lambda self: None
-    )
-    patch_attribute(worker_processes.WorkerProcess, "kill", lambda _: lambda self: None)
+    patch_attribute(worker_processes, "_read_process_activity", lambda _: lambda pid: object())
+    patch_attribute(SubprocessIndexWriter, "kill", lambda _: lambda self: None)
 
 
 @register_mutation("any-signature", target="files", seed=51)

@@ -46,7 +46,7 @@ COMPILED_MODULES = {
     "member/api/rpc": "kv unary watch",
     "member/auth": "range_perms",
     "member/backend": (
-        "backend derived_index_file large_record_cache read_view reader record_cache"
+        "backend derived_index_file disk_thread large_record_cache read_view reader record_cache"
         " record_compression row_checksums write_buffer"
     ),
     "member/lease": "expiry_queue lessor",
@@ -73,7 +73,7 @@ COMPILED_MODULES = {
         "applied_feed inbox linearizable_reads message_filter outbox proposer raftnode"
         " request_codec"
     ),
-    "member/server/disk": "aio_fsync disk_thread wal_writer",
+    "member/server/disk": "aio_fsync wal_writer",
     "member/server/kv": (
         "chunked_reads key_access latency_metrics permissions quota range_requests"
         " request_parser request_types response_header txn txn_compares validate"
@@ -85,8 +85,7 @@ COMPILED_MODULES = {
     "pb": "canonical_reader field_count varint wire_encoding",
 }
 """The modules to compile, which are those on the hot path for requests. A module is left out if it
-defines an exception class, a class that is subclassed elsewhere (``raft.storage``), or a class that
-inherits from a C type (``mvcc.index.sorted_set``)."""
+defines an exception class, or a class that is subclassed elsewhere (``raft.storage``)."""
 
 LENIENT_MYPY_FLAGS = (
     "--no-site-packages",

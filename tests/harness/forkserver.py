@@ -199,10 +199,6 @@ def _adopt_orphans() -> Iterator[None]:
 
 def _serve_fork_requests(control: socket.socket) -> None:
     """Run the fork server: preload modules, then fork a child for each request."""
-    from kvorum.common.fast_imports import preload_btrees
-
-    preload_btrees()
-
     _use_min_bcrypt_cost()
     _warm_up_member()
     assert threading.active_count() == 1, "cannot fork while other threads are running"

@@ -6,6 +6,8 @@ import ctypes
 import gc
 import resource
 import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
 
 _is_dedicated = False
 
@@ -48,6 +50,18 @@ def mark_process_dedicated() -> None:
     """Record that this process runs nothing but Kvorum."""
     global _is_dedicated
     _is_dedicated = True
+
+
+@contextmanager
+def pause_gc_then_freeze() -> Iterator[None]:
+    """Disable the garbage collector during imports, and exclude the imported objects from later
+    collections, because nearly all of them stay."""
+    gc.disable()
+    try:
+        yield
+    finally:
+        gc.freeze()
+        gc.enable()
 
 
 def collect_garbage() -> None:

@@ -1,8 +1,10 @@
 """Runs parts of Kvorum in other processes, and kills processes that hang.
 
 Python runs only one thread at a time, so the member leaves long operations to worker processes:
-writing the index, checking and sending databases, encrypting backups. The following rules determine
-how long it waits for them:
+writing the index, checking and sending databases, encrypting backups. A job is an ordinary function
+or generator. `Worker` runs it in the other process, and passes on its results and exceptions.
+
+The following rules determine how long the member waits:
 
 - A worker can take as long as it needs while it makes progress, which means that it uses the CPU or
   waits for the disk.
@@ -14,24 +16,25 @@ how long it waits for them:
 
 from __future__ import annotations
 
+import asyncio
+import fcntl
 import os
+import pickle
 import select
 import subprocess
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextlib import suppress
-from io import BufferedReader, RawIOBase
-from typing import IO, Any, Final, NamedTuple
+from threading import Lock
+from typing import IO, Any, Final, ParamSpec, Self, TypeVar
 
 from kvorum.common.close_on_fork import CLOSE_ON_FORK, FORK_LOCK
 from kvorum.common.current_process import read_proc_stat
 from kvorum.common.log import get_logger
+from kvorum.common.thread_pool import run_in_thread_to_completion
 
 STALL_TIMEOUT_SECONDS: Final = 10.0
 """How long a worker can make no progress before it counts as hanging, in seconds."""
-NETWORK_STALL_TIMEOUT_SECONDS: Final = 300.0
-"""The same for a worker that waits for servers on the network, whose timeouts are shorter than
-this."""
 POLL_INTERVAL_SECONDS: Final = 0.5
 """How often to check a worker's progress while waiting for it, in seconds."""
 _REAP_TIMEOUT_SECONDS: Final = 5.0
@@ -40,113 +43,192 @@ _REAP_TIMEOUT_SECONDS: Final = 5.0
 If it hangs in the kernel, it exits later.
 """
 
+_PIPE_BYTES: Final = 1 << 20
+"""Bytes by which a generator may be ahead of its reader. This is Linux's maximum for a pipe."""
+_LENGTH_BYTES: Final = 8
+"""Each message is a pickle, preceded by its length."""
+
+P = ParamSpec("P")
+T = TypeVar("T")
+
 lg = get_logger()
 
 
-class WorkerStalledError(TimeoutError):
+class WorkerError(OSError):
+    """Raised when a worker could not finish a job. ``exit_code`` is set if its process has ended,
+    and is negative if a signal has ended it."""
+
+    exit_code: int | None = None
+
+
+class WorkerStalledError(WorkerError):
     """Raised when a worker has made no progress and was killed."""
 
 
-class WorkerProcessResult(NamedTuple):
-    """The result of a worker.
+class Worker:
+    """A process that runs jobs, one at a time. It starts with the first one, and exits when it is
+    closed or its parent is gone. A job must be a function of a module. Its arguments and results
+    are pickled.
 
-    ``reason`` is the last line that it wrote to standard error. If there was a traceback, this is
-    the error message.
-    """
-
-    code: int
-    output: bytes
-    reason: str
-
-
-def run_worker_process(
-    module: str,
-    *arguments: str,
-    should_stop: Callable[[], bool] = lambda: False,
-    stall_timeout: float = STALL_TIMEOUT_SECONDS,
-    pass_fds: tuple[int, ...] = (),
-) -> WorkerProcessResult:
-    """Run a module in a new interpreter, and wait until it exits.
-
-    It is killed soon after ``should_stop`` returns true. Raises WorkerStalledError if it made no
-    progress for ``stall_timeout`` seconds, and OSError if it cannot be started.
-    """
-    process = start_worker_process(
-        module,
-        *arguments,
-        stdin=subprocess.DEVNULL,
-        stdout=subprocess.PIPE,
-        stderr=subprocess.PIPE,
-        pass_fds=pass_fds,
-    )
-    watchdog = _ProcessWatchdog(process, module, stall_timeout)
-    while True:
-        try:
-            output, stderr = process.communicate(timeout=POLL_INTERVAL_SECONDS)
-        except subprocess.TimeoutExpired:
-            if should_stop():
-                process.kill()
-            else:
-                watchdog.check_progress()
-        else:
-            reason = stderr.decode(errors="replace").strip().rpartition("\n")[2]
-            return WorkerProcessResult(process.returncode, output, reason)
-
-
-class WorkerProcess:
-    """A worker that receives requests and sends responses over pipes.
-
-    Reading from ``output`` and calling `write` wait as long as the worker makes progress, and raise
-    `WorkerStalledError` if it does not. Only one thread at a time can do this, or close the worker.
+    Exceptions of the types in ``raises`` are raised again in the caller. Any other failure is an
+    OSError, usually `WorkerError`, and the job may or may not have been completed. The process is
+    killed soon after ``should_stop`` returns true. ``niceness`` lowers its priority.
     """
 
     def __init__(
-        self, module: str, *arguments: str, buffer_size: int = 1 << 16, pipe_size: int = -1
+        self,
+        *,
+        raises: tuple[type[Exception], ...] = (),
+        should_stop: Callable[[], bool] = lambda: False,
+        niceness: int = 0,
+        stall_timeout: float | None = None,
+        pass_fds: tuple[int, ...] = (),
     ) -> None:
-        """Start the worker. Raises OSError if this fails.
+        self.process: subprocess.Popen[bytes] | None = None
+        self._raises = raises
+        self._should_stop = should_stop
+        self._niceness = niceness
+        self._stall_timeout = stall_timeout or STALL_TIMEOUT_SECONDS
+        self._pass_fds = pass_fds
+        self._module = ""
+        self._is_killed = False
+        self._pipe_lock = Lock()  # keeps `close` away from pipes that another thread is using
 
-        ``buffer_size`` is the number of bytes to read at a time. ``pipe_size`` is the number of
-        bytes that the worker can write before they are read.
-        """
-        self._process = process = start_worker_process(
-            module,
-            *arguments,
+    def call(self, job: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
+        """Run a function, and wait for its result."""
+        self._submit(job, args, kwargs)
+        result: T = self._receive()[1]
+        return result
+
+    def iterate(
+        self, job: Callable[P, Iterator[T]], /, *args: P.args, **kwargs: P.kwargs
+    ) -> Iterator[T]:
+        """Run a generator, and yield its items. It pauses while nobody reads them."""
+        self._submit(job, args, kwargs)
+        while True:
+            kind, item = self._receive()
+            if kind == "return":
+                return
+            yield item
+
+    async def call_and_close(self, job: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
+        """Like `call`, for the event loop. Even if this is canceled, the process is gone
+        afterwards."""
+        try:
+            return await asyncio.to_thread(lambda: self.call(job, *args, **kwargs))
+        finally:
+            self.kill()
+            await run_in_thread_to_completion(self.close)
+
+    def kill(self) -> None:
+        """Kill the process without waiting. Any thread can do this. Current and later jobs fail."""
+        self._is_killed = True
+        if self.process is not None:
+            self.process.kill()
+
+    def close(self) -> None:
+        """Kill the process, and wait until it has exited. Any thread can do this."""
+        self.kill()
+        with self._pipe_lock:
+            if self.process is not None:
+                for pipe in self._get_pipes():
+                    pipe.close()
+                reap_process(self.process)
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def _get_pipes(self) -> tuple[IO[bytes], IO[bytes]]:
+        assert self.process is not None
+        assert self.process.stdin is not None
+        assert self.process.stdout is not None
+        return self.process.stdin, self.process.stdout
+
+    def _submit(self, job: Callable[..., Any], args: object, kwargs: object) -> None:
+        remaining = memoryview(_encode_message((job, args, kwargs, self._raises)))
+        with self._pipe_lock:
+            if self.process is None and not self._is_killed:
+                self._start(job.__module__)
+            self._raise_if_stopped()
+            requests, _ = self._get_pipes()
+            while remaining:
+                self._wait_for_pipe(requests, select.POLLOUT)
+                remaining = remaining[os.write(requests.fileno(), remaining) :]
+
+    def _start(self, module: str) -> None:
+        self._module = module
+        self.process = start_worker_process(
+            __name__,
+            str(self._niceness),
+            module,  # only for `ps`
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             stderr=subprocess.DEVNULL,
             bufsize=0,
-            pipesize=pipe_size,
+            pass_fds=self._pass_fds,
         )
-        self.pid = process.pid
-        self._watchdog = _ProcessWatchdog(process, module, STALL_TIMEOUT_SECONDS)
-        assert process.stdin is not None
-        assert process.stdout is not None
-        self._input = process.stdin
-        os.set_blocking(self._input.fileno(), False)
-        self.output = BufferedReader(_WorkerPipeReader(process.stdout, self._watchdog), buffer_size)
+        requests, responses = self._get_pipes()
+        os.set_blocking(requests.fileno(), False)
+        _enlarge_pipe(responses)
 
-    def write(self, data: bytes) -> None:
-        """Send all of ``data``. Raises OSError, for example if the worker has exited."""
-        remaining = memoryview(data)
-        while remaining:
-            self._watchdog.wait_for_pipe(self._input, select.POLLOUT)
-            # A pipe may accept only part of the data.
-            remaining = remaining[os.write(self._input.fileno(), remaining) :]
+    def _receive(self) -> tuple[str, Any]:
+        """Return the next message: "yield" or "return", and the value."""
+        with self._pipe_lock:
+            self._raise_if_stopped()
+            size = int.from_bytes(self._read(_LENGTH_BYTES), "little")
+            kind, value = pickle.loads(self._read(size))
+        if kind == "raise":
+            raise _restore_exception(*value)
+        if kind == "fail":
+            raise WorkerError(value)
+        return kind, value
 
-    def kill(self) -> None:
-        """Kill the process. Any thread can do this.
+    def _read(self, size: int) -> bytes:
+        _, responses = self._get_pipes()
+        parts: list[bytes] = []
+        while size:
+            self._wait_for_pipe(responses, select.POLLIN)
+            parts.append(os.read(responses.fileno(), size))
+            if not parts[-1]:
+                raise self._make_exit_error()
+            size -= len(parts[-1])
+        return b"".join(parts)
 
-        If another thread is waiting for a response, it gets none.
-        """
-        self._process.kill()
+    def _make_exit_error(self) -> WorkerError:
+        assert self.process is not None
+        reap_process(self.process)
+        error = WorkerError(f"{self._module} has exited with code {self.process.returncode}")
+        error.exit_code = self.process.returncode
+        return error
 
-    def close(self) -> None:
-        """Kill the process and close the pipes."""
-        self._process.kill()
-        for pipe in (self._process.stdin, self._process.stdout):
-            assert pipe is not None
-            pipe.close()
-        reap_process(self._process)
+    def _raise_if_stopped(self) -> None:
+        if self._is_killed or self._should_stop():
+            self.kill()
+            raise WorkerError("the worker process was stopped")
+
+    def _wait_for_pipe(self, pipe: IO[bytes], event: int) -> None:
+        """Wait until a pipe is readable or writable. Raises WorkerError."""
+        assert self.process is not None
+        poller = select.poll()
+        poller.register(pipe, event)
+        # Count the checks and not the time, during which this process may have been suspended.
+        idle_checks, last_activity = 0, None
+        while not poller.poll(POLL_INTERVAL_SECONDS * 1000):
+            self._raise_if_stopped()
+            activity = _read_process_activity(self.process.pid)
+            idle_checks = idle_checks + 1 if activity == last_activity else 0
+            last_activity = activity
+            if idle_checks * POLL_INTERVAL_SECONDS >= self._stall_timeout:
+                self._kill_stalled(self.process.pid)
+
+    def _kill_stalled(self, pid: int) -> None:
+        module, seconds = self._module, self._stall_timeout
+        lg.warn("killed a process that made no progress", module=module, pid=pid, seconds=seconds)
+        self.kill()
+        raise WorkerStalledError(f"{module} has made no progress for {seconds:g} s")
 
 
 def start_worker_process(module: str, *arguments: str, **options: Any) -> subprocess.Popen[bytes]:
@@ -154,7 +236,7 @@ def start_worker_process(module: str, *arguments: str, **options: Any) -> subpro
     # `Popen` waits until a pipe is closed, which a child that is forked meanwhile would keep open.
     with FORK_LOCK:
         process = subprocess.Popen(
-            [sys.executable, "-m", "kvorum.common.fast_imports", module, *arguments],
+            [sys.executable, "-m", module, *arguments],
             # A new session keeps a Ctrl-C in the terminal from reaching it. The sidecar's workers
             # stay in the sidecar's session, because that is what has the low priority.
             **({"process_group": 0} if os.nice(0) > 0 else {"start_new_session": True}),
@@ -170,40 +252,10 @@ def reap_process(process: subprocess.Popen[bytes]) -> None:
         process.wait(_REAP_TIMEOUT_SECONDS)
 
 
-class _ProcessWatchdog:
-    """Detects whether a process hangs."""
-
-    def __init__(self, process: subprocess.Popen[bytes], module: str, stall_timeout: float) -> None:
-        self._process = process
-        self._module = module
-        self._stall_timeout = stall_timeout
-        self._last_activity: object = None
-        self._idle_checks = 0  # the number of consecutive checks without progress
-
-    def wait_for_pipe(self, pipe: IO[bytes], event: int) -> None:
-        """Wait until a pipe is readable or writable. Raises WorkerStalledError."""
-        poller = select.poll()
-        poller.register(pipe, event)
-        while not poller.poll(POLL_INTERVAL_SECONDS * 1000):
-            self.check_progress()
-
-    def check_progress(self) -> None:
-        """Check the process. Call this after each `POLL_INTERVAL_SECONDS` seconds of waiting.
-        Raises WorkerStalledError."""
-        activity = _read_process_activity(self._process.pid)
-        # Count the checks and not the time between them, during which this process may have been
-        # suspended.
-        self._idle_checks = self._idle_checks + 1 if activity == self._last_activity else 0
-        self._last_activity = activity
-        if self._idle_checks * POLL_INTERVAL_SECONDS < self._stall_timeout:
-            return
-        pid, seconds = self._process.pid, self._stall_timeout
-        lg.warn(
-            "killed a process that made no progress", module=self._module, pid=pid, seconds=seconds
-        )
-        self._process.kill()
-        reap_process(self._process)
-        raise WorkerStalledError(f"{self._module} has made no progress for {seconds:g} s")
+def _enlarge_pipe(pipe: IO[bytes]) -> None:
+    if sys.platform == "linux":
+        with suppress(PermissionError):  # a user's pipes have a limited total size
+            fcntl.fcntl(pipe, fcntl.F_SETPIPE_SZ, _PIPE_BYTES)
 
 
 def _read_process_activity(pid: int) -> object:
@@ -220,16 +272,51 @@ def _read_process_activity(pid: int) -> object:
     return fields[7], fields[9], fields[11], fields[12]  # page faults and CPU time
 
 
-class _WorkerPipeReader(RawIOBase):
-    """This process's end of a pipe from a worker."""
+def _encode_message(message: object) -> bytes:
+    data = pickle.dumps(message, pickle.HIGHEST_PROTOCOL)
+    return len(data).to_bytes(_LENGTH_BYTES, "little") + data
 
-    def __init__(self, pipe: IO[bytes], watchdog: _ProcessWatchdog) -> None:
-        self._pipe = pipe
-        self._watchdog = watchdog
 
-    def readable(self) -> bool:
-        return True
+def _restore_exception(
+    error_type: type[Exception], args: tuple[Any, ...], attributes: dict[str, Any]
+) -> Exception:
+    """Unlike pickle, this does not call ``__init__``, whose parameters may differ from ``args``."""
+    error = error_type.__new__(error_type, *args)
+    vars(error).update(attributes)
+    return error
 
-    def readinto(self, buffer: Any) -> int:
-        self._watchdog.wait_for_pipe(self._pipe, select.POLLIN)
-        return os.readv(self._pipe.fileno(), [buffer])
+
+# In the worker process
+
+
+def _run_job(request: bytes) -> Iterator[tuple[str, Any]]:
+    """Yield the messages for `Worker._receive`."""
+    expected: tuple[type[Exception], ...] = ()
+    try:
+        job, args, kwargs, expected = pickle.loads(request)
+        result = job(*args, **kwargs)
+        if isinstance(result, Iterator):
+            for item in result:
+                yield "yield", item
+            result = None
+        yield "return", result
+    except expected as error:
+        yield "raise", (type(error), error.args, vars(error))
+    except Exception as error:
+        yield "fail", f"{type(error).__name__}: {error}"
+
+
+def main(niceness: int) -> None:
+    """Run jobs until the parent closes its pipes, or exits."""
+    os.nice(niceness)
+    requests = sys.stdin.buffer
+    with open(os.dup(1), "wb") as responses:
+        os.dup2(2, 1)  # what a library prints must not get between the messages
+        while size := int.from_bytes(requests.read(_LENGTH_BYTES), "little"):
+            for message in _run_job(requests.read(size)):
+                responses.write(_encode_message(message))
+                responses.flush()
+
+
+if __name__ == "__main__":
+    main(int(sys.argv[1]))

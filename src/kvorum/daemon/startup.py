@@ -11,8 +11,8 @@ from typing import TYPE_CHECKING, NoReturn
 from kvorum import compiled_modules
 from kvorum.common import failpoint, log
 from kvorum.common.buildinfo import format_version_output
+from kvorum.common.current_process import pause_gc_then_freeze
 from kvorum.common.exit_codes import EXIT_BAD_FLAGS, EXIT_FAILED, EXIT_OK
-from kvorum.common.fast_imports import pause_gc_then_freeze, preload_btrees
 from kvorum.common.redact import redact_arguments
 from kvorum.config import ConfigError, FlagError, ResolvedConfig, ServerConfig, load_config
 from kvorum.config.flag_parser import ParsedCommandLine
@@ -88,7 +88,6 @@ def _prepare_and_run(
     )
     # Import the member's modules here, so that the errors above are reported without delay.
     with pause_gc_then_freeze():
-        preload_btrees()
         from kvorum.daemon.member_runner import run_member
 
     _log_compilation_status()

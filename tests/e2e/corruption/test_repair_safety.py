@@ -6,8 +6,6 @@ from __future__ import annotations
 import os
 import re
 import shutil
-import subprocess
-import sys
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
 from pathlib import Path
@@ -16,7 +14,9 @@ import lmdb
 import pytest
 
 from kvorum.common.types import LeaseID
+from kvorum.common.worker_processes import Worker
 from kvorum.member.backend import Backend, lmdb_pages
+from kvorum.member.backend.integrity_check import BadPageError
 from kvorum.member.mvcc.store import Store
 from kvorum.member.server.repair import scrub_subprocess
 from kvorum.member.server.repair.datadir_manifest import DataDirManifest
@@ -382,6 +382,10 @@ def test_compare_with_stale_index_is_outvoted(three_members: list[MemberProcess]
 
 
 def test_scrub_detects_stale_free_list(tmp_path: Path) -> None:
+    def scrub() -> list[bytes]:
+        with Worker(raises=scrub_subprocess.FINDINGS) as worker:
+            return worker.call(scrub_subprocess.scrub_database, path, is_urgent=True)
+
     path, versions = tmp_path / "kvorum.mdb", []
     with closing(Backend(path)) as backend:
         store = Store(backend)
@@ -392,11 +396,11 @@ def test_scrub_detects_stale_free_list(tmp_path: Path) -> None:
             with closing(lmdb_pages._PageReader(path)) as file:
                 offset = file.free_list[1] * PAGE_BYTES
             versions.append(path.read_bytes()[offset + 8 : offset + PAGE_BYTES])
-    scrub = [sys.executable, "-m", scrub_subprocess.__name__, str(path), "urgent"]
-    assert subprocess.run(scrub, check=False).returncode == 0
+    assert scrub() == []
     with path.open("r+b") as database_file:
         os.pwrite(database_file.fileno(), versions[0], offset + 8)
-    assert "free pages" in subprocess.run(scrub, check=False, capture_output=True, text=True).stderr
+    with pytest.raises(BadPageError, match="free pages"):
+        scrub()
 
 
 def test_migration_to_etcd_rejects_database_marked_corrupt(

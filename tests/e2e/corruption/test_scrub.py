@@ -15,10 +15,10 @@ import pytest
 
 from kvorum import Client
 from kvorum.client.errors import Error
-from kvorum.common.worker_processes import WorkerProcessResult
-from kvorum.member.backend.integrity_check import EXIT_BAD_PAGES, EXIT_CORRUPT
+from kvorum.common.worker_processes import Worker
+from kvorum.member.backend import CorruptDatabaseError
+from kvorum.member.backend.integrity_check import BadPageError
 from kvorum.member.server.errors import UnverifiedDatabaseError
-from kvorum.member.server.repair import scrubber
 from tests.harness.embedded_member import async_test, run_embedded_member
 from tests.harness.grpc_client import COMPACT, DEFRAGMENT, RANGE, RpcFailedError
 from tests.harness.member_process import KVORUM_BINARY, MemberFactory, MemberProcess
@@ -29,22 +29,20 @@ from tests.interop.procedures.deployment import KVORUMUTL, Cluster, Deployment
 FINDING_PATTERN = re.compile(r".*(damaged|different data|data differs|the scrub has found).*")
 
 
-@pytest.mark.parametrize("codes", [[EXIT_CORRUPT], [EXIT_BAD_PAGES, 0]])
+@pytest.mark.parametrize("results", [[CorruptDatabaseError()], [BadPageError(), []]])
 @async_test
-async def test_finding_needs_a_second_look(tmp_path: Path, codes: list[int]) -> None:
-    results = [WorkerProcessResult(code, b"", "a false alarm") for code in codes]
+async def test_finding_needs_a_second_look(tmp_path: Path, results: list[object]) -> None:
     async with run_embedded_member(tmp_path) as (member, _):
-        with patch.object(scrubber, "run_worker_process", side_effect=results):
+        with patch.object(Worker, "call", side_effect=results):
             assert await member.server.repair.scrubber.scrub()
         assert member.failure is None
 
 
 @async_test
 async def test_bad_pages_are_confirmed_on_closed_files(tmp_path: Path) -> None:
-    result = WorkerProcessResult(EXIT_BAD_PAGES, b"", "a false alarm")
     async with run_embedded_member(tmp_path) as (member, _):
         with (
-            patch.object(scrubber, "run_worker_process", return_value=result),
+            patch.object(Worker, "call", side_effect=BadPageError("a false alarm")),
             pytest.raises(UnverifiedDatabaseError) as failure,
         ):
             await member.server.repair.scrubber.scrub()

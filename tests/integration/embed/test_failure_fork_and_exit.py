@@ -158,7 +158,7 @@ def test_forked_child_inherits_no_files_and_does_not_stop_members(tmp_path: Path
     """Fork a process that has three connected members, a client connection and a sidecar."""
     script = """
 from kvorum import AsyncClient
-from kvorum.common.worker_processes import WorkerProcess
+from kvorum.common.worker_processes import Worker
 
 def open_fds():
     links = (f"/proc/self/fd/{number}" for number in os.listdir("/proc/self/fd"))
@@ -171,7 +171,8 @@ async def main():
         first.server.sidecar.keep_running()
         while first.server.sidecar._connection is None:
             await asyncio.sleep(0.01)
-        worker = WorkerProcess("json.tool")
+        worker = Worker()
+        await asyncio.to_thread(worker.call, int)
         client = socket.create_connection(("127.0.0.1", first.config.listen_client_urls[0].port))
         before.add(os.readlink(f"/proc/self/fd/{client.fileno()}"))
         while not first._client_listeners.servers[0].connections:

@@ -47,7 +47,7 @@ def main(argv: list[str] | None = None) -> int:
         from kvorum.cli.server.systemd_install import main as service_main
 
         return service_main(args[1:])
-    from kvorum.common.fast_imports import pause_gc_then_freeze
+    from kvorum.common.current_process import pause_gc_then_freeze
     from kvorum.common.redact import hide_secrets_from_process_list
 
     hide_secrets_from_process_list(args)  # do this before the slow part of the start

@@ -31,7 +31,6 @@ from kvorum.member.backend.external_revision_sort import (
     ExternalRevisionSorter,
     SortedRevisionReader,
 )
-from kvorum.member.backend.index_subprocess import IndexWriterSubprocess
 from kvorum.member.backend.read_view import ReadView
 
 __all__ = [
@@ -50,7 +49,6 @@ __all__ = [
     "DefragError",
     "ExternalRevisionSorter",
     "IndexFileTransaction",
-    "IndexWriterSubprocess",
     "KeyIndexFile",
     "KeyValueColumns",
     "ReadView",

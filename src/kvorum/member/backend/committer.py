@@ -19,13 +19,13 @@ import lmdb
 
 from kvorum.common import failpoint
 from kvorum.member.backend.bucket import Bucket
-from kvorum.member.backend.commit_thread import CommitThread
 from kvorum.member.backend.database import (
     LMDB_CORRUPTION_ERRORS,
     BucketWrites,
     Database,
     DatabaseSizes,
 )
+from kvorum.member.backend.disk_thread import DiskThread
 from kvorum.member.backend.errors import (
     BackendError,
     CommitCorruptionError,
@@ -64,9 +64,7 @@ class Committer:
         self._backend = backend
         self._loop = loop
         self._interval = interval
-        self._worker: CommitThread[DatabaseSizes] | None = None
-        if loop is not None:
-            self._worker = CommitThread("kvorum-commit", loop, self._on_write_done)
+        self._worker = None if loop is None else DiskThread("kvorum-commit", loop)
         self._timer: asyncio.TimerHandle | None = None
         self._scheduled = (
             False  # `_on_commit_soon` will be called in the next iteration of the event loop
@@ -231,8 +229,8 @@ class Committer:
             self._timer = None
         self._started_at = time.perf_counter()
 
-    def _submit_write(self, worker: CommitThread[DatabaseSizes]) -> None:
-        worker.submit(self._make_write_job())
+    def _submit_write(self, worker: DiskThread) -> None:
+        worker.submit(self._make_write_job(), self._on_write_done)
 
     def _make_write_job(self) -> Callable[[], DatabaseSizes]:
         """Return a function that writes the current batches, in any thread."""
@@ -300,8 +298,8 @@ class Committer:
             self._timer = None
         worker, self._worker = self._worker, None
         if worker is not None:
-            # The worker calls `_on_write_done` for the commit that was running.
-            worker.stop()
+            worker.close()
+            worker.deliver_results()  # of the commit that was running
         while (
             self._committing
         ):  # if the map was full, retry here, because there is no worker any more

@@ -28,7 +28,7 @@ from kvorum.common import failpoint
 from kvorum.common.current_process import can_spawn_python
 from kvorum.common.fsync import fsync_directory, sync_data, sync_file
 from kvorum.common.thread_pool import ThreadPool
-from kvorum.common.worker_processes import run_worker_process
+from kvorum.common.worker_processes import Worker
 from kvorum.member.backend import lmdb_pages
 from kvorum.member.backend.bucket import Bucket
 from kvorum.member.backend.committer import CommitBatches
@@ -53,9 +53,6 @@ SYNC_INTERVAL_SECONDS: Final = 0.01
 MIN_REPACK_FRACTION: Final = 0.05
 MIN_REPACK_BYTES: Final = 128 << 10
 """Repacking is slower than LMDB's copy, so it must free this much of the bytes in use."""
-REPACK_COMPLETE: Final = b"complete"
-"""What the worker prints once it has copied every row."""
-_REPACK_MODULE: Final = "kvorum.member.backend.repack_subprocess"
 _CHANGE_OVERHEAD_BYTES: Final = 64
 """The number of bytes counted for each change in addition to its value."""
 
@@ -178,22 +175,20 @@ class DefragJob:
 
     def _repack(self, fd: int) -> None:
         """Let a worker process write the copy. Raises DefragError, OSError."""
+        from kvorum.member.backend.repack_subprocess import repack  # rarely needed
+
         source = self._database
-        arguments = (source.path, source.file_stat.st_ino, source.map_size, fd, os.getpid())
+        worker = Worker(should_stop=lambda: bool(self._cancel_reason), pass_fds=(fd,))
+        inode, map_size = source.file_stat.st_ino, source.map_size
         try:
-            result = run_worker_process(
-                _REPACK_MODULE,
-                *map(str, arguments),
-                should_stop=lambda: bool(self._cancel_reason),
-                pass_fds=(fd,),
-            )
+            for _ in worker.iterate(
+                repack, source.path, inode=inode, map_size=map_size, copy_fd=fd
+            ):
+                pass
         finally:
+            worker.close()
             source.env.reader_check()  # a killed worker's snapshot would make the file grow
-        self.raise_if_canceled()
-        # The output is the proof, because the exit code is always 0 if SIGCHLD is ignored.
-        if not result.output.endswith(REPACK_COMPLETE):
-            reason = result.reason or f"the worker has exited with code {result.code}"
-            raise DefragError(f"cannot copy the database to {self._path}: {reason}")
+            self.raise_if_canceled()
 
     def _create_copy_file(self) -> int:
         """Create an empty file for the copy, and return its descriptor."""

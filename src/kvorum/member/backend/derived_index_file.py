@@ -16,7 +16,7 @@ from functools import lru_cache
 from itertools import chain, islice, repeat
 from operator import add, lt
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Any, Final, Protocol, TypeVar
 from zlib import crc32
 
 import lmdb
@@ -386,6 +386,13 @@ class PinnedReadTransaction:
             self._txn.abort()
 
 
+class IndexSubprocess(Protocol):
+    """Another process that writes to a `KeyIndexFile`."""
+
+    def kill(self) -> None: ...
+    def close(self) -> None: ...
+
+
 class KeyIndexFile:
     """The file at `path`. It belongs to a backend, which closes it.
 
@@ -415,11 +422,7 @@ class KeyIndexFile:
         self._closing = False
         self.is_backlogged: Callable[[], bool] = lambda: False
         """Whether there is so much to write that the work should continue without pauses."""
-        self.on_close: Callable[[], None] = lambda: None
-        """Called before the file is closed or replaced."""
-        self.interrupt: Callable[[], None] = lambda: None
-        """Called when the file is about to be closed permanently, while its thread may still be
-        waiting for another process."""
+        self.subprocess: IndexSubprocess | None = None
 
     def open(self, tables: Sequence[str]) -> bool:
         """Open the file with these tables, or the received one if there is no other.
@@ -605,7 +608,8 @@ class KeyIndexFile:
     def close(self) -> None:
         """Close the file, and cancel all writes to it."""
         self._closing = True
-        self.interrupt()
+        if self.subprocess is not None:
+            self.subprocess.kill()  # the thread may be waiting for it
         # Stop the thread first, because LMDB can crash the process if a file is closed during a
         # read.
         self._executor.shutdown()
@@ -613,7 +617,8 @@ class KeyIndexFile:
 
     def _close(self) -> None:
         # Otherwise, a process that writes to this file would continue to write to a deleted one.
-        self.on_close()
+        if self.subprocess is not None:
+            self.subprocess.close()
         env, self._env = self._env, None
         if self._view is not None:
             self._view.close()

@@ -1,17 +1,16 @@
 """Checks an LMDB file that no process writes to, without the risk of crashing.
 
 LMDB kills the process when it finds an invalid page. So the pages of a small file are first checked
-in Python. That is too slow for a large file, which is read by another process instead:
-``python -m kvorum.member.backend.integrity_check FILE KIND``. If that process crashes, the file is
-corrupt.
+in Python. That is too slow for a large file, which is read by another process instead. If that
+process crashes, the file is corrupt.
 """
 
 from __future__ import annotations
 
 import os
 import signal
-import sys
 from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from operator import lt
 from pathlib import Path
 from typing import Final
@@ -19,7 +18,7 @@ from typing import Final
 import lmdb
 
 from kvorum.common.current_process import can_spawn_python
-from kvorum.common.worker_processes import run_worker_process
+from kvorum.common.worker_processes import Worker, WorkerError
 from kvorum.member.backend import bucket_checksums, lmdb_pages
 from kvorum.member.backend.bucket import Bucket
 from kvorum.member.backend.database import ENV_OPEN_LOCK
@@ -29,12 +28,6 @@ from kvorum.member.backend.row_checksums import all_checksums_match, checksum_ma
 
 SMALL_FILE_ROWS: Final = 10_000
 """A file with at most this many rows is checked in this process, in up to 50 ms."""
-EXIT_CORRUPT: Final = 3
-"""The exit code of a checking process that has found corruption."""
-EXIT_WRONG_CHECKSUM: Final = 4
-"""The exit code if the only corruption is in rows whose checksums show it."""
-EXIT_BAD_PAGES: Final = 5
-"""The exit code of a scrub if the pages do not add up."""
 CRASH_EXIT_CODES: Final = (-signal.SIGABRT, -signal.SIGBUS, -signal.SIGSEGV, -signal.SIGFPE)
 """The exit codes of a process that LMDB has crashed. Other signals say nothing about the file."""
 _CHUNK_ROWS: Final = 64
@@ -43,6 +36,22 @@ _MAX_TABLES: Final = 64
 
 class RecordChecksumError(CorruptDatabaseError):
     """Raised when some records have wrong checksums, and everything else is intact."""
+
+
+class BadPageError(CorruptDatabaseError):
+    """Raised when a page cannot be read, or the pages do not add up. A process that has the file
+    open cannot check this without the risk of crashing."""
+
+
+@contextmanager
+def blame_crash_on_file() -> Iterator[None]:
+    """Raise BadPageError if LMDB crashes a worker within the ``with`` block."""
+    try:
+        yield
+    except WorkerError as error:
+        if error.exit_code in CRASH_EXIT_CODES:
+            raise BadPageError("it has a page that cannot be read") from error
+        raise
 
 
 def is_small_file(path: Path) -> bool:
@@ -61,15 +70,20 @@ def check_file_integrity(path: Path, *, check_records: bool) -> None:
         if check_records:
             _check_rows(path, check_records=True)
         return
-    result = run_worker_process(__name__, str(path), "records" if check_records else "pages")
-    if result.code == EXIT_CORRUPT:
-        raise CorruptDatabaseError(result.reason)
-    if result.code == EXIT_WRONG_CHECKSUM:
-        raise RecordChecksumError(result.reason)
-    if result.code in CRASH_EXIT_CODES:
-        raise CorruptDatabaseError("it has a page that cannot be read")
-    if result.code:
-        raise OSError(f"cannot check {path}: {result.reason or f'exit code {result.code}'}")
+    try:
+        with blame_crash_on_file(), Worker(raises=(CorruptDatabaseError,)) as worker:
+            worker.call(_check_large_file, path, check_records=check_records)
+    except WorkerError as error:
+        raise OSError(f"cannot check {path}: {error}") from error
+
+
+def _check_large_file(path: Path, *, check_records: bool) -> None:
+    _check_rows(path, check_records=check_records)
+    try:
+        with lmdb.open(os.fsencode(path), subdir=False, readonly=True, lock=False) as env:
+            check_free_list(env)
+    except lmdb.Error as error:
+        raise CorruptDatabaseError(str(error)) from error
 
 
 def _check_pages(path: Path) -> None:
@@ -137,24 +151,10 @@ def _iter_checked_chunks(
 
 
 def check_free_list(env: lmdb.Environment) -> None:
-    """Raise CorruptDatabaseError unless the free pages and those in use add up. The list has no
+    """Raise BadPageError unless the free pages and those in use add up. The list has no
     name, but LMDB counts it when it creates a compact copy. This reads the whole file."""
     try:
         with open(os.devnull, "wb") as devnull:
             env.copyfd(devnull.fileno(), compact=True)
     except (lmdb.IncompatibleError, lmdb.CorruptedError, lmdb.PageNotFoundError) as error:
-        raise CorruptDatabaseError("its list of free pages is outdated") from error
-
-
-def main(path: str, kind: str) -> None:
-    try:
-        _check_rows(Path(path), check_records=kind == "records")
-        with lmdb.open(os.fsencode(path), subdir=False, readonly=True, lock=False) as env:
-            check_free_list(env)
-    except (CorruptDatabaseError, lmdb.Error) as error:
-        print(error, file=sys.stderr)
-        sys.exit(EXIT_WRONG_CHECKSUM if isinstance(error, RecordChecksumError) else EXIT_CORRUPT)
-
-
-if __name__ == "__main__":
-    main(*sys.argv[1:])
+        raise BadPageError("its list of free pages is outdated") from error

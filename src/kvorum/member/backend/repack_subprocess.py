@@ -6,27 +6,31 @@ Rows are copied as they are stored, so a corrupt one still fails its checksum in
 
 from __future__ import annotations
 
-import os
-import sys
+from collections.abc import Generator, Iterator
 from pathlib import Path
 from typing import Final
 
 import lmdb
 
 from kvorum.member.backend.cross_process_reader import ReadOnlyDatabase
-from kvorum.member.backend.defrag import REPACK_COMPLETE
+from kvorum.member.backend.errors import DefragError
 from kvorum.member.backend.read_view import take_size_limited_chunk
 
 ROWS_PER_TXN: Final = 10_000
 """Limits memory use, and how long this process can outlive the member."""
 
 
-def main(path: Path, *, inode: int, map_size: int, copy_fd: int, member_pid: int) -> None:
-    """Copy one snapshot of the database to the empty file ``copy_fd``, which the member syncs."""
-    _exit_if_orphaned(member_pid)
+def repack(path: Path, *, inode: int, map_size: int, copy_fd: int) -> Iterator[None]:
+    """Copy one snapshot of the database to the empty file ``copy_fd``, which the member syncs.
+    Raises DefragError.
+
+    This yields after each transaction, so that its worker ends if the member has exited. The
+    snapshot would keep a restarted member from reusing free pages.
+    """
+    yield
     source = ReadOnlyDatabase(path, map_size)
     if source.inode != inode:
-        sys.exit(f"{path} was replaced by another program")
+        raise DefragError(f"{path} was replaced by another program")
     # After a restart of the member, the copy's name could belong to another defragmentation.
     copy = lmdb.open(
         f"/dev/fd/{copy_fd}", subdir=False, lock=False, sync=False, max_dbs=len(source.dbs)
@@ -35,35 +39,23 @@ def main(path: Path, *, inode: int, map_size: int, copy_fd: int, member_pid: int
         # This leaves ample room, without requiring as much address space as the source.
         copy.set_mapsize(2 * path.stat().st_size)
         for name, table in source.dbs.items():
-            count = _copy_table(snapshot.cursor(table), copy, name, member_pid)
+            count = yield from _copy_table(snapshot.cursor(table), copy, name)
             # A corrupt page header can hide rows from the cursor.
             if count != snapshot.stat(table)["entries"]:
-                sys.exit(f"the table {name} has missing or outdated rows")
-    sys.stdout.buffer.write(REPACK_COMPLETE)
+                raise DefragError(f"the table {name} has missing or outdated rows")
 
 
 def _copy_table(
-    cursor: lmdb.Cursor[bytes], copy: lmdb.Environment, name: str, member_pid: int
-) -> int:
+    cursor: lmdb.Cursor[bytes], copy: lmdb.Environment, name: str
+) -> Generator[None, None, int]:
     """Write all rows to a new table, and return their number."""
     table, rows, count = copy.open_db(name.encode()), iter(cursor), 0
     while chunk := take_size_limited_chunk(rows, ROWS_PER_TXN):
-        _exit_if_orphaned(member_pid)
+        yield
         with copy.begin(write=True) as txn:
             _, added = txn.cursor(table).putmulti(chunk, append=True)
         # LMDB silently skips a key that is not above the previous one.
         if added != len(chunk):
-            sys.exit(f"the table {name} has rows out of order")
+            raise DefragError(f"the table {name} has rows out of order")
         count += added
     return count
-
-
-def _exit_if_orphaned(member_pid: int) -> None:
-    """The snapshot would keep a restarted member from reusing free pages."""
-    if os.getppid() != member_pid:
-        sys.exit("the member has exited")
-
-
-if __name__ == "__main__":
-    inode, map_size, copy_fd, member_pid = map(int, sys.argv[2:])
-    main(Path(sys.argv[1]), inode=inode, map_size=map_size, copy_fd=copy_fd, member_pid=member_pid)

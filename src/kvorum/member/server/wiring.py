@@ -21,6 +21,7 @@ from kvorum.common.scheduler import FairScheduler
 from kvorum.config import ServerConfig
 from kvorum.member.alarm import AlarmStore
 from kvorum.member.auth import AuthStore
+from kvorum.member.backend.disk_thread import DiskThread
 from kvorum.member.ipc.sidecar_messages import ServerStatus
 from kvorum.member.lease.lessor import Lessor, LessorLimits
 from kvorum.member.membership import RaftCluster
@@ -76,7 +77,6 @@ from kvorum.member.server.consensus.proposer import Proposer
 from kvorum.member.server.consensus.raftnode import RaftNode
 from kvorum.member.server.consensus.request_codec import RequestIdGenerator
 from kvorum.member.server.disk.aio_fsync import AioFileSyncer
-from kvorum.member.server.disk.disk_thread import DiskThread
 from kvorum.member.server.disk.wal_writer import WALWriter
 from kvorum.member.server.event_dispatcher import ServerEventDispatcher
 from kvorum.member.server.kv.chunked_reads import ChunkedReadScheduler

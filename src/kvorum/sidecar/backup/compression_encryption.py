@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 import os
-import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import IO, Any, Final, NamedTuple
 
-from kvorum.common.worker_processes import WorkerStalledError, run_worker_process
+from kvorum.common.worker_processes import Worker, WorkerError
 from kvorum.sidecar.backup.errors import BackupError
 
 MISSING_LIBRARIES_MESSAGE: Final = (
@@ -20,6 +19,7 @@ MIN_FREE_BYTES: Final = 512 << 20
 MAX_INLINE_ENCRYPT_BYTES: Final = 128 << 10
 """Maximum bytes to encrypt in this process. This takes a few milliseconds, during which the GIL is
 held."""
+ENCRYPT_NICENESS: Final = 5
 _ZSTD_LEVEL: Final = 3
 DECOMPRESS_CHUNK_BYTES: Final = 1 << 20
 """Bytes to decompress at a time, whatever their compressed size."""
@@ -108,11 +108,10 @@ def encrypt_file(source: Path, target: Path, recipient: str) -> None:
         _encrypt_in_process(source, target, recipient)
         return
     try:
-        result = run_worker_process(__name__, str(source), str(target), recipient)
-    except WorkerStalledError as error:
+        with Worker(niceness=ENCRYPT_NICENESS) as worker:
+            worker.call(_encrypt_in_process, source, target, recipient)
+    except WorkerError as error:
         raise BackupError(f"cannot encrypt {source.name}: {error}") from None
-    if result.code:
-        raise BackupError(f"cannot encrypt {source.name}: {result.reason}")
 
 
 def _encrypt_in_process(source: Path, target: Path, recipient: str) -> None:
@@ -147,8 +146,3 @@ def _import_pyrage() -> Any:
     except ImportError:
         raise BackupError(MISSING_LIBRARIES_MESSAGE) from None
     return pyrage
-
-
-if __name__ == "__main__":
-    os.nice(5)
-    _encrypt_in_process(Path(sys.argv[1]), Path(sys.argv[2]), sys.argv[3])

@@ -1,28 +1,18 @@
-"""Read a complete backup in a separate process, and compare it with the cluster.
-
-Arguments: URL, trusted keys, cluster, timeline, revision, compacted revision, directory. Output:
-the hash of all keys, or the names of the corrupt objects.
-"""
+"""Read a complete backup in a separate process, and compare it with the cluster."""
 
 from __future__ import annotations
 
 import asyncio
-import os
 import shutil
-import sys
-from functools import partial
+from collections.abc import Sequence
 from math import ceil
 from pathlib import Path
-from threading import Event
 from typing import Final
 
 from kvorum.bolt.errors import BoltError
 from kvorum.common.log import get_logger
-from kvorum.common.worker_processes import (
-    NETWORK_STALL_TIMEOUT_SECONDS,
-    WorkerStalledError,
-    run_worker_process,
-)
+from kvorum.common.thread_pool import run_in_thread_to_completion
+from kvorum.common.worker_processes import Worker, WorkerError, WorkerStalledError
 from kvorum.member.mvcc.hash import KeyValueHash
 from kvorum.member.mvcc.offline_reader import hash_at_revision
 from kvorum.sidecar.backup.archive import Archive
@@ -39,10 +29,8 @@ from kvorum.sidecar.backup.timelines import Timeline, find_restore_chain, group_
 
 NICENESS: Final = 15
 """Lowest priority, because nothing waits for the result."""
-EXIT_ARCHIVE_ERROR: Final = 3
-"""The exit code if the archive has failed, rather than a backup."""
-EXIT_CORRUPT: Final = 4
-"""The exit code if objects are corrupt."""
+STALL_TIMEOUT_SECONDS: Final = 300.0
+"""Longer than the timeouts of the requests to the archive."""
 
 lg = get_logger()
 
@@ -53,40 +41,35 @@ async def verify_in_subprocess(
     """Read everything that is needed for a revision. Raises BackupError if it cannot be read, or
     differs from the cluster's data."""
     # A thread would compete with the member's event loop for the interpreter.
-    stopped = Event()
-    location = (archive.url, ",".join(archive.trusted_keys), f"{timeline.cluster:x}", timeline.name)
-    task = asyncio.create_task(
-        asyncio.to_thread(
-            partial(
-                run_worker_process,
-                __name__,
-                *location,
-                str(expected.rev),
-                str(expected.compact_rev),
-                str(directory),
-                should_stop=stopped.is_set,
-                stall_timeout=NETWORK_STALL_TIMEOUT_SECONDS,
-            )
-        )
-    )
+    worker = Worker(raises=(BackupError,), niceness=NICENESS, stall_timeout=STALL_TIMEOUT_SECONDS)
     try:
-        result = await asyncio.shield(task)
+        actual = await worker.call_and_close(
+            _hash_backup, archive.url, list(archive.trusted_keys), timeline, expected, directory
+        )
     except WorkerStalledError as error:
         raise ArchiveAccessError(str(error)) from None
+    except WorkerError as error:
+        raise BackupError(str(error)) from None
     finally:
-        # If this was cancelled, the process is still running and writing to the directory.
-        stopped.set()
-        await asyncio.wait([task])
-        await asyncio.to_thread(shutil.rmtree, directory, ignore_errors=True)
-    if result.code == EXIT_CORRUPT:
-        names = set(result.output.decode().split())
-        raise VerificationError(
-            result.reason, [backup for backup in timeline.data_backups if backup.name in names]
-        )
-    if result.code:
-        error_type = ArchiveAccessError if result.code == EXIT_ARCHIVE_ERROR else BackupError
-        raise error_type(result.reason)
-    check_hash_matches_cluster(int(result.output), timeline, expected)
+        await run_in_thread_to_completion(shutil.rmtree, directory, ignore_errors=True)
+    check_hash_matches_cluster(actual, timeline, expected)
+
+
+def _hash_backup(
+    url: str, keys: Sequence[str], timeline: Timeline, expected: KeyValueHash, directory: Path
+) -> int:
+    """Return the hash of a backup at the revision of ``expected``. Raises BackupError."""
+
+    async def list_and_hash() -> int:
+        archive = Archive(url, signed_by=keys)
+        # The caller's list could be out of date, and backups must be found as a restore finds them.
+        listing = await list_backups(archive, timeline.cluster, limit=0)
+        [listed] = [t for t in group_into_timelines(listing.signed) if t.name == timeline.name]
+        downloader = BackupDownloader(archive, directory, keep_free_space=True)
+        return await download_and_hash(downloader, listed, expected.rev, expected.compact_rev)
+
+    directory.mkdir(mode=0o700, exist_ok=True)
+    return asyncio.run(list_and_hash())
 
 
 def check_hash_matches_cluster(actual: int, timeline: Timeline, expected: KeyValueHash) -> None:
@@ -151,30 +134,3 @@ async def write_verification_marker(
     await archive.write_json_marker(
         marker, {"hash": expected.hash, "compacted": expected.compact_rev}
     )
-
-
-async def main(url: str, keys: str, cluster: str, *args: str) -> int:
-    os.nice(NICENESS)
-    timeline_name, directory = args[0], Path(args[3])
-    revision, compact_rev = int(args[1]), int(args[2])
-    await asyncio.to_thread(directory.mkdir, mode=0o700, exist_ok=True)
-    try:
-        archive = Archive(url, signed_by=keys.split(","))
-        all_timelines = group_into_timelines(
-            (await list_backups(archive, int(cluster, 16), limit=0)).signed
-        )
-        [timeline] = [timeline for timeline in all_timelines if timeline.name == timeline_name]
-        downloader = BackupDownloader(archive, directory, keep_free_space=True)
-        sys.stdout.write(str(await download_and_hash(downloader, timeline, revision, compact_rev)))
-    except VerificationError as error:
-        sys.stderr.write(str(error))
-        sys.stdout.write("\n".join(backup.name for backup in error.backups))
-        return EXIT_CORRUPT
-    except BackupError as error:
-        sys.stderr.write(str(error))
-        return EXIT_ARCHIVE_ERROR if isinstance(error, ArchiveAccessError) else 1
-    return 0
-
-
-if __name__ == "__main__":
-    sys.exit(asyncio.run(main(*sys.argv[1:])))

@@ -12,13 +12,8 @@ import grpc
 from kvorum.pb import etcdserverpb as pb
 
 MEMBER_SCRIPT = """
-import sys
-
-from kvorum.common.fast_imports import preload_btrees
-
-preload_btrees()
-
 import asyncio
+import sys
 
 from kvorum.config import make_config
 from kvorum.embed.member import Member
@@ -69,8 +64,6 @@ LAZY_MODULES = (
     "kvorum.member.snap.bolt_tree_builder",
     "obstore",
     "opentelemetry",
-    "shutil",
-    "tempfile",
     "yaml",
 )
 

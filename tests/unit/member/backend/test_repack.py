@@ -4,27 +4,21 @@ from __future__ import annotations
 
 import asyncio
 import os
-import subprocess
 import sys
+from collections.abc import Iterator
+from itertools import islice
 from pathlib import Path
 from random import Random
 from typing import Any
 
 import pytest
 
-from kvorum.common import worker_processes
-from kvorum.member.backend import Backend, DefragError, repack_subprocess
+from kvorum.common.worker_processes import Worker
+from kvorum.member.backend import Backend, DefragError
 from kvorum.member.backend.defrag import DefragJob, estimate_repack_gain, get_defrag_copy_path
 from tests.harness.backend_helpers import run_with_backend
 
 PAGE_BYTES = os.sysconf("SC_PAGE_SIZE")
-HANGING_WORKER = """
-import os, pathlib, signal, sys
-from kvorum.member.backend import repack_subprocess
-snapshot = repack_subprocess.ReadOnlyDatabase(pathlib.Path(sys.argv[1])).env.begin()
-os.write(1, b"reading")
-signal.pause()
-"""
 
 
 def make_key(number: int) -> bytes:
@@ -98,20 +92,19 @@ def test_interrupted_worker_leaves_no_snapshot(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, outcome: str
 ) -> None:
     async def scenario(backend: Backend) -> None:
-        def start_and_interrupt(_: str, *arguments: str, **options: Any) -> Any:
-            worker = subprocess.Popen([sys.executable, "-c", HANGING_WORKER, *arguments], **options)
-            assert worker.stdout is not None
-            assert os.read(worker.stdout.fileno(), 100) == b"reading"
+        def iterate_and_interrupt(worker: Worker, *args: Any, **kwargs: Any) -> Iterator[None]:
+            steps = iterate(worker, *args, **kwargs)
+            yield from islice(steps, 2)  # now it has a snapshot
+            assert worker.process is not None
+            worker.process.kill()
             if outcome == "canceled":
                 job.cancel("test")
-            else:
-                worker.kill()
-            return worker
+            yield from steps
 
-        await write_sparse_pages(backend)
+        iterate = Worker.iterate
+        await write_sparse_pages(backend, 60_000)
         job = DefragJob(backend.database)
-        monkeypatch.setattr(worker_processes, "start_worker_process", start_and_interrupt)
-        monkeypatch.setattr(worker_processes, "POLL_INTERVAL_SECONDS", 0.01)
+        monkeypatch.setattr(Worker, "iterate", iterate_and_interrupt)
         with pytest.raises(DefragError, match=outcome):
             job.make_copy()
         assert backend.database.env.reader_check() == 0
@@ -140,8 +133,3 @@ def test_corrupt_rows_are_not_dropped(
         assert estimate_repack_gain(backend.database) == 0
 
     run_with_backend(tmp_path, scenario)
-
-
-def test_orphaned_worker_exits(tmp_path: Path) -> None:
-    with pytest.raises(SystemExit, match="the member has exited"):
-        repack_subprocess.main(tmp_path, inode=0, map_size=0, copy_fd=-1, member_pid=-1)

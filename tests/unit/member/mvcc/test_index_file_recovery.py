@@ -22,12 +22,11 @@ from kvorum.member.backend import (
     Backend,
     BackendError,
     CorruptIndexFileError,
-    IndexWriterSubprocess,
     database,
     derived_index_file,
 )
 from kvorum.member.mvcc.index import disk_index, file_manager
-from kvorum.member.mvcc.index.flush_subprocess import SubprocessIndexWriter
+from kvorum.member.mvcc.index.index_subprocess import SubprocessIndexWriter
 from kvorum.member.mvcc.index.layered_index import LayeredIndex
 from kvorum.member.mvcc.revision import encode_rev_key
 from kvorum.member.mvcc.store import Store
@@ -397,25 +396,25 @@ def test_flush_survives_subprocess_failure(
 
     A batch must never be written twice, because its keys would then be counted twice.
     """
-    real_call, call_count = IndexWriterSubprocess.send_request, 0
+    real_call, call_count = SubprocessIndexWriter.call, 0
     monkeypatch.setattr(worker_processes, "STALL_TIMEOUT_SECONDS", 1.0)
     monkeypatch.setattr(worker_processes, "POLL_INTERVAL_SECONDS", 0.1)
 
-    def faulty_call(self: IndexWriterSubprocess, *request: Any) -> Any:
+    def faulty_call(self: SubprocessIndexWriter, *request: Any) -> Any:
         nonlocal call_count
         call_count += request[0] in {"start_write", "write"}
         if call_count == 3 and lost == "the request":
             self.kill()
         if call_count == 3 and lost == "all progress":
-            assert self._process is not None
-            os.kill(self._process.pid, signal.SIGSTOP)
+            assert self.worker.process is not None
+            os.kill(self.worker.process.pid, signal.SIGSTOP)
         response = real_call(self, *request)
         if call_count == 3 and lost == "the response":
             self.close()
             raise BrokenPipeError(lost)
         return response
 
-    monkeypatch.setattr(IndexWriterSubprocess, "send_request", faulty_call)
+    monkeypatch.setattr(SubprocessIndexWriter, "call", faulty_call)
     asyncio.run(_flush_in_subprocess(data_dir))
     assert call_count == (4 if lost == "nothing" else 3)
     store = open_store(data_dir)

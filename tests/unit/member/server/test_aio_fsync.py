@@ -202,7 +202,7 @@ def test_open_logs_reason_when_aio_is_unavailable(
     elif missing == "the C module":
         monkeypatch.setattr(aio_fsync.PathFinder, "find_spec", lambda *_: None)
     elif missing == "capacity":
-        monkeypatch.setattr(aio_fsync, "_import_linux_aio", lambda: ExhaustedAioModule)
+        monkeypatch.setattr(aio_fsync, "import_module", lambda name: ExhaustedAioModule)
     assert AioFileSyncer.open_if_supported(loop) is None
     loop.close()
     assert len(reasons) == 1

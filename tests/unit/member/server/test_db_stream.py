@@ -4,16 +4,18 @@ from __future__ import annotations
 
 import asyncio
 import os
+import subprocess
 import threading
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
+from typing import Any
 
 import pytest
 
 from kvorum.bolt.reader import BoltFile
 from kvorum.common.types import Index, Term
-from kvorum.common.worker_processes import WorkerProcess
+from kvorum.common.worker_processes import Worker
 from kvorum.member.backend import Backend, BackendError, ReadView, ViewClosedError
 from kvorum.member.server.apply.meta_bucket import write_consistent_index
 from kvorum.member.server.snapshots import db_chunk_sources, db_stream
@@ -214,22 +216,20 @@ async def test_view_lost_during_size_calculation_is_replaced(
 
 
 class ExportSubprocessRecorder:
-    """Records each subprocess that is started for an export. If ``script`` is given, the subprocess
-    runs that script instead of the exporter."""
+    """Records each worker that is created for an export."""
 
-    def __init__(self, monkeypatch: pytest.MonkeyPatch, script: str = "") -> None:
-        self.processes: list[WorkerProcess] = []
-        self._script = script
-        self._real_start = db_chunk_sources._spawn_export_process
+    def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        self._workers: list[Worker] = []
         monkeypatch.setattr(db_chunk_sources, "LARGE_DATABASE_BYTES", 0)
-        monkeypatch.setattr(db_chunk_sources, "_spawn_export_process", self._start_process)
+        monkeypatch.setattr(db_chunk_sources, "Worker", self._create_worker)
 
-    def _start_process(self, backend: Backend) -> WorkerProcess:
-        if not self._script:
-            self.processes.append(self._real_start(backend))
-        else:
-            self.processes.append(WorkerProcess("timeit", "-n", "1", "-r", "1", self._script))
-        return self.processes[-1]
+    def _create_worker(self, **options: Any) -> Worker:
+        self._workers.append(Worker(**options))
+        return self._workers[-1]
+
+    @property
+    def processes(self) -> list[subprocess.Popen[bytes]]:
+        return [worker.process for worker in self._workers if worker.process is not None]
 
 
 @async_test
@@ -243,22 +243,23 @@ async def test_killed_subprocess_causes_error_not_eof(
             chunks = aiter(database.chunks)
             await anext(chunks)
             recorder.processes[0].kill()
-            with pytest.raises(BackendError, match="has exited too early"):
+            with pytest.raises(BackendError, match="has exited"):
                 await drain_chunks(chunks)
         assert count_readers(backend) == 0
 
 
-@pytest.mark.parametrize("script", ["raise SystemExit(1)", "print(); print('{}')", "print('x')"])
 @async_test
 async def test_export_falls_back_to_thread_if_subprocess_fails(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, script: str
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    recorder = ExportSubprocessRecorder(monkeypatch, script)
+    recorder = ExportSubprocessRecorder(monkeypatch)
+    monkeypatch.setattr(db_chunk_sources, "export_database", os.utime)
     async with (
         open_populated_backend(tmp_path) as backend,
         open_database_stream(backend) as database,
     ):
-        assert recorder.processes[0]._process.poll() is not None
+        assert recorder.processes[0].poll() is not None
         assert parse_bolt_records(tmp_path, await read_remaining(database)) == SAMPLE_RECORDS
 
 
@@ -282,7 +283,7 @@ async def test_cancellation_does_not_leak_subprocess(
             task.cancel()
             await asyncio.gather(task, return_exceptions=True)
         await poll_until(
-            lambda: all(process._process.returncode is not None for process in recorder.processes)
+            lambda: all(process.returncode is not None for process in recorder.processes)
         )
         assert recorder.processes
         backend.clear_stale_readers()

@@ -11,11 +11,11 @@ import pytest
 
 from kvorum.common import failpoint
 from kvorum.common.types import Index, MemberID, Revision, Term
+from kvorum.member.backend.disk_thread import DiskThread
 from kvorum.member.membership import ClusterMember, RaftCluster
 from kvorum.member.raft.storage import MemoryStorage
 from kvorum.member.raft.types import ConfState, Entry, EntryType, HardState, Snapshot
 from kvorum.member.server.consensus.applied_feed import AppliedBatch
-from kvorum.member.server.disk.disk_thread import DiskThread
 from kvorum.member.server.snapshots import snapshotter
 from kvorum.member.server.snapshots.snapshotter import RaftSnapshotter
 from kvorum.member.snap.errors import SnapError

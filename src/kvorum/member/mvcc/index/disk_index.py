@@ -359,9 +359,7 @@ def _flush_part(
         tables[META_TABLE].put([(_PENDING_CHECKPOINT_KEY, _encode_checkpoint(pending_checkpoint))])
         tables[OLDER_TABLE].put(memtable.older.items(), ascending=True)
     newest, long_keys = memtable.newest, memtable.long_keys
-    added = set(
-        memtable.added.keys(keys[0], keys[-1])
-    )  # faster than the tree for this many lookups
+    added = set(memtable.added.irange(keys[0], keys[-1]))
     live: list[KeyValuePair] = []
     dead: list[KeyValuePair] = []
     count_changes: list[FenceCount] = []

@@ -22,6 +22,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import google_crc32c
+from sortedcontainers import SortedList
 
 from kvorum.common.log import get_logger
 from kvorum.common.types import RevKey
@@ -51,10 +52,9 @@ from kvorum.member.mvcc.index.disk_index import (
     scan_superseded_revisions,
     write_database_id,
 )
-from kvorum.member.mvcc.index.flush_subprocess import SubprocessIndexWriter, run_compaction_step
+from kvorum.member.mvcc.index.index_subprocess import SubprocessIndexWriter, run_compaction_step
 from kvorum.member.mvcc.index.layered_index import IndexMismatchError, LayeredIndex
 from kvorum.member.mvcc.index.memtable import Memtable
-from kvorum.member.mvcc.index.sorted_set import TreeSet
 from kvorum.member.mvcc.revision import main_revision
 
 if TYPE_CHECKING:
@@ -102,7 +102,7 @@ class IndexFileManager:
 
         It keeps running until `stop_subprocess` is called.
         """
-        self._writer = SubprocessIndexWriter(self._file)
+        self._writer = self._file.subprocess = SubprocessIndexWriter(self._file)
 
     async def stop_subprocess(self) -> None:
         """Stop the subprocess until there is something to write again."""
@@ -327,9 +327,9 @@ class IndexFileManager:
     async def _free_memtable(self, memtable: Memtable) -> None:
         """Free the memory of a memtable in steps, because freeing it all at once would block
         everything else."""
-        # The sets cannot be emptied in steps. But freeing them is fast while other objects still
+        # The lists cannot be emptied in steps. But freeing them is fast while other objects still
         # refer to their keys.
-        memtable.added = memtable.deleted = TreeSet()
+        memtable.added = memtable.deleted = SortedList()
         for changes in (memtable.older, memtable.newest):
             # A list can free many items at a time, but a dictionary only one or all of them.
             references = [*changes, *changes.values()]
@@ -368,7 +368,7 @@ class IndexFileManager:
         return next_start  # type: ignore[no-any-return] # as `find_superseded` does
 
     def _run_compaction_step(self, name: str, *arguments: Any) -> Any:
-        """Run one step of a compaction. See `writer.run_compaction_step`."""
+        """Run one step of a compaction. See `index_subprocess.run_compaction_step`."""
         if self._writer is not None and self._file.path.stat().st_size >= SUBPROCESS_MIN_FILE_BYTES:
             try:
                 return self._writer.call(name, *arguments)

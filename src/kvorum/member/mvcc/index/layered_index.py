@@ -38,7 +38,6 @@ from kvorum.member.mvcc.index.key_index import (
     with_create_rev_and_version,
 )
 from kvorum.member.mvcc.index.memtable import IndexLayer, Memtable, TombstoneRun
-from kvorum.member.mvcc.index.sorted_set import TreeSet, add_sorted_keys
 from kvorum.member.mvcc.kv_codec import decode_create_rev_and_version, decode_key, decode_lease_id
 from kvorum.member.mvcc.revision import (
     REV_KEY_LEN,
@@ -230,7 +229,7 @@ class LayeredIndex:
         copy = LayeredIndex()
         copy.disk, copy._frozen = self.disk, list(self._frozen)
         copy._active.leased = dict(self._active.leased)
-        copy._active.lease_keys = add_sorted_keys(TreeSet(), list(self._active.lease_keys))
+        copy._active.lease_keys = self._active.lease_keys.copy()
         return copy
 
     # Writing
@@ -348,8 +347,8 @@ class LayeredIndex:
         layers = self._layers()
         for layer in layers:
             if isinstance(layer, Memtable) and layer.added:
-                run = layer.added.keys(start, end, False, end is not None)
-                runs.append(list(run[-size:] if reverse else islice(run, size)))
+                run = list(islice(layer.added.irange(start, end, (True, False), reverse), size))
+                runs.append(run[::-1] if reverse else run)
         keys, next_key = _merge_sorted_runs(runs, size, reverse)
         entries: list[KeyIndex | None]
         if disk_runs and len(keys) == len(runs[0]) and keys == runs[0]:
@@ -556,10 +555,8 @@ class LayeredIndex:
             elif was_deleted and not is_deleted:
                 layer.deleted.remove(key)
         layer.newest.update(entries)
-        layer.added, layer.deleted = (
-            add_sorted_keys(layer.added, added),
-            add_sorted_keys(layer.deleted, deleted),
-        )
+        layer.added.update(added)
+        layer.deleted.update(deleted)
 
     def compact_long_keys(self, main: int) -> None:
         """Remove long keys from memory that cannot be read any more after a compaction at

@@ -8,10 +8,11 @@ from __future__ import annotations
 from array import array
 from itertools import accumulate, islice, pairwise
 
+from sortedcontainers import SortedList
+
 from kvorum.common.types import RevKey
 from kvorum.member.backend import LMDB_MAX_KEY_BYTES
 from kvorum.member.mvcc.index.key_index import KeyIndex, entry_after_delete, has_lease
-from kvorum.member.mvcc.index.sorted_set import TreeSet, add_sorted_keys
 from kvorum.member.mvcc.revision import REV_KEY_LEN, encode_tombstone_key, encode_tombstone_keys
 
 LeaseKeyPage = tuple[list[bytes], bytes | None]
@@ -20,6 +21,14 @@ LeaseKeyPage = tuple[list[bytes], bytes | None]
 
 def encode_lease_id(lease: int) -> bytes:
     return lease.to_bytes(8, "big", signed=True)
+
+
+def _count_range(keys: SortedList, start: bytes, end: bytes | None) -> int:
+    if not keys:
+        return 0
+    stop: int = len(keys) if end is None else keys.bisect_left(end)
+    first: int = keys.bisect_left(start)
+    return max(0, stop - first)
 
 
 class IndexLayer:
@@ -67,19 +76,19 @@ class Memtable(IndexLayer):
         self.older: dict[RevKey, KeyIndex] = {}
         """For each revision except a key's first, the previous index entry of the key. The
         revisions are in ascending order."""
-        self.added = TreeSet()
+        self.added = SortedList()
         """The keys that were written here and did not exist below.
 
         They may have been deleted again.
         """
-        self.deleted = TreeSet()
+        self.deleted = SortedList()
         """The keys whose last change was a delete."""
         self.recreated: set[bytes] = set()
         """The keys that are deleted below, and were written again here."""
         self.leased: dict[bytes, int] = {}
         """The new leases of keys whose lease has changed. 0 means that the key has no lease any
         more."""
-        self.lease_keys = TreeSet()
+        self.lease_keys = SortedList()
         """The same in reverse: the encoded ID of a lease, followed by a key."""
         self.long_keys: set[bytes] = set()
         """The keys that are too long for the file."""
@@ -96,7 +105,7 @@ class Memtable(IndexLayer):
                 self.set_lease(key, 0)
             if len(key) >= LMDB_MAX_KEY_BYTES or not key:
                 self.long_keys.add(key)
-        self.deleted = add_sorted_keys(self.deleted, keys)
+        self.deleted.update(keys)
         self.last_rev = tombstones[-1]
 
     def set_lease(self, key: bytes, lease: int) -> None:
@@ -112,7 +121,7 @@ class Memtable(IndexLayer):
         """Like `DiskIndex.read_lease_keys`."""
         prefix = encode_lease_id(lease)
         keys: list[bytes] = []
-        for row in islice(self.lease_keys.keys(prefix + position), size):
+        for row in islice(self.lease_keys.irange(prefix + position), size):
             if not row.startswith(prefix):
                 break
             keys.append(row[len(prefix) :])
@@ -128,10 +137,7 @@ class Memtable(IndexLayer):
         return self.leased.get(key)
 
     def count_change(self, start: bytes, end: bytes | None) -> int:
-        # The arguments for BTrees: the lowest and highest key, and whether to exclude them.
-        bounds = (start, end, False, end is not None)
-        added = len(self.added.keys(*bounds)) if self.added else 0
-        return added - len(self.deleted.keys(*bounds)) if self.deleted else added
+        return _count_range(self.added, start, end) - _count_range(self.deleted, start, end)
 
     def to_memtable(self) -> Memtable:
         return self

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
-from BTrees.LOBTree import LOBTree
+from sortedcontainers import SortedList
 
 from kvorum.common.types import Revision
 from kvorum.member.mvcc.store_reader import KeyChange
@@ -16,13 +16,15 @@ class WatchersByRevision:
     """Watchers sorted by ``next_rev``, which must not change while they are here."""
 
     def __init__(self) -> None:
-        self._by_revision = LOBTree()  # by next_rev: a dict of the watchers, never empty
+        self._by_revision: dict[int, dict[Watcher, None]] = {}  # none of them is empty
+        self._revisions = SortedList()
         self.size = 0
 
     def add(self, watcher: Watcher) -> None:
         watchers = self._by_revision.get(watcher.next_rev)
         if watchers is None:
             watchers = self._by_revision[watcher.next_rev] = {}
+            self._revisions.add(watcher.next_rev)
         watchers[watcher] = None
         self.size += 1
 
@@ -31,19 +33,21 @@ class WatchersByRevision:
         del watchers[watcher]
         if not watchers:
             del self._by_revision[watcher.next_rev]
+            self._revisions.remove(watcher.next_rev)
         self.size -= 1
 
     def min_revision(self) -> int:
-        return int(self._by_revision.minKey())
+        return int(self._revisions[0])
 
     def max_revision(self) -> int:
-        return int(self._by_revision.maxKey())
+        return int(self._revisions[-1])
 
     def find_in_range(self, first: int, last: int, *, limit: int) -> list[Watcher]:
         """Return the watchers whose ``next_rev`` is in first..last, lowest first, at most
         ``limit``."""
         result: list[Watcher] = []
-        for watchers in self._by_revision.values(first, last):
+        for revision in self._revisions.irange(first, last):
+            watchers = self._by_revision[revision]
             if len(result) + len(watchers) >= limit:
                 result.extend(list(watchers)[: limit - len(result)])
                 break

@@ -1,3 +1,2 @@
 """Writes the WAL to disk. `wal_writer` decides how each batch is written, and keeps the batches in
-order. `aio_fsync` lets the kernel sync a file while the event loop continues. `disk_thread` runs
-calls that may block for a long time."""
+order. `aio_fsync` lets the kernel sync a file while the event loop continues."""

@@ -13,9 +13,7 @@ import errno
 import os
 import select
 from collections.abc import Callable
-from importlib.machinery import PathFinder
-from importlib.util import find_spec, module_from_spec
-from types import ModuleType
+from importlib import import_module
 from typing import Any, Self
 
 from kvorum.common.log import get_logger
@@ -33,7 +31,7 @@ class AioFileSyncer:
         on a system other than Linux, in a sandbox, if all contexts that ``fs.aio-max-nr`` allows
         are in use, or if the event loop cannot watch a file."""
         self._loop = loop
-        self._aio = _import_linux_aio()
+        self._aio = import_module("caio.linux_aio")
         self._context: Any = self._aio.Context(max_requests=1)
         self._fileno: int = self._context.fileno
         # The sync that the kernel is working on, and the function to call when it finishes. Either
@@ -118,17 +116,3 @@ def _result_to_os_error(result: int) -> OSError | None:
         return None
     code = (1 << 64) - result if result > 0 else -result
     return OSError(code, os.strerror(code))
-
-
-def _import_linux_aio() -> ModuleType:
-    """Return the module ``caio.linux_aio``. It is loaded without its package, which would import
-    all other kinds of asynchronous I/O (multiprocessing, io_uring), and take a tenth of a
-    second."""
-    package = find_spec("caio")
-    directories = package.submodule_search_locations if package is not None else None
-    spec = PathFinder.find_spec("caio.linux_aio", directories) if directories else None
-    if spec is None or spec.loader is None:
-        raise ImportError("no module caio.linux_aio")
-    module = module_from_spec(spec)
-    spec.loader.exec_module(module)
-    return module

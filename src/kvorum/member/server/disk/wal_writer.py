@@ -28,8 +28,8 @@ from typing import Any, Final, NamedTuple, Protocol
 
 from kvorum.common import failpoint
 from kvorum.common.fsync import sync_data
+from kvorum.member.backend.disk_thread import DiskExecutor, DiskJob, DoneCallback
 from kvorum.member.server.disk.aio_fsync import log_aio_unavailable
-from kvorum.member.server.disk.disk_thread import DiskExecutor, DiskJob, DoneCallback
 from kvorum.member.wal.encoder import WriteBatch
 from kvorum.member.wal.errors import WALError
 from kvorum.member.wal.log import WAL, WriteSyncDurations

@@ -1,6 +1,4 @@
-"""Runs the local part of a scrub: ``python -m kvorum.member.server.repair.scrub_subprocess FILE
-PACE``. It prints the revisions of corrupt records. For anything else that looks wrong, it exits
-with `EXIT_CORRUPT`, or with `EXIT_BAD_PAGES` if the member cannot check that while it runs.
+"""The local part of a scrub.
 
 LMDB kills the process when it finds an invalid page, so this runs in a subprocess. The member keeps
 writing to both files.
@@ -8,7 +6,6 @@ writing to both files.
 
 from __future__ import annotations
 
-import sys
 import time
 from pathlib import Path
 from typing import Final
@@ -22,11 +19,7 @@ from kvorum.member.backend import (
     CorruptRecordError,
 )
 from kvorum.member.backend.cross_process_reader import ReadOnlyDatabase, ReadOnlyIndexFile
-from kvorum.member.backend.integrity_check import (
-    EXIT_BAD_PAGES,
-    EXIT_CORRUPT,
-    check_free_list,
-)
+from kvorum.member.backend.integrity_check import check_free_list
 from kvorum.member.mvcc.cross_process_store_reader import CrossProcessStoreReader
 from kvorum.member.mvcc.index.disk_index import INDEX_TABLES
 from kvorum.member.mvcc.index.layered_index import IndexMismatchError
@@ -35,13 +28,27 @@ from kvorum.member.mvcc.integrity_checks import check_store_integrity, iter_corr
 DUTY_CYCLE: Final = 0.2
 """The share of a core that a routine scrub uses at most. Its priority is not lowered, because it
 would then hardly run on a busy machine."""
-URGENT_PACE: Final = "urgent"
-"""The pace of a scrub without pauses, for a database that is known to be corrupt."""
+FINDINGS: Final = (
+    CorruptDatabaseError,
+    CorruptIndexFileError,
+    IndexMismatchError,
+    lmdb.CorruptedError,
+)
+"""What `scrub_database` raises if something other than a record looks wrong."""
 
 
-def scrub_database(path: Path, *, is_urgent: bool) -> None:
-    """Print the revisions of corrupt records. For any other corruption, raise one of the errors
-    that `main` handles."""
+def scrub_database(path: Path, *, is_urgent: bool) -> list[bytes]:
+    """Return the revisions of corrupt records. Raises one of the `FINDINGS`. An urgent scrub, of a
+    database that is known to be corrupt, makes no pauses."""
+    corrupt: list[bytes] = []
+    try:
+        _check_files(path, corrupt, is_urgent=is_urgent)
+    except CorruptRecordError as error:
+        corrupt += error.revisions
+    return corrupt
+
+
+def _check_files(path: Path, corrupt: list[bytes], *, is_urgent: bool) -> None:
     readonly = CrossProcessStoreReader(
         ReadOnlyDatabase(path), ReadOnlyIndexFile(path.with_name(INDEX_FILE_NAME), INDEX_TABLES)
     )
@@ -52,45 +59,20 @@ def scrub_database(path: Path, *, is_urgent: bool) -> None:
         if not is_urgent:
             time.sleep((time.process_time() - step_started_at) * (1 / DUTY_CYCLE - 1))
 
-    reader, is_intact = readonly.store.reader, True
+    reader = readonly.store.reader
     started_at = time.process_time()
     reader.begin_read(readonly.database)
     for revisions in iter_corrupt_revisions(reader):
-        for rev in revisions:
-            is_intact = False
-            print(rev.hex())
+        corrupt += revisions
         throttle(started_at)
         started_at = time.process_time()
         reader.begin_read(readonly.database)
     # Reading the index needs the newest records. The member scrubs again after the repair.
-    if is_intact:
+    if not corrupt:
         readonly.refresh()
         for _ in check_store_integrity(readonly.store):
             throttle(started_at)
             started_at = time.process_time()
             readonly.refresh()
     readonly.end_transactions()
-    try:
-        check_free_list(readonly.database.env)
-    except CorruptDatabaseError as error:
-        print(error, file=sys.stderr)
-        sys.exit(EXIT_BAD_PAGES)
-
-
-def main(path: str, pace: str) -> None:
-    try:
-        scrub_database(Path(path), is_urgent=pace == URGENT_PACE)
-    except CorruptRecordError as error:
-        print(*(rev.hex() for rev in error.revisions))
-    except (
-        CorruptDatabaseError,
-        CorruptIndexFileError,
-        IndexMismatchError,
-        lmdb.CorruptedError,
-    ) as error:
-        print(error, file=sys.stderr)
-        sys.exit(EXIT_CORRUPT)
-
-
-if __name__ == "__main__":
-    main(*sys.argv[1:])
+    check_free_list(readonly.database.env)

@@ -16,7 +16,6 @@ from collections.abc import Callable, Hashable
 from contextlib import suppress
 from dataclasses import dataclass
 from datetime import timedelta
-from threading import Event
 from typing import Final
 
 from kvorum.common import errors
@@ -24,14 +23,10 @@ from kvorum.common.current_process import can_spawn_python
 from kvorum.common.log import get_logger
 from kvorum.common.thread_pool import run_in_thread_to_completion
 from kvorum.common.types import MemberID
-from kvorum.common.worker_processes import WorkerProcessResult, run_worker_process
+from kvorum.common.worker_processes import Worker
 from kvorum.member.backend import CorruptDatabaseError, CorruptRecordError, ViewClosedError
 from kvorum.member.backend.database import Database
-from kvorum.member.backend.integrity_check import (
-    CRASH_EXIT_CODES,
-    EXIT_BAD_PAGES,
-    EXIT_CORRUPT,
-)
+from kvorum.member.backend.integrity_check import BadPageError, blame_crash_on_file
 from kvorum.member.membership import RaftCluster
 from kvorum.member.mvcc.hash import KeyValueHash
 from kvorum.member.mvcc.index.layered_index import IndexMismatchError
@@ -70,8 +65,6 @@ HASH_BYTES_PER_SECOND: Final = 2 << 20
 HASH_ATTEMPTS: Final = 3
 """Hashes may differ if a compaction comes between them, so they are computed again."""
 CONFIRM_DELAY_SECONDS: Final = 1.0
-_BAD_PAGE_CODES: Final = (EXIT_BAD_PAGES, *CRASH_EXIT_CODES)
-_SUBPROCESS_MODULE: Final = "kvorum.member.server.repair.scrub_subprocess"
 
 lg = get_logger()
 
@@ -150,21 +143,20 @@ class DatabaseScrubber:
     async def _check_files(self, is_urgent: bool) -> list[bytes]:
         """Return the revisions of corrupt records. Raises `CorruptDatabaseError` for any other
         corruption that a second look confirms."""
+        from kvorum.member.server.repair.scrub_subprocess import FINDINGS  # not needed at startup
+
         if not can_spawn_python():
             with suppress(IndexMismatchError):
                 return await self._check_in_this_process()
         else:
-            result = await self._check_in_subprocess(is_urgent)
-            if result.code in _BAD_PAGE_CODES:
-                result = await self._check_in_subprocess(is_urgent=True)
-            if result.code in _BAD_PAGE_CODES:
-                reason = result.reason or "it has a page that cannot be read"
-                raise UnverifiedDatabaseError(self._describe_damage(reason))
-            if not result.code:
-                return [bytes.fromhex(rev.decode()) for rev in result.output.split()]
-            if result.code != EXIT_CORRUPT:
-                raise OSError(result.reason or f"the process ended with exit code {result.code}")
-            lg.warn("checking what the scrub has found", finding=result.reason)
+            try:
+                with suppress(BadPageError):
+                    return await self._check_in_subprocess(is_urgent)
+                return await self._check_in_subprocess(is_urgent=True)
+            except BadPageError as error:
+                raise UnverifiedDatabaseError(self._describe_damage(error)) from error
+            except FINDINGS as error:
+                lg.warn("checking what the scrub has found", finding=str(error))
         try:
             return await self._check_in_this_process()
         except IndexMismatchError as error:
@@ -173,24 +165,24 @@ class DatabaseScrubber:
     def _describe_damage(self, reason: object) -> str:
         return f"the database {self.store.backend.path} or its index is damaged: {reason}"
 
-    async def _check_in_subprocess(self, is_urgent: bool) -> WorkerProcessResult:
-        backend, canceled = self.store.backend, Event()
-        database = backend.database
+    async def _check_in_subprocess(self, is_urgent: bool) -> list[bytes]:
+        from kvorum.member.server.repair.scrub_subprocess import FINDINGS, scrub_database
+
+        backend, database = self.store.backend, self.store.backend.database
+        worker = Worker(raises=FINDINGS, stall_timeout=STALL_TIMEOUT_SECONDS)
         try:
-            result = await asyncio.to_thread(
-                run_worker_process,
-                _SUBPROCESS_MODULE,
-                str(backend.path),
-                "urgent" if is_urgent else "routine",
-                should_stop=canceled.is_set,
-                stall_timeout=STALL_TIMEOUT_SECONDS,
-            )
+            with blame_crash_on_file():
+                corrupt = await worker.call_and_close(
+                    scrub_database, backend.path, is_urgent=is_urgent
+                )
+        except FINDINGS:
+            self._check_not_replaced(database)
+            raise
         finally:
-            canceled.set()
             backend.clear_stale_readers()
             backend.index_file.clear_stale_readers()
         self._check_not_replaced(database)
-        return result
+        return corrupt
 
     async def _check_in_this_process(self) -> list[bytes]:
         database, corrupt_revisions = self.store.backend.database, []

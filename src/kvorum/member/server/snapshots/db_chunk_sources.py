@@ -8,26 +8,27 @@ and a large one by another process (`snap.export_subprocess`).
 from __future__ import annotations
 
 import asyncio
+from contextlib import AsyncExitStack
 from threading import Lock
 from typing import Any, Final, Protocol
 
 from kvorum.common.current_process import can_spawn_python
 from kvorum.common.log import get_logger
-from kvorum.common.worker_processes import WorkerProcess
+from kvorum.common.thread_pool import run_in_thread_to_completion
+from kvorum.common.worker_processes import Worker
 from kvorum.member.backend import Backend, BackendError, ReadView, ViewClosedError
 from kvorum.member.backend.raw_file_copy import RAW_COPY_SUPPORTED, LmdbFileSnapshotReader
-from kvorum.member.snap import export_subprocess
 from kvorum.member.snap.bolt_export import BoltExporter
 from kvorum.member.snap.export_subprocess import (
     BucketContents,
-    decode_export_header,
+    export_database,
     read_metadata_buckets,
 )
 
 LARGE_DATABASE_BYTES: Final = 64 << 20
 """A database with at least this many bytes in use is read by another process."""
 CHUNK_BYTES: Final = 256 << 10
-"""Size of one chunk of a bbolt file, in bytes."""
+"""Size of one chunk of a file that is read from the disk, in bytes."""
 IMAGE_CHUNK_BYTES: Final = 1 << 20
 """Size of one chunk of a Kvorum file, in bytes. Such a file needs no conversion."""
 IMAGE_CHUNKS_PER_READ: Final = 4
@@ -36,9 +37,8 @@ bytes. Reading is fast, but on a busy machine the thread has to wait for a proce
 MAX_SPARSE_RATIO: Final = 2
 """A Kvorum file is sent only if it is at most this many times as large as its content. The rest are
 free pages."""
-PIPE_BYTES: Final = 1 << 20
-"""Bytes by which the other process may be ahead of the reader. This is the maximum size of a pipe
-in Linux."""
+NICENESS: Final = 5
+"""Gives priority to the member's own process, but leaves some CPU time for the export."""
 
 lg = get_logger()
 
@@ -68,7 +68,7 @@ async def open_bolt_source(backend: Backend) -> DatabaseChunkSource:
     if backend.size_in_use() >= LARGE_DATABASE_BYTES and can_spawn_python():
         try:
             return await SubprocessBoltSource.open(backend)
-        except (OSError, ValueError) as error:
+        except OSError as error:
             lg.warn(
                 "could not start a separate process; reading the database in this one",
                 error=error,
@@ -166,90 +166,37 @@ class SubprocessBoltSource:
     """A bbolt file that is created by another process. If it is not read, its pipe fills up and the
     process waits."""
 
-    def __init__(self, backend: Backend, process: WorkerProcess) -> None:
+    def __init__(self, backend: Backend) -> None:
         self.size = 0
         self.metadata: BucketContents = {}
         self._backend = backend
-        self._process = process
-        self._loop = asyncio.get_running_loop()
-        self._read_lock = Lock()
-        self._closed = False
-        self._remaining = 0  # bytes of the file that are still to come
+        self._worker = Worker(niceness=NICENESS)
+        self._items = self._worker.iterate(export_database, backend.path, backend.database.map_size)
 
     @classmethod
     async def open(cls, backend: Backend) -> SubprocessBoltSource:
-        """Start the subprocess. Raises `BackendError`, OSError, or ValueError if the subprocess
-        fails."""
-        async with backend.prevent_file_replacement():
-            source = cls(backend, await _start_export_process(backend))
-            try:
-                # The process sends an empty line once it has opened its view. Until then, the
-                # database file must stay where it is, which `prevent_file_replacement` guarantees.
-                await backend.run_in_thread(source._read_line)
-            except BaseException:
-                await source.close()
-                raise
-        try:
-            source.size, source.metadata = decode_export_header(
-                await backend.run_in_thread(source._read_line)
-            )
-        except BaseException:
-            await source.close()
-            raise
-        source._remaining = source.size
+        """Start the subprocess. Raises `BackendError`, or OSError if the subprocess fails."""
+        async with AsyncExitStack() as on_failure:
+            async with backend.prevent_file_replacement():
+                source = cls(backend)
+                on_failure.push_async_callback(source.close)
+                await source._read_item()  # the process has opened its view
+            source.size, source.metadata = await source._read_item()
+            on_failure.pop_all()
         return source
 
-    def _read_line(self) -> bytes:
-        with self._read_lock:
-            return b"" if self._closed else self._process.output.readline()
+    async def _read_item(self) -> Any:
+        return await self._backend.run_in_thread(lambda: next(self._items, b""))
 
     async def read_chunk(self) -> bytes:
         try:
-            chunk = await self._backend.run_in_thread(self._read_from_pipe)
+            chunk: bytes = await self._read_item()
         except OSError as error:
             raise BackendError(f"cannot read {self._backend.path}: {error}") from error
-        self._remaining -= len(chunk)
-        assert self._remaining >= 0, (self._remaining, self.size)
-        if not chunk and self._remaining:
-            raise BackendError(f"the process that reads {self._backend.path} has exited too early")
         return chunk
 
-    def _read_from_pipe(self) -> bytes:
-        with self._read_lock:
-            return b"" if self._closed else self._process.output.read(CHUNK_BYTES)
-
     async def close(self) -> None:
-        self._process.kill()
-        await self._loop.run_in_executor(None, self._reap_process)
+        self._worker.kill()
+        await run_in_thread_to_completion(self._worker.close)
         # Otherwise, LMDB would keep the pages of the killed process's view forever.
         self._backend.clear_stale_readers()
-
-    def _reap_process(self) -> None:
-        # The process was killed, so a thread that reads from the pipe reaches its end.
-        with self._read_lock:
-            self._closed = True
-            self._process.close()
-
-
-async def _start_export_process(backend: Backend) -> WorkerProcess:
-    """Start the other process. If the caller is canceled in the meantime, stop the process. Raises
-    OSError."""
-    starting = asyncio.ensure_future(backend.run_in_thread(lambda: _spawn_export_process(backend)))
-    try:
-        # If the caller is canceled, the process must still be stopped once it has started.
-        return await asyncio.shield(starting)
-    except asyncio.CancelledError:
-        starting.add_done_callback(_close_abandoned_process)
-        raise
-
-
-def _spawn_export_process(backend: Backend) -> WorkerProcess:
-    arguments = (str(backend.path), str(backend.database.map_size))
-    return WorkerProcess(
-        export_subprocess.__name__, *arguments, buffer_size=CHUNK_BYTES, pipe_size=PIPE_BYTES
-    )
-
-
-def _close_abandoned_process(starting: asyncio.Future[WorkerProcess]) -> None:
-    if not starting.cancelled() and starting.exception() is None:
-        starting.result().close()

@@ -1,5 +1,4 @@
-"""Builds the index of an etcd database before the database is used, in a separate process. It is
-run as ``python -m kvorum.member.server.snapshots.index_subprocess``.
+"""Builds the index of an etcd database before the database is used, in a separate process.
 
 This takes seconds per million keys. If the member did it itself, it would block the event loop all
 that time. A busy leader would drop the entries that come next, and the member would need yet
@@ -9,7 +8,6 @@ another database.
 from __future__ import annotations
 
 import os
-import sys
 from collections.abc import Callable
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -17,7 +15,7 @@ from typing import Final
 
 from kvorum.common.current_process import can_spawn_python
 from kvorum.common.log import get_logger
-from kvorum.common.worker_processes import run_worker_process
+from kvorum.common.worker_processes import Worker
 from kvorum.member.backend import DB_FILE_NAME, INDEX_FILE_NAME, Backend
 from kvorum.member.mvcc.store import Store
 
@@ -45,16 +43,19 @@ def build_index_in_subprocess(
     try:
         with TemporaryDirectory(prefix="tmp-", dir=database.parent) as directory:
             os.link(database, Path(directory, DB_FILE_NAME))
-            if run_worker_process(__name__, directory, should_stop=should_stop).code == 0:
-                Path(directory, INDEX_FILE_NAME).rename(target)
+            with Worker(should_stop=should_stop, niceness=NICENESS) as worker:
+                worker.call(_build_index, Path(directory))
+            Path(directory, INDEX_FILE_NAME).rename(target)
     except OSError as error:
-        lg.warn("the index will be built later, which blocks the member for a while", error=error)
+        if not should_stop():
+            lg.warn(
+                "the index will be built later, which blocks the member for a while", error=error
+            )
 
 
-def main(directory: str) -> None:
+def _build_index(directory: Path) -> None:
     """Create the index next to the database, in a directory that no other process uses."""
-    os.nice(NICENESS)
-    backend = Backend(Path(directory, DB_FILE_NAME))
+    backend = Backend(directory / DB_FILE_NAME)
     try:
         store = Store(backend)
         store.restore()
@@ -62,7 +63,3 @@ def main(directory: str) -> None:
         store.index_manager.flush_blocking()
     finally:
         backend.close()
-
-
-if __name__ == "__main__":
-    main(sys.argv[1])

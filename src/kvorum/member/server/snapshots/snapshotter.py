@@ -20,13 +20,13 @@ from typing import Final
 from kvorum.common import failpoint
 from kvorum.common.log import get_logger
 from kvorum.common.types import Index, Term
+from kvorum.member.backend.disk_thread import DiskExecutor
 from kvorum.member.membership import RaftCluster
 from kvorum.member.raft.entry_size import entries_size
 from kvorum.member.raft.storage import MemoryStorage
 from kvorum.member.raft.types import NO_LIMIT, ConfState, Entry, Snapshot, SnapshotMetadata
 from kvorum.member.server.consensus.applied_feed import AppliedBatch
 from kvorum.member.server.consensus.raftnode import RaftNode
-from kvorum.member.server.disk.disk_thread import DiskExecutor
 from kvorum.member.snap.snapshotter import SaveDurations, SnapshotFiles
 from kvorum.member.wal.encoder import WriteBatch
 from kvorum.member.wal.log import WAL

@@ -1,4 +1,7 @@
-"""Writes the index to its file in a subprocess (`IndexWriterSubprocess`).
+"""Writes the index to its file in a subprocess.
+
+When a thread of the member did this, the member handled 20% fewer puts, although the thread needed
+only a tenth of its CPU time.
 
 The subprocess receives a memtable, and then writes it part by part on request. The steps of a
 compaction are also requested one at a time. Each of these is one transaction. If the member is
@@ -8,11 +11,14 @@ a time.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import gc
+from functools import cache
 from itertools import islice
 from typing import Any, Final
 
-from kvorum.member.backend import IndexWriterSubprocess, KeyIndexFile
+from kvorum.common.worker_processes import Worker
+from kvorum.member.backend import KeyIndexFile
+from kvorum.member.backend.derived_index_file import generate_random_id
 from kvorum.member.mvcc.index.disk_index import (
     INDEX_TABLES,
     FlushStep,
@@ -22,31 +28,33 @@ from kvorum.member.mvcc.index.disk_index import (
     scan_superseded_revisions,
 )
 from kvorum.member.mvcc.index.memtable import Memtable
-from kvorum.member.mvcc.index.sorted_set import add_sorted_keys
 
 SENT_ATTRIBUTES: Final = ("newest", "older", "added", "recreated", "leased", "long_keys")
 """The attributes of a memtable that the subprocess needs in order to write it."""
-ENTRIES_PER_MESSAGE: Final = 10_000
+ENTRIES_PER_MESSAGE: Final = 5000
 """The number of entries in one message.
 
 Encoding them takes 2 ms, during which no other thread can run.
 """
+NICENESS: Final = 5
+"""Gives priority to the member's own process."""
 
 
 class SubprocessIndexWriter:
-    """Sends requests to the subprocess. The methods raise OSError, like
-    `IndexWriterSubprocess.send_request`."""
+    """Sends requests to the subprocess, which is started when needed. After an OSError, a request
+    may or may not have been completed. Only one thread at a time may use this, except for `kill`.
+    """
 
     def __init__(self, file: KeyIndexFile) -> None:
-        self._subprocess = IndexWriterSubprocess(file.path, __name__)
+        self.worker = Worker(niceness=NICENESS)
+        self._path = file.path
+        self._token = generate_random_id()
         self._write_count = 0
-        self.close = file.on_close = self._subprocess.close
-        file.interrupt = self._subprocess.kill
 
     @property
     def write_id(self) -> bytes:
         """Identifies the latest write in the file. See `disk_index.plan_flush_steps`."""
-        return self._subprocess.token + self._write_count.to_bytes(8, "big")
+        return self._token + self._write_count.to_bytes(8, "big")
 
     def send_memtable(self, memtable: Memtable, checkpoint: IndexCoverageCheckpoint) -> int:
         """Send a memtable, and return the number of parts in which it will be written."""
@@ -60,7 +68,20 @@ class SubprocessIndexWriter:
 
     def call(self, name: str, *arguments: Any) -> Any:
         """Call a method of `MemtableWriter`, or run a step of a compaction."""
-        return self._subprocess.send_request(name, *arguments)
+        try:
+            return self.worker.call(_handle_request, self._path, name, *arguments)
+        except OSError:
+            self.close()
+            raise
+
+    def kill(self) -> None:
+        """Kill the process. A thread that waits for its response gets an error."""
+        self.worker.kill()
+
+    def close(self) -> None:
+        """Stop the process until it is needed again."""
+        self.worker.close()
+        self.worker = Worker(niceness=NICENESS)
 
 
 class MemtableWriter:
@@ -68,16 +89,13 @@ class MemtableWriter:
 
     def __init__(self, file: KeyIndexFile) -> None:
         file.open_shared(INDEX_TABLES)
-        self._file = file
+        self.file = file
         self._memtable = Memtable()
         self._parts: list[FlushStep] = []
 
     def add_entries(self, name: str, entries: list[Any]) -> None:
         """Add a batch of entries to the memtable."""
-        if name == "added":  # they arrive in order, and building the tree at once is much faster
-            self._memtable.added = add_sorted_keys(self._memtable.added, entries)
-        else:
-            getattr(self._memtable, name).update(entries)
+        getattr(self._memtable, name).update(entries)
 
     def start_write(self, write_id: bytes, *checkpoint: Any) -> int:
         """Start writing the memtable, which is now complete. Return its number of parts."""
@@ -89,18 +107,21 @@ class MemtableWriter:
 
     def write(self) -> None:
         """Write the next part. The memtable is freed with the last one."""
-        self._file.write(self._parts.pop(0))
+        self.file.write(self._parts.pop(0))
 
 
-def worker(file: KeyIndexFile) -> Callable[..., Any]:
-    """Return the function that handles the requests of `SubprocessIndexWriter`."""
-    writer = MemtableWriter(file)
+@cache
+def _open_writer(path: Any) -> MemtableWriter:
+    gc.disable()  # it would check thousands of rows again and again without finding a cycle
+    return MemtableWriter(KeyIndexFile(path, None, lambda error: None))
 
-    def handle_request(name: str, *arguments: Any) -> Any:
-        method = getattr(writer, name, None)
-        return run_compaction_step(file, name, *arguments) if method is None else method(*arguments)
 
-    return handle_request
+def _handle_request(path: Any, name: str, *arguments: Any) -> Any:
+    """After an error, the member does the same work itself, and gets the same error."""
+    writer = _open_writer(path)
+    if hasattr(writer, name):
+        return getattr(writer, name)(*arguments)
+    return run_compaction_step(writer.file, name, *arguments)
 
 
 def run_compaction_step(file: KeyIndexFile, name: str, *arguments: Any, paced: bool = False) -> Any:

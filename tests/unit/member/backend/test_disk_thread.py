@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from kvorum.member.server.disk.disk_thread import DiskThread
+from kvorum.member.backend.disk_thread import DiskThread
 from tests.harness.async_runner import async_test
 
 
