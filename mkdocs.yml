@@ -9,39 +9,38 @@ strict: true
 nav:
   - Start:
       - index.md
-      - tutorial.md
-      - from-another-client.md
+      - start/tutorial.md
+      - start/from-another-client.md
   - Evaluate:
-      - when-to-use.md
-      - guarantees.md
-      - differences.md
-      - limits.md
-      - performance.md
-      - how-kvorum-is-tested.md
+      - evaluate/when-to-use.md
+      - evaluate/guarantees.md
+      - evaluate/differences.md
+      - evaluate/limits.md
+      - evaluate/performance.md
+      - evaluate/how-kvorum-is-tested.md
   - Guide:
-      - keys.md
-      - transactions.md
-      - configuration.md
-      - settings.md
-      - discovery.md
-      - locks.md
-      - leaders.md
-      - queues.md
-      - recipes.md
-      - asyncio.md
-      - gevent.md
-      - failures.md
-      - embedding.md
-      - programs.md
-      - join.md
+      - guide/keys.md
+      - guide/transactions.md
+      - guide/live-settings.md
+      - guide/service-discovery.md
+      - guide/locks.md
+      - guide/leaders.md
+      - guide/queues.md
+      - guide/recipes.md
+      - guide/asyncio.md
+      - guide/gevent.md
+      - guide/errors.md
+      - guide/embedding.md
+      - guide/examples.md
+      - guide/join.md
   - Integrations:
-      - python-etcd3.md
-      - celery.md
-      - pytorch.md
-      - apscheduler.md
+      - integrations/python-etcd3.md
+      - integrations/celery.md
+      - integrations/pytorch.md
+      - integrations/apscheduler.md
   - Testing:
-      - testing.md
-      - reference/testing.md
+      - testing/index.md
+      - testing/fixtures.md
   - Operating:
       - operations/index.md
       - operations/setup.md
@@ -49,22 +48,22 @@ nav:
       - operations/tls.md
       - operations/monitoring.md
       - operations/troubleshooting.md
-      - backups.md
+      - operations/backups.md
       - operations/members.md
       - operations/upgrades.md
       - operations/migration.md
       - operations/kubernetes.md
       - operations/memory.md
       - operations/secrets.md
-      - autopilot.md
-      - damage.md
-      - dashboard.md
-      - users.md
-      - threat-model.md
-      - kvorumctl.md
-      - http.md
-      - proxies.md
-      - support.md
+      - operations/autopilot.md
+      - operations/damage.md
+      - operations/dashboard.md
+      - operations/users.md
+      - operations/threat-model.md
+      - operations/kvorumctl.md
+      - operations/http.md
+      - operations/proxies.md
+      - operations/support.md
   - Internals:
       - internals/index.md
       - internals/code.md
@@ -78,7 +77,7 @@ nav:
       - internals/client.md
       - internals/embedding.md
       - internals/dependencies.md
-      - adding.md
+      - internals/adding.md
   - Reference:
       - reference/flags.md
       - reference/commands.md

@@ -244,7 +244,7 @@ def render_sources(reports: Reports) -> str:
     template = "{machine}, {memory_gib} GiB of memory, {filesystem}, Python {python}"
     machines = join_distinct(template.format_map(report["context"]) for report in reports.values())
     rows = [
-        [f"[{name}](results/bench/{name}.json)", *describe_run(report["context"])]
+        [f"[{name}](../results/bench/{name}.json)", *describe_run(report["context"])]
         for name, report in reports.items()
     ]
     header = ["file", "date", "commit", "processor", "etcd", "rounds", "disk sync, ms"]

@@ -87,7 +87,7 @@ def build_column(results: Results, command: str, server: str) -> dict[str, str]:
     if (result := results.get(name)) is None:
         return {"result": NOT_RUN}
     return {
-        "result": f"[{'passed' if result['passed'] else '**failed**'}](results/{name}.json)",
+        "result": f"[{'passed' if result['passed'] else '**failed**'}](../results/{name}.json)",
         **{label: format_count(count) for label, count in result["counts"].items()},
         "date": result["date"],
         "commit": f"`{result['commit']}`",
@@ -142,7 +142,9 @@ def build_bug_row(name: str, result: Result | None) -> list[str]:
     row = [INJECTED_BUGS[name], f'`make {command} ARGS="{" ".join(arguments)}"`']
     if result is None:
         return [*row, NOT_RUN, ""]
-    outcome = f"[{'**not detected**' if result['passed'] else 'run failed'}](results/{name}.json)"
+    outcome = (
+        f"[{'**not detected**' if result['passed'] else 'run failed'}](../results/{name}.json)"
+    )
     # A run can also fail for an unrelated reason, so show the reader what failed.
     evidence = map(format_problem, result["problems"][:1])
     return [*row, " with ".join([outcome, *evidence]), f"{result['date']}, `{result['commit']}`"]
@@ -173,8 +175,8 @@ def render_files() -> dict[Path, str]:
     results, reports = load_results(PUBLISHED_DIR), load_results(PUBLISHED_DIR / "bench")
     pages = {
         "README.md": {"headline": render_headline(reports), "tests": render_test_summary(results)},
-        "docs/performance.md": render_performance_blocks(reports),
-        "docs/how-kvorum-is-tested.md": {
+        "docs/evaluate/performance.md": render_performance_blocks(reports),
+        "docs/evaluate/how-kvorum-is-tested.md": {
             "conformance": render_comparison(results, "conformance"),
             "kubernetes": render_comparison(results, "kubernetes"),
             "expected-failures": render_expected_failures(),

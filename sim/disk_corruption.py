@@ -1,8 +1,8 @@
 """Corrupts members' disks as described by a `CorruptionScenario`.
 
-Only the types of corruption that docs/damage.md lists as detectable are simulated. At most one
-member loses part of its log. If that member cannot detect the loss from its own files, the
-simulation makes sure that a peer that knows about the lost entries stays up.
+Only the types of corruption that docs/operations/damage.md lists as detectable are simulated.
+At most one member loses part of its log. If that member cannot detect the loss from its own files,
+the simulation makes sure that a peer that knows about the lost entries stays up.
 """
 
 from __future__ import annotations

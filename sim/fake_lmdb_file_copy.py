@@ -18,7 +18,7 @@ IMAGE_MAGIC: Final = b"an image of a simulated database\n"
 
 
 class FakeLmdbFileCopy:
-    """A fake `kvorum.member.backend.raw_file_copy.LmdbFileSnapshotReader` that reads a view of a
+    """A fake `kvorum.member.backend.raw_file_copy.RawFileCopy` that reads a view of a
     simulated database."""
 
     def __init__(self, path: Path, view: Any) -> None:

@@ -19,7 +19,7 @@ from kvorum.member.server.errors import (
     BadDataDirectoryError,
     UnusableDatabaseError,
 )
-from kvorum.member.server.repair.startup_repair import repair_and_open
+from kvorum.member.server.repair.startup.failed_start import repair_and_open
 from kvorum.member.server.server import Server
 from sim.disk import SimDisk
 from sim.fake_stdlib import FakeStdlibModules

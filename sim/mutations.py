@@ -17,6 +17,7 @@ from kvorum.common.types import Index, LeaseID, Term
 from kvorum.http2.server.http_messages import text_response
 from kvorum.member.backend import Backend, CorruptRecordError, reader
 from kvorum.member.backend.cross_process_reader import ReadOnlyDatabase
+from kvorum.member.backend.observer import NullObserver
 from kvorum.member.backend.reader import BackendReader
 from kvorum.member.bootstrap import restart
 from kvorum.member.ipc.connection import ProcessConnection
@@ -57,20 +58,20 @@ from kvorum.member.server.apply.applier import Applier
 from kvorum.member.server.apply.state_machine import StateMachine
 from kvorum.member.server.autopilot.agent import AutopilotAgent
 from kvorum.member.server.autopilot.measurements import RevisionAgeTracker
-from kvorum.member.server.cluster.coordinator import ClusterComponentCoordinator
-from kvorum.member.server.cluster.leader_tracker import LeaderTracker
 from kvorum.member.server.consensus import raftnode
 from kvorum.member.server.consensus.linearizable_reads import LinearizableReadQueue
 from kvorum.member.server.consensus.message_filter import RaftMessageValidator
 from kvorum.member.server.consensus.proposer import Proposer
 from kvorum.member.server.disk import wal_writer
 from kvorum.member.server.disk.wal_writer import WALWriter
-from kvorum.member.server.event_dispatcher import ServerEventDispatcher
+from kvorum.member.server.event_dispatcher import EventDispatcher
 from kvorum.member.server.kv import txn as txns
 from kvorum.member.server.kv.request_parser import from_message
-from kvorum.member.server.repair import operator_advice
+from kvorum.member.server.leadership.tracker import LeaderTracker
+from kvorum.member.server.maintenance.lease_expiry import ExpiredLeaseRevoker
 from kvorum.member.server.repair.log_loss import LogLossDetector
 from kvorum.member.server.repair.record_repair import RecordRepairer
+from kvorum.member.server.repair.startup import operator_advice
 from kvorum.member.server.snapshots import sender
 from kvorum.member.wal.encoder import Encoder
 from kvorum.member.wal.reader import ReadResultBuilder
@@ -415,9 +416,7 @@ def _inject_learners_restart_as_voters(patcher: MonkeyPatcher) -> None:
 @register_bug("removed-member-in-quorum", max_seeds=100)
 def _inject_removed_member_in_quorum(patcher: MonkeyPatcher) -> None:
     """Remove a member from the member list but keep it in Raft's voter set."""
-    patcher.set_attribute(
-        confchange._MembershipConfigBuilder, "_remove_member", lambda self, member: None
-    )
+    patcher.set_attribute(confchange._ConfigBuilder, "_remove_member", lambda self, member: None)
 
 
 # Reads
@@ -486,12 +485,12 @@ def _inject_late_consistent_index(patcher: MonkeyPatcher) -> None:
 
     def make_wrapper(original: Any) -> Any:
         def mutant(self: Backend) -> Any:
-            hook, self.pre_commit = self.pre_commit, lambda: None
+            observer, self.observer = self.observer, NullObserver()
             try:
                 batches = original(self)
             finally:
-                self.pre_commit = hook
-            hook()
+                self.observer = observer
+            observer.before_commit()
             return batches
 
         return mutant
@@ -582,7 +581,7 @@ def _inject_stale_leases_after_snapshot(patcher: MonkeyPatcher) -> None:
 
         return mutant
 
-    patcher.wrap_attribute(ServerEventDispatcher, "restore_from_snapshot", make_wrapper)
+    patcher.wrap_attribute(EventDispatcher, "restore_from_snapshot", make_wrapper)
 
 
 @register_bug("proposal-sent-twice", max_seeds=20)
@@ -777,11 +776,11 @@ def _inject_unhandled_range_entry(patcher: MonkeyPatcher) -> None:
 def _inject_lease_expiry_on_follower(patcher: MonkeyPatcher) -> None:
     """Keep expiring and revoking leases after losing leadership."""
 
-    def expire_leases(self: ClusterComponentCoordinator) -> None:
-        self.expiry.revoke_expired(self.clock())
+    def expire_leases(self: ExpiredLeaseRevoker) -> None:
+        self.revoke_expired(self.leadership.loop.time())
 
     patcher.set_attribute(Lessor, "demote", lambda self: None)
-    patcher.set_attribute(ClusterComponentCoordinator, "expire_leases", expire_leases)
+    patcher.set_attribute(ExpiredLeaseRevoker, "expire_leases", expire_leases)
 
 
 # Failover

@@ -33,9 +33,11 @@ from kvorum.member.server.apply import applier
 from kvorum.member.server.autopilot import measurements
 from kvorum.member.server.consensus import raftnode
 from kvorum.member.server.disk import aio_fsync
-from kvorum.member.server.kv import chunked_reads, range_requests, txn
+from kvorum.member.server.kv import range_requests, txn
 from kvorum.member.server.maintenance import index_flush
-from kvorum.member.server.repair import replace_db, scrubber, startup_check
+from kvorum.member.server.repair.compare import scrubber
+from kvorum.member.server.repair.startup import file_checks, replace_db
+from kvorum.member.server.responses import chunked_reads
 from kvorum.member.wal import encoder, log
 from kvorum.member.wal.log import WAL
 from kvorum.sidecar import autopilot
@@ -132,7 +134,7 @@ def _list_overrides(system: FakeStdlibModules, *, checks_index: bool) -> list[tu
         # Skip the startup check unless it was requested, because it would hide bugs that leave
         # an incorrect index on disk.
         (
-            startup_check,
+            file_checks,
             "SMALL_FILE_ROWS",
             integrity_check.SMALL_FILE_ROWS if checks_index else -1,
         ),
@@ -157,7 +159,7 @@ def _assert_index_saved_after_commit(save: Callable[..., None]) -> Callable[...,
     def check_and_save(
         self: file_manager.IndexFileManager,
         memtable: Any,
-        checkpoint: disk_index.IndexCoverageCheckpoint,
+        checkpoint: disk_index.IndexCheckpoint,
         *,
         paced: bool,
     ) -> None:
@@ -193,7 +195,7 @@ def _build_fakes(
         (thread_pool.ThreadPool, InlineExecutor),
         (disk_thread.DiskThread, _make_disk_thread_class(scheduler)),
         (aio_fsync.AioFileSyncer, _make_kernel_sync_class(scheduler, system)),
-        (raw_file_copy.LmdbFileSnapshotReader, sim_image.FakeLmdbFileCopy),
+        (raw_file_copy.RawFileCopy, sim_image.FakeLmdbFileCopy),
         (raw_file_copy.is_lmdb_file, sim_image.is_database_image),
         (integrity_check._check_pages, lambda path: None),
         (lmdb_pages.count_rows, lambda path: 0),

@@ -22,8 +22,8 @@ from kvorum.member.peer.handshake import CLUSTER_ID_HEADER, DB_FORMAT_HEADER
 from kvorum.member.peer.http_client import HttpClient, HttpClientResponse
 from kvorum.member.raft.codec import decode_snapshot
 from kvorum.member.raft.types import Snapshot
-from kvorum.member.server.repair.replace_db import DatabaseUnavailableError
 from kvorum.member.server.repair.serve_db import DATABASE_PATH, LENGTH_BYTES
+from kvorum.member.server.repair.startup.replace_db import DatabaseUnavailableError
 from sim.dial_faults import SLOW_DNS_SECONDS, DialFault
 
 if TYPE_CHECKING:
@@ -150,7 +150,7 @@ class BufferedResponseWriter:
 
 
 async def download_database(http: SimHttpClient, url: str, cluster: str, target: Path) -> Snapshot:
-    """Simulate `kvorum.member.server.repair.replace_db._download_database`."""
+    """Simulate `kvorum.member.server.repair.startup.replace_db._download_database`."""
     headers = {CLUSTER_ID_HEADER: cluster, DB_FORMAT_HEADER: RAW_COPY_FORMAT}
     reply = await http.request("GET", url, DATABASE_PATH, headers=headers, timeout=5.0)
     if reply.status != 200 or not reply.body:

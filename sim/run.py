@@ -17,7 +17,7 @@ from zlib import crc32
 
 from kvorum.common.log import get_log_core
 from kvorum.member.mvcc.integrity_checks import check_store_integrity, iter_corrupt_revisions
-from kvorum.member.server.snapshots.snapshotter import RaftSnapshotter
+from kvorum.member.server.snapshots.snapshotter import Snapshotter
 from kvorum.pb import etcdserverpb as pb
 from kvorum.testing.watch_guarantees import Watch
 from sim import final_checks, history_proto_conversion
@@ -599,5 +599,5 @@ def _suppress_unraisable_errors() -> Iterator[None]:
 __all__ = ["RunReport", "SimProcess", "Simulation", "run_seed"]
 
 
-def _purge_old_snapshots_and_wals(snapshots: RaftSnapshotter) -> None:
+def _purge_old_snapshots_and_wals(snapshots: Snapshotter) -> None:
     snapshots.purge_old_files(1, 1, on_more=lambda: _purge_old_snapshots_and_wals(snapshots))

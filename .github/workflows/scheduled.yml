@@ -1,4 +1,4 @@
-# The checks that take too long for every push. docs/how-kvorum-is-tested.md describes them.
+# The checks that take too long for every push. docs/evaluate/how-kvorum-is-tested.md describes them.
 name: scheduled
 
 on:

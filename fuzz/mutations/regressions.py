@@ -23,7 +23,8 @@ from kvorum.member.mvcc.index.database_index_pairing import DatabaseIndexPairing
 from kvorum.member.mvcc.index.index_subprocess import SubprocessIndexWriter
 from kvorum.member.mvcc.watch.hub import WatchHub
 from kvorum.member.mvcc.watch.stream import WatchStream
-from kvorum.member.server.repair import serve_db, startup_check
+from kvorum.member.server.repair import serve_db
+from kvorum.member.server.repair.startup import file_checks
 from kvorum.member.server.task_manager import TaskManager
 from kvorum.provisioning import join_approval, join_crypto
 from kvorum.proxy import grpc_service as proxy
@@ -40,7 +41,7 @@ def _accept_any_index() -> None:
     )
     # Small databases are fully verified at startup. Disable that check, because it would hide the
     # bug.
-    patch_attribute(startup_check, "SMALL_FILE_ROWS", lambda _: -1)
+    patch_attribute(file_checks, "SMALL_FILE_ROWS", lambda _: -1)
 
 
 @register_mutation("no-worker-timeout", target="files", seed=18)

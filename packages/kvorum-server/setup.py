@@ -43,7 +43,7 @@ COMPILED_MODULES = {
         "body_writer gateway incremental_decode incremental_encode jsonpb responses"
     ),
     "member/api/http": "service",
-    "member/api/rpc": "kv unary watch",
+    "member/api/rpc": "kv kv_observer range_stream unary watch",
     "member/auth": "range_perms",
     "member/backend": (
         "backend derived_index_file disk_thread large_record_cache read_view reader record_cache"
@@ -66,20 +66,23 @@ COMPILED_MODULES = {
         " types"
     ),
     "member/server": "event_dispatcher",
-    "member/server/apply": "applier entry_validation responder state_machine v2request",
+    "member/server/apply": "applier entry_validation state_machine v2request",
     "member/server/authn": "authenticator",
-    "member/server/cluster": "late_heartbeats transport_callbacks",
+    "member/server/cluster": "transport_callbacks",
     "member/server/consensus": (
         "applied_feed inbox linearizable_reads message_filter outbox proposer raftnode"
         " request_codec"
     ),
     "member/server/disk": "aio_fsync wal_writer",
     "member/server/kv": (
-        "chunked_reads key_access latency_metrics permissions quota range_requests"
-        " request_parser request_types response_header txn txn_compares validate"
+        "key_access permissions quota range_requests request_parser request_types response_header"
+        " txn txn_compares validate"
     ),
+    "member/server/leadership": "late_heartbeats",
     "member/server/observability": "apply_metrics watch_latency",
-    "member/server/repair": "checksum_checkpoints log_loss",
+    "member/server/repair": "log_loss",
+    "member/server/repair/compare": "checkpoints",
+    "member/server/responses": "chunked_reads latency_metrics responder",
     "member/server/sidecar": "activity_reporter call_sampler revision_authors sampling",
     "member/wal": "decoder encoder log reader record seek",
     "pb": "canonical_reader field_count varint wire_encoding",

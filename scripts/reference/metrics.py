@@ -26,10 +26,11 @@ SECTIONS: Final = {
 }
 """A metric belongs to the section with the longest matching prefix."""
 NOTES: Final = {
-    "Backups": "Only the member that currently takes the [backups](../backups.md) reports these.",
-    "Autopilot": "Only members that run the [autopilot](../autopilot.md) report these.",
-    "gRPC proxy": "The [proxy](../proxies.md) reports these at `/proxy/metrics`. On a member, they"
-    " are always 0.",
+    "Backups": "Only the member that currently takes the [backups](../operations/backups.md)"
+    " reports these.",
+    "Autopilot": "Only members that run the [autopilot](../operations/autopilot.md) report these.",
+    "gRPC proxy": "The [proxy](../operations/proxies.md) reports these at `/proxy/metrics`."
+    " On a member, they are always 0.",
     "v2 store": "Kvorum has no v2 store, so these are 0 or absent.",
 }
 

@@ -673,7 +673,6 @@ interface Finding {
   user?: string;
   address?: string;
   prefix?: string;
-  first?: string;
 }
 
 interface FullBackup {
@@ -752,17 +751,6 @@ interface LastWords {
   withdrawn?: boolean;
 }
 
-interface Launch {
-  by?: "NOT_KNOWN" | "TERMINAL" | "SYSTEMD" | "SYSTEMD_USER" | "DOCKER" | "PODMAN" | "KUBERNETES";
-  name?: string;
-  namespace?: string;
-  command?: string;
-  pid?: number;
-  data_dir?: string;
-  has_tokens?: boolean;
-  member?: string;
-}
-
 interface Line {
   quantity?: "CALLS" | "BYTES" | "SECONDS";
   member?: string;
@@ -835,12 +823,13 @@ interface MemberReport {
   confirmed?: boolean;
   cluster_alarms?: (Alarm)[];
   certificates_unknown?: boolean;
-  launch?: Launch;
   peer_urls?: (string)[];
   compacted?: string;
   integrity?: Integrity;
   autopilot?: AutopilotReport;
   overrides?: (string)[];
+  has_tokens?: boolean;
+  data_dir?: string;
 }
 
 interface MembersRequest {

@@ -8,7 +8,7 @@ from tests.harness.user_project import ROOT
 
 
 def test_every_claim_names_an_existing_test() -> None:
-    page = (ROOT / "docs" / "threat-model.md").read_text()
+    page = (ROOT / "docs" / "operations/threat-model.md").read_text()
     rows = re.findall(r"^\| (?!cannot |--- ).*", page, re.MULTILINE)
     assert rows
     for row in rows:

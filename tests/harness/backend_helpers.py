@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from kvorum.member.backend import Backend
+from kvorum.member.backend.observer import NullObserver
 
 COMMIT_FAILPOINTS = [
     "commitBeforePreCommitHook",
@@ -34,6 +35,12 @@ def run_with_backend(
             backend.close()
 
     asyncio.run(run_scenario())
+
+
+def observe_backend(backend: Backend, **methods: Callable[..., object]) -> None:
+    """Give a backend an observer with these methods. Its others do nothing."""
+    backend.observer = NullObserver()
+    vars(backend.observer).update(methods)
 
 
 def read_meta_bucket(path: Path) -> dict[bytes, bytes]:

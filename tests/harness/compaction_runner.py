@@ -5,7 +5,7 @@ from __future__ import annotations
 from functools import partial
 from typing import Any
 
-from kvorum.member.backend import ExternalRevisionSorter
+from kvorum.member.backend import RevisionSorter
 from kvorum.member.mvcc.compaction import COMPACTION_BATCH_LIMIT, Compaction
 from kvorum.member.mvcc.index import disk_index
 from kvorum.member.mvcc.store import Store
@@ -24,7 +24,7 @@ def run_compaction_sync(job: Compaction, batch_limit: int = COMPACTION_BATCH_LIM
     store = job._store
     store.index_manager.flush_blocking()
     if not job.abandoned:
-        revisions = ExternalRevisionSorter(store.backend.path.parent)
+        revisions = RevisionSorter(store.backend.path.parent)
         start: bytes | None = None if store.index.disk is None else b""
         while start is not None:
             start = store.index_manager._find_superseded_batch(revisions, start, job.rev, job.rev)

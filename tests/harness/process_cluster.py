@@ -184,9 +184,8 @@ def assert_same_state(cluster: Iterable[MemberProcess]) -> int:
     revision = int(call_with_retry(serving[0], RANGE, "UNAVAILABLE", key=b"x").header.revision)
     hashes = {}
     for member in serving:
-        call_with_retry(
-            member, RANGE, "UNAVAILABLE", key=b"x"
-        )  # This read also waits until the member has applied any compactions.
+        # This read also waits until the member has applied any compactions.
+        call_with_retry(member, RANGE, "UNAVAILABLE", key=b"x")
         hashes[member.name] = call_with_retry(
             member, HASH_KV, "UNAVAILABLE", revision=revision
         ).hash

@@ -194,7 +194,7 @@ async def test_kvorum_starts_on_unmodified_etcd_data_dir(
     before = read_file(database)
     async with run_member_with_config(takeover_config) as (member, client):
         await assert_state_matches(client, etcd_state)
-        assert member.server.coordinator.storage_version() == "3.7.0"
+        assert member.server.versions.storage_version() == "3.7.0"
         assert (await client.call(STATUS)).raftTerm == 3
         assert await client.put(b"new", lease=LEASE_ID) == etcd_state.revision + 1
         await client.call(LEASE_REVOKE, ID=5)
@@ -323,7 +323,7 @@ async def test_etcd_replays_entries_appended_by_kvorum(
     Switching back has two requirements: etcd's version must be at least the cluster version, and
     etcd's database must be at least as recent as the latest snapshot.
     """
-    monkeypatch.setattr("kvorum.member.server.cluster.cluster_version.ETCD_VERSION", "3.5.1")
+    monkeypatch.setattr("kvorum.member.server.versions.cluster_version.ETCD_VERSION", "3.5.1")
     async with run_member_with_config(takeover_config) as (_, client):
         for number in range(50):
             await client.put(

@@ -1,4 +1,4 @@
-"""How locks, mirrors and recipes wait while no server responds."""
+"""How locks, mirrors and recipes wait after a conflict, and while no server responds."""
 
 from __future__ import annotations
 
@@ -7,12 +7,18 @@ from time import monotonic
 from typing import Final
 
 from kvorum.client.errors import Error, Unavailable
+from kvorum.common.backoff import Backoff
 
 log: Final = logging.getLogger("kvorum.client")
 
 _MIN_BACKOFF_SECONDS: Final = 0.05
 _MAX_BACKOFF_SECONDS: Final = 1.0
 """Seconds between two attempts."""
+
+
+def make_conflict_backoff() -> Backoff:
+    """Return the delays after conflicts with other clients: random, from 0 to at most 0.2 s."""
+    return Backoff(0.0005, 0.1, jitter=1.0)
 
 
 class OutageBackoff:
@@ -23,23 +29,22 @@ class OutageBackoff:
     def __init__(self, description: str, deadline: float | None = None) -> None:
         self._description = description
         self._deadline = deadline
-        self._delay = 0.0
+        self._backoff = Backoff(_MIN_BACKOFF_SECONDS, _MAX_BACKOFF_SECONDS)
 
     def next_delay(self, error: Error) -> float:
         """Return the seconds until the next attempt. Raises Unavailable if the time is up."""
         remaining = _MAX_BACKOFF_SECONDS if self._deadline is None else self._deadline - monotonic()
         if remaining <= 0:
             raise convert_error(error, Unavailable) from None
-        if not self._delay:
+        if not self._backoff.failures:
             log.warning("%s is waiting for a server: %s", self._description, error)
-        self._delay = min(self._delay * 2 or _MIN_BACKOFF_SECONDS, _MAX_BACKOFF_SECONDS)
-        return min(self._delay, remaining)
+        return min(self._backoff.next_delay(), remaining)
 
     def reset(self) -> None:
         """Record that a server has responded."""
-        if self._delay:
+        if self._backoff.failures:
             log.warning("%s has reached a server again", self._description)
-        self._delay = 0.0
+        self._backoff.reset()
 
 
 def convert_error(error: Error, error_type: type[Error]) -> Error:

@@ -25,6 +25,7 @@ from kvorum.client.errors import (
 )
 from kvorum.client.rpc_methods import AUTH_STATUS, AUTHENTICATE, MEMBER_LIST, WATCH, RpcMethod
 from kvorum.client.settings import CONNECT_TIMEOUT_SECONDS, ClientSettings, parse_endpoint
+from kvorum.common.backoff import Backoff
 from kvorum.common.errors import Code
 from kvorum.http2.core.grpc_headers import RpcError
 from kvorum.http2.core.limits import Limits
@@ -447,7 +448,7 @@ class RetryState:
         """The failure to report if the next attempt has too little time to show what is wrong."""
         self._pinned_endpoint = at
         self._endpoint = at or session.endpoint
-        self._backoff = _MIN_BACKOFF_SECONDS
+        self._backoff = Backoff(_MIN_BACKOFF_SECONDS, _MAX_BACKOFF_SECONDS, jitter=0.2)
         self._maybe_applied = False
         """Whether one of the attempts may have taken effect."""
         self._login_retries = 0
@@ -509,12 +510,8 @@ class RetryState:
                 raise Unavailable(tls_failure, "UNAVAILABLE")
             if self._deadline is not None and monotonic() >= self._deadline:
                 raise self._make_final_error(method, *failure) from None
-            import random  # imported only when needed, because most commands succeed immediately
-
-            # Clients that have lost the same server must not all return at the same moment.
-            delay = min(self._backoff * random.uniform(0.8, 1.2), remaining)
+            delay = min(self._backoff.next_delay(), remaining)
             yield SleepStep(delay)
-            self._backoff = min(self._backoff * 2, _MAX_BACKOFF_SECONDS)
         if remaining - delay < _MIN_ATTEMPT_SECONDS:
             self._failure_to_report = self._failure_to_report or failure
         return self._endpoint

@@ -39,9 +39,8 @@ class ReloadingTlsCredentials(TlsCredentials):
     def reload_files(self) -> bool:
         """Load the files again if they have changed. Return whether they were loaded."""
         with suppress(TlsConfigError):  # one of the files does not exist yet
-            return (
-                self.reload_if_changed() or self.reload_if_changed()
-            )  # a change counts once it has been seen twice
+            # A change counts once it has been seen twice.
+            return self.reload_if_changed() or self.reload_if_changed()
         return False
 
 

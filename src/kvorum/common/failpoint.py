@@ -190,9 +190,8 @@ def _parse_term(match: re.Match[str]) -> FailpointTerm:
         value = str(json.loads(value))
     term = FailpointTerm(match["action"], value, remaining, probability)
     if term.action == "sleep":
-        _parse_sleep_seconds(
-            term
-        )  # report an invalid duration here, not when the failpoint is reached
+        # Report an invalid duration here, not when the failpoint is reached.
+        _parse_sleep_seconds(term)
     return term
 
 

@@ -12,6 +12,15 @@ DIR_ENV_VAR: Final = "KVORUM_DIR"
 """The environment variable that names the directory."""
 CLIENT_ENV_FILE: Final = "kvorumctl.env"
 """The file with etcdctl's environment variables, as lines of ``NAME=value``."""
+PASSWORD_FILE: Final = os.path.join("tls", "passwords")
+"""Only exists with ``embed.join``: the passwords of the machines' user, one for each secret."""
+
+
+def has_join_tokens(directory: str) -> bool:
+    """Whether ``kvorum up`` has created this directory."""
+    return os.path.exists(os.path.join(directory, CLIENT_ENV_FILE)) and not os.path.exists(
+        os.path.join(directory, PASSWORD_FILE)
+    )
 
 
 def read_env_file(path: str) -> dict[str, str]:

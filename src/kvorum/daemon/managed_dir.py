@@ -14,7 +14,7 @@ from kvorum.embed import Member
 from kvorum.member.backend import DB_FILE_NAME
 from kvorum.member.server.errors import StartError
 from kvorum.member.server.repair import datadir_manifest
-from kvorum.member.server.repair.startup_check import find_directory_manager
+from kvorum.member.server.repair.startup.file_checks import find_directory_manager
 from kvorum.member.wal.segment_names import wal_exists
 from kvorum.provisioning.errors import SetupError
 from kvorum.provisioning.member_dir import find_member_dir_by_data_dir

@@ -31,7 +31,7 @@ from kvorum.member.server.errors import (
     StartError,
 )
 from kvorum.member.server.repair.health import is_corruption_error
-from kvorum.member.server.repair.startup_check import enable_crash_report
+from kvorum.member.server.repair.startup.file_checks import enable_crash_report
 from kvorum.member.wal.errors import WALError
 from kvorum.net.urls import join_urls
 

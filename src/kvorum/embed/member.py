@@ -284,7 +284,7 @@ class Member:
         try:
             await open_member()
         except (UnusableDatabaseError, *LOG_LOSS_ERRORS) as error:
-            from kvorum.member.server.repair.startup_repair import repair_and_open
+            from kvorum.member.server.repair.startup.failed_start import repair_and_open
 
             await repair_and_open(self.config, http, open_member, error)
 

@@ -1,4 +1,4 @@
-"""A job store that many APScheduler 3 schedulers share. docs/apscheduler.md explains it."""
+"""A job store that many APScheduler 3 schedulers share. See docs/integrations/apscheduler.md."""
 
 import asyncio
 import json
@@ -184,9 +184,8 @@ class KvorumJobStore(BaseJobStore):  # type: ignore[misc]
                 and last
                 and _get_due_timestamp(job) <= last.timestamp()
             ):
-                new[_NEXT_RUN_TIME] = job.trigger.get_next_fire_time(
-                    last, last
-                )  # claimed meanwhile
+                # Claimed meanwhile.
+                new[_NEXT_RUN_TIME] = job.trigger.get_next_fire_time(last, last)
         tx.put(entry.key, _to_json(new))
 
     def remove_job(self, job_id: str) -> None:

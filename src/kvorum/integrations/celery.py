@@ -1,4 +1,7 @@
-"""A scheduler for Celery beat with failover: ``celery beat -S kvorum``. See docs/celery.md."""
+"""A scheduler for Celery beat with failover: ``celery beat -S kvorum``.
+
+See docs/integrations/celery.md.
+"""
 
 from __future__ import annotations
 
@@ -371,9 +374,8 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
         changed, compared_at = [*mirror], 0
         while lock.held and not self._closed.is_set():
             lock.heartbeat(self._ttl + 1)  # the wait below takes up to a second
-            if (
-                abs(_now_ms() - compared_at) >= 1000
-            ):  # applications can call `add`, or change `schedule`
+            # Applications can call `add`, or change `schedule`.
+            if abs(_now_ms() - compared_at) >= 1000:
                 previous, compared_at = configured, _now_ms()
                 configured = {name: dict(entry) for name, entry in self.schedule.copy().items()}
                 names = [n for n in previous | configured if previous.get(n) != configured.get(n)]

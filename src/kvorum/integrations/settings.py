@@ -1,4 +1,4 @@
-"""Settings that follow a key, and keep their last valid value. See docs/settings.md."""
+"""Settings that follow a key, and keep their last valid value. See docs/guide/live-settings.md."""
 
 from __future__ import annotations
 

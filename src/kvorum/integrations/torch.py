@@ -1,4 +1,4 @@
-"""A rendezvous backend for torchrun. See docs/pytorch.md."""
+"""A rendezvous backend for torchrun. See docs/integrations/pytorch.md."""
 
 import json
 import os

@@ -141,79 +141,6 @@ class MembersResponse(_message.Message):
 Global___MembersResponse: _TypeAlias = MembersResponse  # noqa: Y015
 
 @_typing.final
-class Launch(_message.Message):
-    """How a member was started."""
-
-    DESCRIPTOR: _descriptor.Descriptor
-
-    class _Supervisor:
-        ValueType = _typing.NewType("ValueType", _builtins.int)
-        V: _TypeAlias = ValueType  # noqa: Y015
-
-    class _SupervisorEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[Launch._Supervisor.ValueType], _builtins.type):
-        DESCRIPTOR: _descriptor.EnumDescriptor
-        NOT_KNOWN: Launch._Supervisor.ValueType  # 0
-        TERMINAL: Launch._Supervisor.ValueType  # 1
-        """or a supervisor that is not listed here"""
-        SYSTEMD: Launch._Supervisor.ValueType  # 2
-        SYSTEMD_USER: Launch._Supervisor.ValueType  # 3
-        DOCKER: Launch._Supervisor.ValueType  # 4
-        PODMAN: Launch._Supervisor.ValueType  # 5
-        KUBERNETES: Launch._Supervisor.ValueType  # 6
-
-    class Supervisor(_Supervisor, metaclass=_SupervisorEnumTypeWrapper): ...
-    NOT_KNOWN: Launch.Supervisor.ValueType  # 0
-    TERMINAL: Launch.Supervisor.ValueType  # 1
-    """or a supervisor that is not listed here"""
-    SYSTEMD: Launch.Supervisor.ValueType  # 2
-    SYSTEMD_USER: Launch.Supervisor.ValueType  # 3
-    DOCKER: Launch.Supervisor.ValueType  # 4
-    PODMAN: Launch.Supervisor.ValueType  # 5
-    KUBERNETES: Launch.Supervisor.ValueType  # 6
-
-    BY_FIELD_NUMBER: _builtins.int
-    NAME_FIELD_NUMBER: _builtins.int
-    NAMESPACE_FIELD_NUMBER: _builtins.int
-    COMMAND_FIELD_NUMBER: _builtins.int
-    PID_FIELD_NUMBER: _builtins.int
-    DATA_DIR_FIELD_NUMBER: _builtins.int
-    HAS_TOKENS_FIELD_NUMBER: _builtins.int
-    MEMBER_FIELD_NUMBER: _builtins.int
-    by: Global___Launch.Supervisor.ValueType
-    name: _builtins.str
-    """of the unit, the container or the pod"""
-    namespace: _builtins.str
-    """of the pod"""
-    command: _builtins.str
-    """starts it in a terminal. Only in the member's own file: never sent, and ignored if it is"""
-    pid: _builtins.int
-    """only in a terminal"""
-    data_dir: _builtins.str
-    has_tokens: _builtins.bool
-    """`kvorum up` created the member, so its machine can make join tokens"""
-    member: _builtins.str
-    """the member's name, which the cluster forgets when it joins again"""
-    def __init__(
-        self,
-        *,
-        by: Global___Launch.Supervisor.ValueType = ...,
-        name: _builtins.str = ...,
-        namespace: _builtins.str = ...,
-        command: _builtins.str = ...,
-        pid: _builtins.int = ...,
-        data_dir: _builtins.str = ...,
-        has_tokens: _builtins.bool = ...,
-        member: _builtins.str = ...,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["by", b"by", "command", b"command", "data_dir", b"data_dir", "has_tokens", b"has_tokens", "member", b"member", "name", b"name", "namespace", b"namespace", "pid", b"pid"]  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___Launch: _TypeAlias = Launch  # noqa: Y015
-
-@_typing.final
 class MemberReport(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -279,12 +206,13 @@ class MemberReport(_message.Message):
     CONFIRMED_FIELD_NUMBER: _builtins.int
     CLUSTER_ALARMS_FIELD_NUMBER: _builtins.int
     CERTIFICATES_UNKNOWN_FIELD_NUMBER: _builtins.int
-    LAUNCH_FIELD_NUMBER: _builtins.int
     PEER_URLS_FIELD_NUMBER: _builtins.int
     COMPACTED_FIELD_NUMBER: _builtins.int
     INTEGRITY_FIELD_NUMBER: _builtins.int
     AUTOPILOT_FIELD_NUMBER: _builtins.int
     OVERRIDES_FIELD_NUMBER: _builtins.int
+    HAS_TOKENS_FIELD_NUMBER: _builtins.int
+    DATA_DIR_FIELD_NUMBER: _builtins.int
     id: _builtins.int
     name: _builtins.str
     state: Global___MemberReport.State.ValueType
@@ -336,6 +264,9 @@ class MemberReport(_message.Message):
     """it has certificate files that it has not been able to read"""
     compacted: _builtins.int
     """the revision of the last compaction"""
+    has_tokens: _builtins.bool
+    """`kvorum up` created the member, so its machine can make join tokens"""
+    data_dir: _builtins.str
     @_builtins.property
     def client_urls(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property
@@ -365,10 +296,6 @@ class MemberReport(_message.Message):
     @_builtins.property
     def cluster_alarms(self) -> _containers.RepeatedCompositeFieldContainer[Global___Alarm]:
         """all alarms that it knows, including those of removed members"""
-
-    @_builtins.property
-    def launch(self) -> Global___Launch:
-        """also known if it did not respond, from when it last did"""
 
     @_builtins.property
     def peer_urls(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
@@ -428,16 +355,17 @@ class MemberReport(_message.Message):
         confirmed: _builtins.bool | None = ...,
         cluster_alarms: _abc.Iterable[Global___Alarm] | None = ...,
         certificates_unknown: _builtins.bool = ...,
-        launch: Global___Launch | None = ...,
         peer_urls: _abc.Iterable[_builtins.str] | None = ...,
         compacted: _builtins.int = ...,
         integrity: Global___Integrity | None = ...,
         autopilot: Global___AutopilotReport | None = ...,
         overrides: _abc.Iterable[_builtins.str] | None = ...,
+        has_tokens: _builtins.bool = ...,
+        data_dir: _builtins.str = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_backup", b"_backup", "_behind", b"_behind", "_call_p99", b"_call_p99", "_calls", b"_calls", "_clock_offset", b"_clock_offset", "_confirmed", b"_confirmed", "_cpu", b"_cpu", "_db_size", b"_db_size", "_db_size_in_use", b"_db_size_in_use", "_disk_free", b"_disk_free", "_disk_size", b"_disk_size", "_last_heard", b"_last_heard", "_last_words", b"_last_words", "_memory", b"_memory", "_quota", b"_quota", "_started", b"_started", "_sync_p50", b"_sync_p50", "_sync_p99", b"_sync_p99", "autopilot", b"autopilot", "backup", b"backup", "behind", b"behind", "call_p99", b"call_p99", "calls", b"calls", "clock_offset", b"clock_offset", "confirmed", b"confirmed", "cpu", b"cpu", "db_size", b"db_size", "db_size_in_use", b"db_size_in_use", "disk_free", b"disk_free", "disk_size", b"disk_size", "integrity", b"integrity", "last_heard", b"last_heard", "last_words", b"last_words", "launch", b"launch", "memory", b"memory", "quota", b"quota", "started", b"started", "sync_p50", b"sync_p50", "sync_p99", b"sync_p99"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_backup", b"_backup", "_behind", b"_behind", "_call_p99", b"_call_p99", "_calls", b"_calls", "_clock_offset", b"_clock_offset", "_confirmed", b"_confirmed", "_cpu", b"_cpu", "_db_size", b"_db_size", "_db_size_in_use", b"_db_size_in_use", "_disk_free", b"_disk_free", "_disk_size", b"_disk_size", "_last_heard", b"_last_heard", "_last_words", b"_last_words", "_memory", b"_memory", "_quota", b"_quota", "_started", b"_started", "_sync_p50", b"_sync_p50", "_sync_p99", b"_sync_p99", "autopilot", b"autopilot", "backup", b"backup", "behind", b"behind", "call_p99", b"call_p99", "calls", b"calls", "clock_offset", b"clock_offset", "confirmed", b"confirmed", "cpu", b"cpu", "db_size", b"db_size", "db_size_in_use", b"db_size_in_use", "disk_free", b"disk_free", "disk_size", b"disk_size", "integrity", b"integrity", "last_heard", b"last_heard", "last_words", b"last_words", "memory", b"memory", "quota", b"quota", "started", b"started", "sync_p50", b"sync_p50", "sync_p99", b"sync_p99"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_backup", b"_backup", "_behind", b"_behind", "_call_p99", b"_call_p99", "_calls", b"_calls", "_clock_offset", b"_clock_offset", "_confirmed", b"_confirmed", "_cpu", b"_cpu", "_db_size", b"_db_size", "_db_size_in_use", b"_db_size_in_use", "_disk_free", b"_disk_free", "_disk_size", b"_disk_size", "_last_heard", b"_last_heard", "_last_words", b"_last_words", "_memory", b"_memory", "_quota", b"_quota", "_started", b"_started", "_sync_p50", b"_sync_p50", "_sync_p99", b"_sync_p99", "alarms", b"alarms", "applied", b"applied", "autopilot", b"autopilot", "backup", b"backup", "behind", b"behind", "call_p99", b"call_p99", "calls", b"calls", "certificates", b"certificates", "certificates_unknown", b"certificates_unknown", "client_urls", b"client_urls", "clock_offset", b"clock_offset", "cluster_alarms", b"cluster_alarms", "committed", b"committed", "compacted", b"compacted", "confirmed", b"confirmed", "cpu", b"cpu", "db_size", b"db_size", "db_size_in_use", b"db_size_in_use", "disk_free", b"disk_free", "disk_size", b"disk_size", "heard_words", b"heard_words", "id", b"id", "integrity", b"integrity", "last_heard", b"last_heard", "last_words", b"last_words", "launch", b"launch", "leader", b"leader", "learner", b"learner", "links", b"links", "log_index", b"log_index", "log_term", b"log_term", "memory", b"memory", "name", b"name", "overrides", b"overrides", "peer_urls", b"peer_urls", "quota", b"quota", "release", b"release", "repaired", b"repaired", "secondhand", b"secondhand", "silence", b"silence", "started", b"started", "state", b"state", "sync_history", b"sync_history", "sync_p50", b"sync_p50", "sync_p99", b"sync_p99", "term", b"term", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_backup", b"_backup", "_behind", b"_behind", "_call_p99", b"_call_p99", "_calls", b"_calls", "_clock_offset", b"_clock_offset", "_confirmed", b"_confirmed", "_cpu", b"_cpu", "_db_size", b"_db_size", "_db_size_in_use", b"_db_size_in_use", "_disk_free", b"_disk_free", "_disk_size", b"_disk_size", "_last_heard", b"_last_heard", "_last_words", b"_last_words", "_memory", b"_memory", "_quota", b"_quota", "_started", b"_started", "_sync_p50", b"_sync_p50", "_sync_p99", b"_sync_p99", "alarms", b"alarms", "applied", b"applied", "autopilot", b"autopilot", "backup", b"backup", "behind", b"behind", "call_p99", b"call_p99", "calls", b"calls", "certificates", b"certificates", "certificates_unknown", b"certificates_unknown", "client_urls", b"client_urls", "clock_offset", b"clock_offset", "cluster_alarms", b"cluster_alarms", "committed", b"committed", "compacted", b"compacted", "confirmed", b"confirmed", "cpu", b"cpu", "data_dir", b"data_dir", "db_size", b"db_size", "db_size_in_use", b"db_size_in_use", "disk_free", b"disk_free", "disk_size", b"disk_size", "has_tokens", b"has_tokens", "heard_words", b"heard_words", "id", b"id", "integrity", b"integrity", "last_heard", b"last_heard", "last_words", b"last_words", "leader", b"leader", "learner", b"learner", "links", b"links", "log_index", b"log_index", "log_term", b"log_term", "memory", b"memory", "name", b"name", "overrides", b"overrides", "peer_urls", b"peer_urls", "quota", b"quota", "release", b"release", "repaired", b"repaired", "secondhand", b"secondhand", "silence", b"silence", "started", b"started", "state", b"state", "sync_history", b"sync_history", "sync_p50", b"sync_p50", "sync_p99", b"sync_p99", "term", b"term", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__backup: _TypeAlias = _typing.Literal["backup"]  # noqa: Y015
     _WhichOneofArgType__backup: _TypeAlias = _typing.Literal["_backup", b"_backup"]  # noqa: Y015
@@ -1166,7 +1094,6 @@ class Finding(_message.Message):
     USER_FIELD_NUMBER: _builtins.int
     ADDRESS_FIELD_NUMBER: _builtins.int
     PREFIX_FIELD_NUMBER: _builtins.int
-    FIRST_FIELD_NUMBER: _builtins.int
     rule: _builtins.str
     """"slow-disk"; a name for scripts"""
     severity: Global___Severity.ValueType
@@ -1189,8 +1116,6 @@ class Finding(_message.Message):
     user: _builtins.str
     address: _builtins.str
     prefix: _builtins.bytes
-    first: _builtins.str
-    """what has to be done by hand before the command can work"""
     def __init__(
         self,
         *,
@@ -1208,11 +1133,10 @@ class Finding(_message.Message):
         user: _builtins.str = ...,
         address: _builtins.str = ...,
         prefix: _builtins.bytes = ...,
-        first: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_ended", b"_ended", "_since", b"_since", "ended", b"ended", "since", b"since"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_ended", b"_ended", "_since", b"_since", "address", b"address", "column", b"column", "command", b"command", "ended", b"ended", "fault", b"fault", "figures", b"figures", "first", b"first", "link", b"link", "member", b"member", "on", b"on", "prefix", b"prefix", "rule", b"rule", "severity", b"severity", "since", b"since", "user", b"user"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_ended", b"_ended", "_since", b"_since", "address", b"address", "column", b"column", "command", b"command", "ended", b"ended", "fault", b"fault", "figures", b"figures", "link", b"link", "member", b"member", "on", b"on", "prefix", b"prefix", "rule", b"rule", "severity", b"severity", "since", b"since", "user", b"user"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__ended: _TypeAlias = _typing.Literal["ended"]  # noqa: Y015
     _WhichOneofArgType__ended: _TypeAlias = _typing.Literal["_ended", b"_ended"]  # noqa: Y015

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 
 from kvorum.common import member_env_file
 from kvorum.common.fsync import durable_rename
-from kvorum.common.member_env_file import CLIENT_ENV_FILE, DIR_ENV_VAR
+from kvorum.common.member_env_file import CLIENT_ENV_FILE, DIR_ENV_VAR, PASSWORD_FILE
 
 # Every start of a member imports this module, but does not need a client. So only the functions
 # that need one import it.
@@ -86,8 +86,7 @@ class MemberDir:
         """The environment variables with the credentials for the backup archive."""
         self.staged_backup_file = self._join_path("join.backups")
         """The cluster's backup settings, stored here until this machine has joined."""
-        self.password_file = self._join_path("tls", "passwords")
-        """With ``embed.join``: the passwords of the machines' user, one for each secret."""
+        self.password_file = self._join_path(PASSWORD_FILE)
         self.signing_key_file = self._join_path("tls", "backup.key")
         """With ``embed.join``: the key that signs backups."""
         self.recovery_lock_file = self._join_path("recovery.lock")

@@ -109,17 +109,16 @@ def is_member_running(
     return True
 
 
-class _PendingMemberReplacement(NamedTuple):
+class _PendingReplacement(NamedTuple):
     role: str
     old_id: int
     new_id: int
 
 
-def _list_pending_replacements(client: Client) -> list[_PendingMemberReplacement]:
+def _list_pending_replacements(client: Client) -> list[_PendingReplacement]:
     matches = filter(None, map(_REPLACEMENT_ROLE_PATTERN.fullmatch, client.auth.roles()))
     return [
-        _PendingMemberReplacement(match[0], int(match[1], 16), int(match[2], 16))
-        for match in matches
+        _PendingReplacement(match[0], int(match[1], 16), int(match[2], 16)) for match in matches
     ]
 
 

@@ -20,7 +20,7 @@ from kvorum.config import ConfigError, ServerConfig
 from kvorum.member.backend import DB_FILE_NAME, BackendError, DatabaseLockedError
 from kvorum.member.bootstrap.initial_cluster import InitialCluster
 from kvorum.member.server.errors import StartError
-from kvorum.member.server.repair.startup_check import lock_database
+from kvorum.member.server.repair.startup.file_checks import lock_database
 from kvorum.member.wal.errors import WALError
 from kvorum.provisioning.bootstrap import run_privately
 from kvorum.provisioning.database_io import open_database_readonly, retry_while_locked

@@ -26,7 +26,7 @@ from kvorum.member.mvcc.offline_reader import read_last_revision
 from kvorum.member.mvcc.revision import SCHEDULED_COMPACT_KEY, encode_rev_key
 from kvorum.member.raft.types import ConfState, Snapshot, SnapshotMetadata
 from kvorum.member.server.apply.meta_bucket import write_consistent_index
-from kvorum.member.server.repair.startup_check import (
+from kvorum.member.server.repair.startup.file_checks import (
     UNFINISHED_RESTORE_DIR,
 )
 from kvorum.member.server.snapshots.bolt_import import BOLT_FILE_NAME

@@ -263,9 +263,8 @@ class GrpcProxy:
                 self.cache.clear()
         if is_cached and memory:
             memory.charge_shared_response(raw)
-        if (
-            is_cached and len(raw) > GUARANTEED_BYTES
-        ):  # hundreds of calls may have waited for this response
+        # Hundreds of calls may have waited for this response.
+        if is_cached and len(raw) > GUARANTEED_BYTES:
             await self._rewriter.yield_to_other_clients(client)
         if in_order:
             if is_cached and _parse_header_revision(raw) < min_revision:

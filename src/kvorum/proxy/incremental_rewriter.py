@@ -11,7 +11,7 @@ from typing import Any, Final
 from google.protobuf.message import Message
 
 from kvorum.common import errors
-from kvorum.member.server.job_limiter import FairConcurrencyLimiter
+from kvorum.member.server.job_limiter import JobLimiter
 
 MAX_INLINE_MESSAGES: Final = 32
 """The number of nested messages that are processed without yielding to the event loop."""
@@ -43,7 +43,7 @@ class MessageRewriter:
     """Rewrites messages in steps: one step per event loop iteration, round-robin among clients."""
 
     def __init__(self) -> None:
-        self._step_limiter = FairConcurrencyLimiter(1)
+        self._step_limiter = JobLimiter(1)
 
     async def rewrite(
         self, remaining: Iterator[Any], transform: Callable[[Any], None], client: object

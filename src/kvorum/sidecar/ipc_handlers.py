@@ -64,7 +64,6 @@ class SidecarIpcHandlers:
         self.files = context.files
         self.insight = InsightService(context, last_logged_report)
         self._spawn_task(self.insight.run_size_tracking())
-        self._spawn_task(self.insight.launches.run())
         if settings.backup_to:
             from kvorum.sidecar.backup.service import MemberBackupService
 

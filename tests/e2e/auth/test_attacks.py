@@ -291,7 +291,7 @@ async def test_write_waits_until_its_token_is_applied(tmp_path: Path) -> None:
         index = server.consensus.applier.index
         early_client = env.client_with_token(f"early.{index}")
         put = asyncio.create_task(early_client.call(PUT, key=b"k"))
-        await poll_until(lambda: server.coordinator.leases.apply_waiter._waiters)
+        await poll_until(lambda: server.leases.apply_waiter._waiters)
         server.state.token_config.tokens.assign("root", "early", index, server.loop.time())
         assert not put.done()
         await env.root.call(PUT, key=b"other")

@@ -137,7 +137,7 @@ class ChaosMember(MemberProcess):
     def open_channel(self) -> GrpcChannel:
         """Open a new channel for the exclusive use of one client."""
         channel = GrpcChannel(self.host, self.client_port)
-        channel.max_backoff = 0.3
+        channel.backoff.maximum = 0.3
         return channel
 
     async def try_call(

@@ -78,9 +78,8 @@ async def assert_violations_are_detected() -> None:
     assert "its revision is not newer" in report_violations(stale, [1, 2, 3, 4, 5])
 
     lost = make_history(5)
-    lost.operations[8:] = [
-        Operation("a", Put(b"k", b"new"), 10.0, 10.5, PutResult(5))  # reuses the 4th put's revision
-    ]
+    # Reuses the 4th put's revision.
+    lost.operations[8:] = [Operation("a", Put(b"k", b"new"), 10.0, 10.5, PutResult(5))]
     assert "two writes have revision 5" in report_violations(lost, [1, 2, 3, 4])
 
     assert "never arrived" in report_violations(make_history(5), [1, 2, 4, 5])

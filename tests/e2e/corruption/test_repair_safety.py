@@ -18,7 +18,7 @@ from kvorum.common.worker_processes import Worker
 from kvorum.member.backend import Backend, lmdb_pages
 from kvorum.member.backend.integrity_check import BadPageError
 from kvorum.member.mvcc.store import Store
-from kvorum.member.server.repair import scrub_subprocess
+from kvorum.member.server.repair.compare import scrub_subprocess
 from kvorum.member.server.repair.datadir_manifest import DataDirManifest
 from kvorum.member.server.repair.health import HealthState
 from kvorum.pb import etcdserverpb as pb

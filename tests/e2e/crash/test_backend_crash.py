@@ -17,7 +17,7 @@ from kvorum.common import failpoint
 from kvorum.member.backend import Backend, defrag
 from kvorum.member.backend import database as database_module
 from tests.harness.async_runner import async_test
-from tests.harness.backend_helpers import COMMIT_FAILPOINTS
+from tests.harness.backend_helpers import COMMIT_FAILPOINTS, observe_backend
 
 FAILPOINT_EXIT_CODE = 2
 PATCH_EXIT_CODE = 7
@@ -33,7 +33,9 @@ class ChildProcessBackendWriter:
 
     def open_backend(self) -> Backend:
         backend = Backend(self.path, loop=asyncio.get_running_loop(), batch_interval=3600)
-        backend.pre_commit = lambda: backend.put("meta", b"index", b"%d" % self.index)
+        observe_backend(
+            backend, before_commit=lambda: backend.put("meta", b"index", b"%d" % self.index)
+        )
         return backend
 
     def write_records(self, backend: Backend, count: int = 50) -> None:

@@ -202,7 +202,7 @@ def replace_member(hosts: LoopbackHosts, start_command: str) -> None:
 
 def restore_backup(hosts: LoopbackHosts, start_command: str) -> None:
     """Take a backup, and restore it into a new cluster with a small quota."""
-    save, (restore,) = read_command_blocks("backups.md", "Save and restore a snapshot")
+    save, (restore,) = read_command_blocks("operations/backups.md", "Save and restore a snapshot")
     for command in save:
         hosts.run(command)
     hosts.kill(*hosts.running)

@@ -1,5 +1,5 @@
-"""Follow docs/tutorial.md step by step in an empty directory, using only the packages that the
-tutorial tells the reader to install."""
+"""Follow docs/start/tutorial.md step by step in an empty directory, using only the packages that
+the tutorial tells the reader to install."""
 
 from __future__ import annotations
 
@@ -34,6 +34,6 @@ def test_tutorial_works_in_clean_environment(tmp_path: Path) -> None:
     }
     runner = DocExampleRunner(directory, environment | make_free_port_env(), run_installs=True)
     try:
-        runner.run_page(ROOT / "docs/tutorial.md")
+        runner.run_page(ROOT / "docs/start/tutorial.md")
     finally:
         runner.close()

@@ -1,5 +1,5 @@
 """A simulated operator who knows nothing about etcd and simply pastes the commands that ``doctor``
-prints."""
+prints, or starts a member if told to."""
 
 from __future__ import annotations
 
@@ -24,6 +24,8 @@ _TRANSIENT_ERROR: Final = re.compile(
 )
 """Matches errors about a member that is still catching up or has just started. The operator retries
 after these."""
+_START_ADVICE: Final = re.compile(r"Start |start the member|start it first|A restart|are down")
+_START_STEP: Final = "start the member"
 FOREGROUND_COMMAND: Final = re.compile(r"(^|[;&|] |[(])(\w+=\S+ )*kvorum( |$)")
 """Matches commands that run a member in the foreground and therefore never exit."""
 
@@ -110,7 +112,26 @@ class SimulatedOperator:
         for step in new_steps:
             if step not in read_only:
                 self._run_step(step)
-        return bool(new_steps)
+        return bool(new_steps) or self._start_members()
+
+    def _start_members(self) -> bool:
+        """Start or restart the members for which ``doctor`` says so, each at most once."""
+        findings = re.sub(r"\n +", " ", self._doctor_output).splitlines()
+        named = [
+            machine
+            for machine in self._cluster.machines
+            if (_START_STEP, machine.name) not in self._tried
+            and any(
+                _START_ADVICE.search(text) and (machine.name in text or machine.address in text)
+                for text in findings
+            )
+        ]
+        for machine in named:
+            self._tried.add((_START_STEP, machine.name))
+            self._actions.append(f"{machine}: {_START_STEP}")
+            self._cluster.kill(machine)
+            self._cluster.start(machine)
+        return bool(named)
 
     def _can_run(self, step: RemediationStep) -> bool:
         return self._fault.lost is None or step.host != self._fault.lost.name

@@ -103,34 +103,11 @@ def test_doctor_advice_replaces_corrupt_member(cluster: ThreeMachines) -> None:
     )
 
 
-def test_launch_command_of_dead_member_survives_peer_restart(cluster: ThreeMachines) -> None:
-    _, second, third = cluster
-    launches_path = Path(second.member_dir.data_dir, "member", "launches")
-    directory = third.member_dir.path.encode()
-    wait_for(
-        lambda: launches_path.exists() and directory in launches_path.read_bytes(),
-        "the record of n3's start",
-    )
-    third.stop(signal.SIGKILL)
-    second.stop()
-    second.spawn_kvorum_up()
-    second.wait_for_line("n2 is ready")
-    silent = get_doctor_findings(second)["silent"]
-    assert silent["command"].endswith(f"kvorum up --data-dir {third.member_dir.path}")
-    assert silent["on"] == "n3"
-
-
-def test_doctor_suggests_start_command_for_only_member(machines: SimulatedHostFactory) -> None:
+def test_doctor_names_the_only_member_if_it_is_down(machines: SimulatedHostFactory) -> None:
     machine = machines("n1")
     machine.up()
-    wait_for(
-        Path(machine.member_dir.data_dir, "member", "launches").exists, "the record of the start"
-    )
     machine.stop(signal.SIGKILL)
-    commands = [finding.get("command", "") for finding in get_doctor_findings(machine).values()]
-    assert any(
-        command.endswith(f"kvorum up --data-dir {machine.member_dir.path}") for command in commands
-    )
+    assert get_doctor_findings(machine)["silent"]["fault"] == "n1 is not running."
 
 
 @pytest.mark.parametrize(

@@ -22,7 +22,7 @@ from kvorum.member.backend import CommitError, CorruptIndexFileError, DatabaseLo
 from kvorum.member.bootstrap.startup import BootState, bootstrap
 from kvorum.member.server.disk.aio_fsync import AioFileSyncer
 from kvorum.member.server.errors import BadDataDirectoryError, StartError, UnusableDatabaseError
-from kvorum.member.server.maintenance.attribute_publisher import MemberAttributePublisher
+from kvorum.member.server.maintenance.attribute_publisher import AttributePublisher
 from kvorum.member.server.server import Server
 from kvorum.member.wal.errors import WALWriteError
 from kvorum.pb import etcdserverpb as pb
@@ -356,17 +356,17 @@ async def test_start_fails_if_entry_cannot_be_replayed(
 async def test_lost_publish_request_is_retried(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    original = MemberAttributePublisher._propose_attributes
+    original = AttributePublisher._propose_attributes
     lost = []
 
-    def drop_first_publish(self: MemberAttributePublisher) -> None:
+    def drop_first_publish(self: AttributePublisher) -> None:
         if lost:
             original(self)
         else:
             lost.append(self.name)
             self._on_publish_done(errors.Timeout.message)
 
-    monkeypatch.setattr(MemberAttributePublisher, "_propose_attributes", drop_first_publish)
+    monkeypatch.setattr(AttributePublisher, "_propose_attributes", drop_first_publish)
     async with run_embedded_member(tmp_path) as (_, client):
         assert lost
         assert (await client.call(MEMBER_LIST)).members[0].name == "m"
@@ -513,7 +513,7 @@ async def test_snapshot_never_gets_ahead_of_committed_database(
         pending = asyncio.ensure_future(backend.commit())
         await asyncio.sleep(0)
         backend._committer.resume()  # Let the commit begin.
-        backend.on_commit()
+        backend.observer.after_commit()
         assert seen == [on_disk]
         await pending
         assert seen == [on_disk, on_disk + 1]

@@ -18,7 +18,7 @@ from kvorum.http2.server.call import ServerCall
 from kvorum.http2.server.connection import ServerConnection
 from kvorum.http2.server.grpc_method import GrpcMethod
 from kvorum.http2.server.http_messages import HttpRequest, ResponseWriter
-from kvorum.http2.server.memory_budget import ConnectionMemoryAccount, MemoryBudget
+from kvorum.http2.server.memory_budget import MemoryAccount, MemoryBudget
 from kvorum.http2.server.server_context import SharedServerContext
 
 HANDSHAKE_FRAME_COUNT = 3  # the server starts with SETTINGS, WINDOW_UPDATE and a SETTINGS ACK
@@ -158,7 +158,7 @@ class InMemoryHttp2Client:
             report=lambda _, error: self.reported_errors.append(error),
         )
         self.limits = limits or Limits()
-        account = ConnectionMemoryAccount(budget or MemoryBudget())
+        account = MemoryAccount(budget or MemoryBudget())
         self.conn = ServerConnection(service, self.limits, self._on_wake, self.now, account=account)
         self.encoder = hpack.Encoder()
         self.parser = FrameParser()

@@ -16,7 +16,7 @@ from kvorum.http2.server import GrpcMethod, ServerCall
 from kvorum.http2.server import server as server_module
 from kvorum.http2.server.call_memory import CALL_MEMORY_BYTES
 from kvorum.http2.server.connection import ServerConnection
-from kvorum.http2.server.memory_budget import ConnectionMemoryAccount, MemoryBudget
+from kvorum.http2.server.memory_budget import MemoryAccount, MemoryBudget
 from kvorum.member.server.consensus.proposer import NULL_CALLER, Proposer
 from kvorum.member.server.consensus.request_codec import RequestIdGenerator
 from kvorum.pb import etcdserverpb as pb
@@ -242,7 +242,7 @@ def test_each_connection_gets_minimum_share_under_congestion() -> None:
         driver.limits,
         lambda: None,
         driver.now,
-        account=ConnectionMemoryAccount(budget),
+        account=MemoryAccount(budget),
     )
     sids = range(1, 201, 2)
     requests = b"".join(driver.build_request(sid, b"", path=HOLD_PATH) for sid in sids)

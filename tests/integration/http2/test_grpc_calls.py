@@ -13,7 +13,7 @@ from kvorum.http2.core.limits import Limits
 from kvorum.http2.server.call import InstrumentedServerCall, ServerCall
 from kvorum.http2.server.grpc_method import (
     MAX_CLIENT_VERSIONS,
-    ClientVersionCallCounter,
+    CallCounter,
     GrpcMethod,
 )
 from tests.integration.http2.connection_driver import (
@@ -383,7 +383,7 @@ def test_sampling_does_not_change_responses(fast_path: bool) -> None:
         samples.append((call.sid, call.request_prefix, call.received, call.sent, call.code))
 
     def start_sample(
-        call: ServerCall, counter: ClientVersionCallCounter
+        call: ServerCall, counter: CallCounter
     ) -> Callable[[InstrumentedServerCall], None]:
         counter.next_sample = counter.started + 2  # sample every second call
         return record_sample

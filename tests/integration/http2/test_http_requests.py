@@ -20,7 +20,7 @@ from kvorum.http2.server.http_messages import (
     ResponseWriter,
     split_request_target,
 )
-from kvorum.http2.server.memory_budget import ConnectionMemoryAccount, MemoryBudget
+from kvorum.http2.server.memory_budget import MemoryAccount, MemoryBudget
 from tests.integration.http2.connection_driver import InMemoryHttp2Client, expected_response
 
 LIMITS = Limits()
@@ -52,7 +52,7 @@ class InMemoryHttp1Client:
             self.now,
             flush=self._on_push,
             remote=RemotePeerInfo("here:1"),
-            account=ConnectionMemoryAccount(budget or MemoryBudget()),
+            account=MemoryAccount(budget or MemoryBudget()),
         )
 
     def _on_push(self) -> None:

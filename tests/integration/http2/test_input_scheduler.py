@@ -13,7 +13,7 @@ from kvorum.http2.core import frames
 from kvorum.http2.core.limits import Limits
 from kvorum.http2.server import GrpcMethod
 from kvorum.http2.server import server as server_module
-from kvorum.http2.server.input_scheduler import MAX_SKIPPED_ITERATIONS, ConnectionInputScheduler
+from kvorum.http2.server.input_scheduler import MAX_SKIPPED_ITERATIONS, InputScheduler
 from tests.harness.async_runner import async_test, poll_until
 from tests.integration.http2.connection_driver import InMemoryHttp2Client, encode_grpc_message
 from tests.integration.http2.sample_server import run_sample_server
@@ -64,7 +64,7 @@ def test_message_waits_until_its_size_is_admitted(encoding: str) -> None:
 @pytest.mark.parametrize(("seconds", "skipped"), [(1, 0), (5, 4), (1000, MAX_SKIPPED_ITERATIONS)])
 def test_queue_skips_iterations_after_exceeding_time_budget(seconds: int, skipped: int) -> None:
     durations: list[int] = []
-    scheduler = ConnectionInputScheduler(1.0, lambda: float(sum(durations)))
+    scheduler = InputScheduler(1.0, lambda: float(sum(durations)))
     for connection in "ab":
         scheduler.add(
             connection, lambda _: durations.append(seconds), len(LARGE_MESSAGE), is_sparse=False
@@ -79,7 +79,7 @@ def test_queue_skips_iterations_after_exceeding_time_budget(seconds: int, skippe
 
 def test_sparse_connection_does_not_wait_for_flood_of_small_requests() -> None:
     served: list[int] = []
-    scheduler = ConnectionInputScheduler(1.0, lambda: float(len(served)))
+    scheduler = InputScheduler(1.0, lambda: float(len(served)))
     for number in range(100):
         resume = partial(lambda number, _: served.append(number), number)
         scheduler.add(number, resume, 0, is_sparse=number == 99)

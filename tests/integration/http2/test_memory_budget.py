@@ -19,7 +19,7 @@ from kvorum.http2.server.memory_budget import (
     CONGESTION_CHARGED_BYTES,
     GUARANTEED_BYTES,
     MIN_PROGRESS_BYTES,
-    ConnectionMemoryAccount,
+    MemoryAccount,
     MemoryBudget,
 )
 from kvorum.http2.server.server import ServerSocketProtocol
@@ -50,12 +50,8 @@ class MemoryBudgetHarness:
         self.budget = MemoryBudget(64 * MIB, lambda: self.now)
         self.closed: list[str] = []
 
-    def open_account(
-        self, name: str, buffered: int = 0, *, is_peer: bool = False
-    ) -> ConnectionMemoryAccount:
-        account = ConnectionMemoryAccount(
-            self.budget, lambda: self.closed.append(name), is_peer=is_peer
-        )
+    def open_account(self, name: str, buffered: int = 0, *, is_peer: bool = False) -> MemoryAccount:
+        account = MemoryAccount(self.budget, lambda: self.closed.append(name), is_peer=is_peer)
         account.report_usage(buffered, 0)
         return account
 

@@ -232,9 +232,8 @@ def test_messages_match_builtin_celery_scheduler(url: str, name: str) -> None:
 
 # --- APScheduler --------------------------------------------------------------------------------
 
-SIMULATION_START = datetime(
-    2030, 10, 25, tzinfo=UTC
-)  # just before daylight saving time ends in Europe
+# Just before daylight saving time ends in Europe.
+SIMULATION_START = datetime(2030, 10, 25, tzinfo=UTC)
 SIMULATION_END = SIMULATION_START + timedelta(days=5)
 
 

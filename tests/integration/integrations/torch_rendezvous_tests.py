@@ -39,7 +39,7 @@ from tests.harness.polling import wait_for
 from tests.harness.process_cluster import start_cluster, wait_for_leader
 from tests.harness.user_project import ROOT
 
-DOC_PAGE = ROOT / "docs" / "pytorch.md"
+DOC_PAGE = ROOT / "docs" / "integrations/pytorch.md"
 NodeFactory = Callable[..., Any]
 
 

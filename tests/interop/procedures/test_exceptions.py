@@ -1,5 +1,6 @@
-"""The procedures after which Kvorum needs a command, although etcd may not (docs/differences.md).
+"""The procedures after which Kvorum needs a command, although etcd may not.
 
+They are listed in docs/evaluate/differences.md.
 Each test shows both sides: etcd loses or invents data, and Kvorum refuses with advice that works.
 """
 

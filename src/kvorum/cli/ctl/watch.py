@@ -85,9 +85,8 @@ class WatchOptions:
         self.with_progress: bool = invocation["progress-notify"]
 
     def create_stream(self, connections: ClusterConnections) -> WatchStream:
-        if (
-            self.start_revision < 0
-        ):  # this is etcd's error; the client would not send such a request
+        # This is etcd's error; the client would not send such a request.
+        if self.start_revision < 0:
             raise _report_watch_canceled(
                 Compacted("etcdserver: mvcc: required revision has been compacted")
             )

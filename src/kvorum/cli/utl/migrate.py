@@ -28,13 +28,13 @@ from kvorum.member.server.apply.meta_bucket import (
     read_consistent_index,
     write_storage_version,
 )
-from kvorum.member.server.cluster.storage_version import (
+from kvorum.member.server.repair import datadir_manifest
+from kvorum.member.server.versions.storage_version import (
     FIRST_STORED_VERSION,
     StorageMigrationError,
     migrate_storage_schema,
 )
-from kvorum.member.server.cluster.storage_version import detect_storage_version as version_of
-from kvorum.member.server.repair import datadir_manifest
+from kvorum.member.server.versions.storage_version import detect_storage_version as version_of
 from kvorum.member.snap.snapshotter import DB_SUFFIX
 from kvorum.member.wal.reader import find_latest_snapshot, read_log
 from kvorum.provisioning.database_io import (

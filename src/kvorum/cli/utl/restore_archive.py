@@ -18,7 +18,7 @@ from kvorum.cli.framework.errors import EXIT_BAD_ARGS, EXIT_INTERRUPTED, Command
 from kvorum.cli.framework.go_format import encode_lossless
 from kvorum.cli.utl.data_dir_files import translate_file_errors
 from kvorum.cli.utl.restore_snapshot import parse_restore_target
-from kvorum.cli.utl.snapshot_digest import SnapshotDigestVerifier
+from kvorum.cli.utl.snapshot_digest import DigestVerifier
 from kvorum.common.gocompat.text_format import format_byte_size
 from kvorum.member.backend import Bucket
 from kvorum.provisioning.database_io import SourceDatabase
@@ -49,7 +49,7 @@ def run_archive_restore(invocation: Invocation) -> int:
         with (
             translate_file_errors(),
             archive.loader.open_merged_view(chain, revision, prefix) as view,
-            SnapshotDigestVerifier(full_backup, required=True) as digest,
+            DigestVerifier(full_backup, required=True) as digest,
         ):
             if prefix and not any(view.chunks(Bucket.KEY, 1)):
                 raise CommandError(f"no key starts with {invocation['prefix']}")

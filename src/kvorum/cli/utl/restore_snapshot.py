@@ -13,7 +13,7 @@ from kvorum.cli.utl.data_dir_files import (
     resolve_database_path,
     translate_file_errors,
 )
-from kvorum.cli.utl.snapshot_digest import SnapshotDigestVerifier
+from kvorum.cli.utl.snapshot_digest import DigestVerifier
 from kvorum.member.bootstrap.dns_resolver import DnsResolver
 from kvorum.member.bootstrap.initial_cluster import (
     InitialCluster,
@@ -22,7 +22,7 @@ from kvorum.member.bootstrap.initial_cluster import (
 )
 from kvorum.member.bootstrap.url_match import UrlListComparator
 from kvorum.member.server.errors import StartError
-from kvorum.member.server.repair.startup_check import (
+from kvorum.member.server.repair.startup.file_checks import (
     QUARANTINE_SUFFIX,
     UNFINISHED_RESTORE_DIR,
 )
@@ -46,7 +46,7 @@ def run_snapshot_restore(invocation: Invocation) -> int:
             # Opening the file raises an error with the right message.
             backup.open("rb").close()
         source_path = resolve_database_path(backup)
-        digest = SnapshotDigestVerifier(source_path, required=not invocation["skip-hash-check"])
+        digest = DigestVerifier(source_path, required=not invocation["skip-hash-check"])
         with digest, open_database_readonly(source_path, invocation["timeout"]) as source:
             restore_data_dir(source, target, digest.check)
     return 0

@@ -24,8 +24,8 @@ from kvorum.member.mvcc.revision import SCHEDULED_COMPACT_KEY, encode_rev_key, m
 from kvorum.member.mvcc.store_reader import StoreReader
 from kvorum.member.server.repair.datadir_manifest import DataDirManifest
 from kvorum.member.server.repair.health import DataHealth, HealthEvent, HealthState
-from kvorum.member.server.repair.replace_db import write_records
-from kvorum.member.server.repair.startup_check import lock_database
+from kvorum.member.server.repair.startup.file_checks import lock_database
+from kvorum.member.server.repair.startup.replace_db import write_records
 
 BACKUP_SUFFIX = ".before-salvage"
 

@@ -20,7 +20,7 @@ def has_digest(path: Path) -> bool:
     return path.stat().st_size % _SECTOR_BYTES == DIGEST_BYTES
 
 
-class SnapshotDigestVerifier:
+class DigestVerifier:
     """Computes the checksum of a backup in a thread, while the file is read for other purposes. If
     ``required`` is False (--skip-hash-check), nothing is checked.
 

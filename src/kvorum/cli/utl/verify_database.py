@@ -11,7 +11,7 @@ from google.protobuf.message import DecodeError
 from kvorum.bolt.errors import BoltError, BoltLockedError
 from kvorum.bolt.reader import BoltFile, CorruptKeyRange
 from kvorum.cli.framework.errors import CommandError
-from kvorum.cli.utl.snapshot_digest import SnapshotDigestVerifier, has_digest
+from kvorum.cli.utl.snapshot_digest import DigestVerifier, has_digest
 from kvorum.cli.utl.verify_findings import VerifyFindings
 from kvorum.common.gocompat.text_format import format_byte_size
 from kvorum.common.types import KeyValuePair
@@ -70,7 +70,7 @@ class DatabaseVerifier:
 
     def _check_digest(self, path: Path) -> None:
         try:
-            with SnapshotDigestVerifier(path, required=True) as digest:
+            with DigestVerifier(path, required=True) as digest:
                 digest.check()
         except CommandError:
             self.findings.add_problem(

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import random
 from collections.abc import Iterable
 from time import monotonic
 from typing import Any, Final, TypeAlias
 
+from kvorum.client.backoff import make_conflict_backoff
 from kvorum.client.errors import LeaseLost, WaitTimeout
 from kvorum.client.lease import Lock
 from kvorum.client.operations.kv import (
@@ -33,8 +33,6 @@ _COMPARE_TARGETS: Final = {
     "value": pb.Compare.VALUE,
     "lease": pb.Compare.LEASE,
 }
-_MAX_BACKOFF_SECONDS: Final = 0.2
-"""The maximum wait after a conflict with another client."""
 
 
 # --- fixed operations -----------------------------------------------------------------------
@@ -141,12 +139,10 @@ class ConflictBackoff:
 
     def __init__(self, view: SessionWithOptions) -> None:
         self._deadline = monotonic() + view.timeout
-        self._max_delay = 0.001
+        self._backoff = make_conflict_backoff()
 
     def wait(self) -> Plan[None]:
         """Wait before the next attempt. Raises WaitTimeout when the client's timeout has passed."""
         if monotonic() > self._deadline:
             raise WaitTimeout("other clients kept changing the keys that the transaction had read")
-        # The delay is random, because clients that conflicted would otherwise conflict again.
-        yield SleepStep(random.uniform(0, self._max_delay))
-        self._max_delay = min(self._max_delay * 2, _MAX_BACKOFF_SECONDS)
+        yield SleepStep(self._backoff.next_delay())

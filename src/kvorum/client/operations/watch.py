@@ -114,9 +114,8 @@ class WatchPositionTracker:
             return NextWatchAction.RECONNECT
         if response.events:
             self._progress_unconfirmed = False
-            return (
-                self._decode_events(response) or NextWatchAction.READ
-            )  # all of them had arrived before
+            # All of them had arrived before.
+            return self._decode_events(response) or NextWatchAction.READ
         if response.created:
             return NextWatchAction.READ
         if response.watch_id < 0 and not self._progress_unconfirmed:

@@ -4,10 +4,10 @@ a time."""
 from __future__ import annotations
 
 import asyncio
-import random
 from collections import deque
 from typing import Final, cast
 
+from kvorum.common.backoff import Backoff
 from kvorum.common.errors import Code
 from kvorum.http2.client.calls import StreamCall, UnaryCall
 from kvorum.http2.client.connection import (
@@ -29,10 +29,6 @@ _READ_BUFFER_BYTES: Final = 64 * 1024
 """Bytes to read from the socket at a time. With 256 KiB, the C library mapped and unmapped memory
 for each read, whatever its size: a get took 287 us of CPU time instead of 163."""
 _TIMEOUT_CHECK_SECONDS: Final = 0.5  # seconds between checks of the connection's timeouts
-_INITIAL_BACKOFF_SECONDS: Final = 0.05
-_BACKOFF_MULTIPLIER: Final = 1.6
-"""The backoff after the first failed connection attempt, and the factor by which it grows, as in
-gRPC."""
 MAX_WAITING_CALLS: Final = 10_000
 """Maximum number of calls that wait for a connection or for a free stream. Further ones fail
 immediately."""
@@ -103,9 +99,6 @@ class Channel:
     UNAVAILABLE if that fails. Every call raises RpcError if it ends with a status other than OK.
     """
 
-    max_backoff = 1.0
-    """Maximum seconds between two attempts to connect."""
-
     def __init__(
         self,
         url: URL,
@@ -123,7 +116,8 @@ class Channel:
         self._url = url
         self._credentials = credentials if url.is_tls else None
         self._connect_timeout = connect_timeout
-        self._backoff = _INITIAL_BACKOFF_SECONDS
+        self.backoff = Backoff(0.05, 1.0, factor=1.6, jitter=0.2)
+        """The delays between attempts to connect. Factor and jitter are those of gRPC."""
         self._loop = asyncio.get_running_loop()
         self._protocol: _ChannelProtocol | None = None
         self._closed = False
@@ -268,7 +262,7 @@ class Channel:
         """Called when the server's SETTINGS have arrived, which shows that this is a working HTTP/2
         connection. Only now is the backoff reset, because a port may accept connections although
         nothing behind it responds."""
-        self._backoff = _INITIAL_BACKOFF_SECONDS
+        self.backoff.reset()
         self._retry_at = 0.0
         self.on_state_change()
 
@@ -281,11 +275,9 @@ class Channel:
         self.on_state_change()
 
     def _record_connect_failure(self, reason: str) -> None:
-        """Record a failed attempt, and schedule the next. The backoff varies by 20%, so that
-        clients that lost the same server do not all reconnect at once."""
+        """Record a failed attempt, and schedule the next."""
         self._failure_message = format_connect_error(self._url, reason)
-        self._retry_at = self._loop.time() + self._backoff * random.uniform(0.8, 1.2)
-        self._backoff = min(self._backoff * _BACKOFF_MULTIPLIER, self.max_backoff)
+        self._retry_at = self._loop.time() + self.backoff.next_delay()
 
     def on_stream_available(self) -> None:
         """Called when one more call can start. Wake the first waiting one."""

@@ -70,7 +70,7 @@ class CallDeadlineQueue:
         return expired
 
 
-class EventLoopTimerInterface(Protocol):
+class TimerSource(Protocol):
     """The part of an event loop that handles time."""
 
     def time(self) -> float: ...
@@ -83,7 +83,7 @@ class CallDeadlineTimer(CallDeadlineQueue):
     """Deadlines with a timer of an event loop. ``report`` receives exceptions that a call raises
     when it expires, so that the other calls still expire."""
 
-    def __init__(self, loop: EventLoopTimerInterface, report: ErrorReporter) -> None:
+    def __init__(self, loop: TimerSource, report: ErrorReporter) -> None:
         super().__init__(self._set_timer)
         self._loop = loop
         self._report = report

@@ -11,7 +11,7 @@ _NEVER: Final = float("inf")
 _KEEPALIVE_PING: Final = b"kvorum\0k"
 
 
-class ConnectionTimeoutTracker:
+class ConnectionTimeouts:
     """The base class of ``BaseHttp2Connection``, which adds frames and streams."""
 
     def __init__(self, limits: Limits, now: float) -> None:

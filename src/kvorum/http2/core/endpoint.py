@@ -24,7 +24,7 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from kvorum.http2.core import frames
-from kvorum.http2.core.connection_timeouts import ConnectionTimeoutTracker
+from kvorum.http2.core.connection_timeouts import ConnectionTimeouts
 from kvorum.http2.core.frames import (
     ACK,
     CONTINUATION,
@@ -69,7 +69,7 @@ WINDOW_CHANGES_PER_TOKEN: Final = 4096
 streams, which takes 0.2 ms."""
 
 
-class BaseHttp2Connection(ConnectionTimeoutTracker):
+class BaseHttp2Connection(ConnectionTimeouts):
     """The common part of client and server connections: frames, flow control and limits."""
 
     def __init__(self, limits: Limits, wake: Callable[[], None], now: float) -> None:

@@ -46,9 +46,8 @@ class GrpcMessageDecoder:
         self._parts: list[bytes] = []  # joined only when a message is complete
         self._unjoined_parts = 0  # number of parts added since the last join
         self._offset = 0  # start of the next message in the first part
-        self._needed_bytes = (
-            PREFIX_SIZE  # size of the next message with its prefix, as far as known
-        )
+        # Size of the next message with its prefix, as far as known.
+        self._needed_bytes = PREFIX_SIZE
         self._limit = limit
         self._gzip = gzip
 
@@ -175,9 +174,8 @@ def gunzip(compressed: bytes, limit: int) -> bytes:
             )
         if not decompressor.eof:
             raise RpcError(Code.INTERNAL, "grpc: failed to read decompressed data: unexpected EOF")
-        compressed = (
-            decompressor.unused_data
-        )  # a gzip stream may have several members (RFC 1952 section 2.2)
+        # A gzip stream may have several members (RFC 1952 section 2.2).
+        compressed = decompressor.unused_data
         if not compressed:
             return out
     raise RpcError(Code.INTERNAL, "grpc: failed to read decompressed data: too many gzip members")

@@ -21,9 +21,8 @@ from kvorum.http2.core.frames import ErrorCode, Http2ConnectionError
 HeaderField = tuple[bytes, bytes]
 
 STATIC_TABLE: Final[tuple[HeaderField, ...]] = tuple(HeaderTable.STATIC_TABLE)
-FIRST_DYNAMIC_INDEX: Final = (
-    len(STATIC_TABLE) + 1
-)  # RFC 7541 section 2.3.3: one address space, from 1
+# RFC 7541 section 2.3.3: one address space, from 1.
+FIRST_DYNAMIC_INDEX: Final = len(STATIC_TABLE) + 1
 ENTRY_OVERHEAD: Final = 32  # section 4.1
 TABLE_SIZE: Final = 4096  # RFC 9113 section 6.5.2: the default, which is not changed here
 

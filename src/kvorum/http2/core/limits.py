@@ -174,9 +174,8 @@ CALL_OVERHEAD_BYTES: Final = 8 * KIB
 ``max_inflight_bytes``."""
 
 MAX_PING_STRIKES: Final = 2  # grpc-go: the third strike ends the connection
-IDLE_PING_INTERVAL_SECONDS: Final = (
-    7200.0  # grpc-go: without an open call, pings may be sent every two hours
-)
+# grpc-go: without an open call, pings may be sent every two hours.
+IDLE_PING_INTERVAL_SECONDS: Final = 7200.0
 
 
 class TokenBucket:

@@ -14,9 +14,8 @@ if TYPE_CHECKING:
 
 _pack_frame_header: Final = FRAME_HEADER.pack
 _pack_prefix: Final = Struct(">BI").pack
-_pack_data_header: Final = Struct(
-    ">IBIBI"
-).pack  # the header of a DATA frame and the prefix of a message
+# The header of a DATA frame and the prefix of a message.
+_pack_data_header: Final = Struct(">IBIBI").pack
 _CHUNK_OVERHEAD_BYTES: Final = 48  # the bytes of a Python object in a queue, without its data
 PRIORITY_QUANTUM_FRAMES: Final = 8
 

@@ -23,7 +23,7 @@ from kvorum.http2.core.hpack import encode_header_block
 from kvorum.http2.core.stream import Stream
 from kvorum.http2.server.call_memory import CallMemory
 from kvorum.http2.server.grpc_method import GrpcMethod
-from kvorum.http2.server.memory_budget import GUARANTEED_BYTES, ConnectionMemoryAccount
+from kvorum.http2.server.memory_budget import GUARANTEED_BYTES, MemoryAccount
 from kvorum.http2.server.request_headers import RequestHeaders, encode_trailers_only
 from kvorum.http2.server.upload_admission import Upload
 
@@ -116,7 +116,7 @@ class ServerCall(Stream):
         # every request.
         self.conn = conn
         self._server = conn
-        self.account: ConnectionMemoryAccount = conn.account
+        self.account: MemoryAccount = conn.account
         self.sid = sid
         self.peer_done = False
         self.remaining_length = request_headers.content_length
@@ -338,9 +338,8 @@ class ServerCall(Stream):
             if code == 0
             else encode_status_trailers(code, message, trailers_only=not self._headers_sent)
         )
-        if (
-            len(block) > self._server.peer_max_header_list
-        ):  # the client rejects headers of this size
+        # The client rejects headers of this size.
+        if len(block) > self._server.peer_max_header_list:
             self.drop_backlog()
             self._server.reset_stream(self.sid, ErrorCode.INTERNAL_ERROR)
             return

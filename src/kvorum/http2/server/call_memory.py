@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Final
 
 from kvorum.common.errors import MemoryBudgetExhausted
 from kvorum.http2.core.limits import CALL_OVERHEAD_BYTES
-from kvorum.http2.server.memory_budget import ConnectionMemoryAccount
+from kvorum.http2.server.memory_budget import MemoryAccount
 
 if TYPE_CHECKING:
     from kvorum.http2.server.connection import ServerConnection
@@ -26,7 +26,7 @@ class CallMemory:
     when the call ends.
     """
 
-    def __init__(self, account: ConnectionMemoryAccount) -> None:
+    def __init__(self, account: MemoryAccount) -> None:
         self._account = account
         self._running = 0
         self._retained = 0

@@ -23,7 +23,7 @@ class _RequestLifetimeSentinel:
 _Reference = ReferenceType[_RequestLifetimeSentinel]
 
 
-class CanceledRequestMemoryTracker:
+class CanceledRequestMemory:
     """The canceled requests that are still in memory. ``freed`` is not empty if `release_freed` has
     work."""
 

@@ -45,7 +45,7 @@ from kvorum.http2.server.http_stream import HttpRequestStream
 from kvorum.http2.server.input_scheduler import UNLIMITED_MESSAGE_BYTES
 from kvorum.http2.server.memory_budget import (
     GUARANTEED_BYTES,
-    ConnectionMemoryAccount,
+    MemoryAccount,
     MemoryBudget,
 )
 from kvorum.http2.server.request_headers import RequestHeaders, check_trailers, encode_trailers_only
@@ -90,10 +90,10 @@ class ServerConnection(BaseHttp2Connection):
         now: float,
         *,
         remote: RemotePeerInfo = UNKNOWN_REMOTE,
-        account: ConnectionMemoryAccount | None = None,
+        account: MemoryAccount | None = None,
     ) -> None:
         super().__init__(limits, wake, now)
-        self.account = account or ConnectionMemoryAccount(MemoryBudget())
+        self.account = account or MemoryAccount(MemoryBudget())
         self.account.find_stalled = self._find_stalled
         self.context = context
         self._clock = context.clock
@@ -287,7 +287,7 @@ class ServerConnection(BaseHttp2Connection):
         self.report_memory(self._unsent, 0)
 
     def _find_stalled(self, now: float) -> list[Callable[[], None]]:
-        """See `ConnectionMemoryAccount.find_stalled`. The largest streams come first. The whole
+        """See `MemoryAccount.find_stalled`. The largest streams come first. The whole
         connection comes last, and only if the client does not read its socket."""
         account = self.account
         is_connection_stalled = account.is_stalled(now)

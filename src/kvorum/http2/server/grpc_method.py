@@ -15,10 +15,10 @@ MAX_VERSION_LENGTH = 32
 others count as "other", because clients can send any text, which must not fill the memory."""
 
 NEVER_SAMPLE: Final = -1
-"""Value of ``ClientVersionCallCounter.next_sample`` if no call is to be sampled."""
+"""Value of ``CallCounter.next_sample`` if no call is to be sampled."""
 
 
-class ClientVersionCallCounter:
+class CallCounter:
     """Counts the calls started by clients of one version. A call is sampled if ``started`` equals
     ``next_sample`` when it starts."""
 
@@ -36,13 +36,13 @@ class GrpcMethod:
     The counters are plain ints, and are read by /metrics: ``started`` calls, ``handled[code]``
     completed calls by status, and ``received`` and ``sent`` messages. ``versions`` contains the
     started calls by client version. Cached request headers contain their
-    ``ClientVersionCallCounter``, so that calls do not need a lookup.
+    ``CallCounter``, so that calls do not need a lookup.
 
     ``observer`` is optional. It is called for each call that starts, and returns a function that is
     called when the call has ended.
 
     ``sampler`` is also optional, and is called in the same way, but only for calls that are due. It
-    also receives their `ClientVersionCallCounter`, in which it sets the next call to sample. So
+    also receives their `CallCounter`, in which it sets the next call to sample. So
     other calls have no overhead. The function that it returns is called with the
     ``InstrumentedServerCall``. Set ``sampler`` before the first call.
     """
@@ -50,25 +50,25 @@ class GrpcMethod:
     def __init__(self, handler: Callable[..., Any], streaming: bool = False) -> None:
         self.handler = handler
         self.streaming = streaming
-        self.versions: dict[str, ClientVersionCallCounter] = {}
+        self.versions: dict[str, CallCounter] = {}
         self.handled = [0] * _STATUS_CODE_COUNT
         self.received = 0
         self.sent = 0
         self.observer: Callable[[ServerCall], Callable[[], None]] | None = None
-        self.sampler: Callable[[Any, ClientVersionCallCounter], Callable[[Any], None]] | None = None
+        self.sampler: Callable[[Any, CallCounter], Callable[[Any], None]] | None = None
 
     @property
     def started(self) -> int:
         return sum(counter.started for counter in self.versions.values())
 
-    def counter_for_version(self, version: str) -> ClientVersionCallCounter:
+    def counter_for_version(self, version: str) -> CallCounter:
         """Return the counter for clients of this version."""
         counter = self.versions.get(version)
         if counter is None:
             if len(self.versions) >= MAX_CLIENT_VERSIONS or len(version) > MAX_VERSION_LENGTH:
                 version = "other"
             next_sample = NEVER_SAMPLE if self.sampler is None else 0
-            counter = self.versions.setdefault(version, ClientVersionCallCounter(next_sample))
+            counter = self.versions.setdefault(version, CallCounter(next_sample))
         return counter
 
     def __repr__(self) -> str:

@@ -33,7 +33,7 @@ from kvorum.http2.server.http_messages import (
     split_request_target,
     text_response,
 )
-from kvorum.http2.server.memory_budget import ConnectionMemoryAccount, MemoryBudget
+from kvorum.http2.server.memory_budget import MemoryAccount, MemoryBudget
 from kvorum.http2.server.server_context import frozen_clock
 from kvorum.http2.server.upload_admission import Upload
 
@@ -87,9 +87,9 @@ class Http1Connection:
         wants_body_stream: RequestPredicate | None = None,
         accepts_upgrade: RequestPredicate | None = None,
         clock: Callable[[], float] = frozen_clock,
-        account: ConnectionMemoryAccount | None = None,
+        account: MemoryAccount | None = None,
     ) -> None:
-        self.account = account or ConnectionMemoryAccount(MemoryBudget())
+        self.account = account or MemoryAccount(MemoryBudget())
         self._clock = clock
         self.limits = limits
         self.closed = False
@@ -257,9 +257,8 @@ class Http1Connection:
             if self._rejection is None:
                 request, _ = self._waiting.pop()
                 self._waiting.append((request, False))
-                self._reject_request(
-                    _RequestRejectedError(400, "Bad Request")
-                )  # anything that follows
+                # Anything that follows.
+                self._reject_request(_RequestRejectedError(400, "Bad Request"))
         return raw_headers is not None
 
     def _reject_request(self, rejection: _RequestRejectedError) -> None:

@@ -25,9 +25,8 @@ from kvorum.http2.server.http_messages import (
 )
 
 _UNSAFE_HEADER_CHARS: Final = re.compile("[\r\n\0]|[^\0-\xff]")
-_HIGH_WATER_BYTES: Final = (
-    256 * 1024
-)  # maximum bytes of a streamed body that may wait for the client
+# Maximum bytes of a streamed body that may wait for the client.
+_HIGH_WATER_BYTES: Final = 256 * 1024
 _TIME_SLICE_SECONDS: Final = 0.002
 """Maximum time for non-gRPC HTTP in one event loop iteration, although one request always runs. A
 page such as /metrics takes this long on its own, and a few KB of pipelined requests can ask for

@@ -9,7 +9,7 @@ from typing import Final, NamedTuple, Protocol
 
 from kvorum.common.types import Certificate
 from kvorum.http2.core.limits import Limits
-from kvorum.http2.server.memory_budget import ConnectionMemoryAccount
+from kvorum.http2.server.memory_budget import MemoryAccount
 from kvorum.http2.server.upload_admission import Upload
 
 Headers = list[tuple[str, str]]
@@ -147,7 +147,7 @@ class HttpRequest:
     oversized_body_bytes: int = 0
     """The size of a body that exceeds ``Limits.max_http_body``, as far as it is known. ``body`` is
     then empty. 0 for all other requests."""
-    account: ConnectionMemoryAccount | None = None
+    account: MemoryAccount | None = None
     """The memory of the request's connection. It is set until the response has ended."""
     buffered: int = 0
     upload: Upload | None = None

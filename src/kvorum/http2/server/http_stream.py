@@ -120,9 +120,8 @@ class HttpRequestStream(Stream):
             method, path, query, fields, body, "2", conn.peer, conn.secure, conn.certificate
         )
         request.account = conn.account
-        request.add_buffered_bytes(
-            len(body)
-        )  # a stream's handler keeps it after the response has started
+        # A stream's handler keeps it after the response has started.
+        request.add_buffered_bytes(len(body))
         return request
 
     def _set_done(self) -> None:

@@ -28,23 +28,23 @@ ResumeCallback = Callable[[int], None]
 """Processes some of a connection's input, and stops before a message with more bytes than this."""
 
 
-class _SizeClassConnectionQueue:
+class _SizeClassQueue:
     def __init__(self, max_bytes: int) -> None:
         self.max_bytes = max_bytes
         self.waiting: OrderedDict[object, ResumeCallback] = OrderedDict()
         self.iterations_to_skip = 0
 
 
-class ConnectionInputScheduler:
+class InputScheduler:
     """The connections that have unprocessed input. Each queue gets ``seconds`` per iteration."""
 
     def __init__(self, seconds: float, clock: Callable[[], float]) -> None:
         self._seconds = seconds
         self._clock = clock
-        self._sparse = _SizeClassConnectionQueue(SMALL_MESSAGE_BYTES)
-        self._by_size = [_SizeClassConnectionQueue(max_bytes) for max_bytes in SIZE_CLASSES]
+        self._sparse = _SizeClassQueue(SMALL_MESSAGE_BYTES)
+        self._by_size = [_SizeClassQueue(max_bytes) for max_bytes in SIZE_CLASSES]
         self._queues = [self._sparse, *self._by_size]
-        self._queue_by_connection: dict[object, _SizeClassConnectionQueue] = {}
+        self._queue_by_connection: dict[object, _SizeClassQueue] = {}
 
     def has_work(self) -> bool:
         return bool(self._queue_by_connection)
@@ -74,7 +74,7 @@ class ConnectionInputScheduler:
             elif queue.waiting:
                 self._run_queue(queue)
 
-    def _run_queue(self, queue: _SizeClassConnectionQueue) -> None:
+    def _run_queue(self, queue: _SizeClassQueue) -> None:
         deadline = self._clock() + self._seconds
         for _ in range(len(queue.waiting)):
             connection, resume = queue.waiting.popitem(last=False)

@@ -1,6 +1,6 @@
 """One limit for the memory of all requests and responses in progress, on all ports of a process.
 
-Each connection has an `ConnectionMemoryAccount`. Memory is of three kinds, which differ in who can
+Each connection has an `MemoryAccount`. Memory is of three kinds, which differ in who can
 free it:
 
 - *Requests* that are being executed. The server frees them by itself, so new ones wait in their
@@ -9,7 +9,7 @@ free it:
 - *Retained* memory, which a client keeps for as long as it likes: open streams, watches, calls that
   wait for a lock. More of it is refused, unless another client has far more.
 - *Buffered* bytes: incomplete requests and unsent responses. Large responses wait until memory is
-  available (`ConnectionMemoryAccount.can_buffer`), and streams that make no progress meanwhile
+  available (`MemoryAccount.can_buffer`), and streams that make no progress meanwhile
   are ended. As long as nobody waits, a client may pause for any length of time.
 
 Every connection may always use `GUARANTEED_BYTES` bytes, so small requests are served whatever
@@ -30,7 +30,7 @@ from functools import partial
 from time import monotonic
 from typing import Final
 
-from kvorum.http2.server.canceled_request_memory import CanceledRequestMemoryTracker
+from kvorum.http2.server.canceled_request_memory import CanceledRequestMemory
 from kvorum.http2.server.upload_admission import (
     LONG_STALL_SECONDS,
     STALL_SECONDS,
@@ -69,7 +69,11 @@ class MemoryBudget:
     """
 
     def __init__(
-        self, limit: int = UNLIMITED_BYTES, clock: Callable[[], float] = monotonic
+        self,
+        limit: int = UNLIMITED_BYTES,
+        clock: Callable[[], float] = monotonic,
+        *,
+        resize_cache: Callable[[int], None] = lambda size: None,
     ) -> None:
         self.limit = limit
         self.requests = 0
@@ -89,14 +93,14 @@ class MemoryBudget:
         self.logged_evictions = 0
         self.clock = clock
         self.cache_limit = limit // 2
-        """Bytes that a cache may borrow now. `resize_cache` is called when this changes."""
-        self.resize_cache: Callable[[int], None] = lambda size: None
+        """Bytes that a cache may borrow now. ``resize_cache`` is called when this changes."""
+        self._resize_cache = resize_cache
         # The last eighth is for the small amounts that are never refused.
         self.soft_limit = limit - limit // 8
-        self.accounts: set[ConnectionMemoryAccount] = set()
-        self.waiting: OrderedDict[ConnectionMemoryAccount, None] = OrderedDict()
+        self.accounts: set[MemoryAccount] = set()
+        self.waiting: OrderedDict[MemoryAccount, None] = OrderedDict()
         self._paused: OrderedDict[Callback, None] = OrderedDict()
-        self._canceled = CanceledRequestMemoryTracker()
+        self._canceled = CanceledRequestMemory()
         self._freed = self._canceled.freed
         self._is_wakeup_scheduled = False
         self._peak_since_wake = 0
@@ -154,14 +158,14 @@ class MemoryBudget:
         self.requests = total
         return True
 
-    def track_canceled_request(self, account: ConnectionMemoryAccount, size: int) -> object:
+    def track_canceled_request(self, account: MemoryAccount, size: int) -> object:
         """Keep counting a request whose client has given up, because it may still be in a queue.
         Return an object to store with the request. The size is subtracted when that is freed."""
         self.requests += size
         account.canceled += size
         return self._canceled.add(partial(self._release_canceled, account, size), self.clock())
 
-    def _release_canceled(self, account: ConnectionMemoryAccount, size: int) -> None:
+    def _release_canceled(self, account: MemoryAccount, size: int) -> None:
         self.requests -= size
         account.canceled -= size
 
@@ -184,7 +188,7 @@ class MemoryBudget:
         cache_limit = 0 if used > self.limit >> 2 else self.limit >> 1
         if cache_limit != self.cache_limit:
             self.cache_limit = cache_limit
-            self.resize_cache(cache_limit)
+            self._resize_cache(cache_limit)
         if used > self.limit:
             self._evict_connections(list(self.accounts), self.soft_limit)
         elif self.waiting or self._paused:
@@ -228,7 +232,7 @@ class MemoryBudget:
                     break
                 evict()
 
-    def _evict_connections(self, accounts: list[ConnectionMemoryAccount], target: int) -> None:
+    def _evict_connections(self, accounts: list[MemoryAccount], target: int) -> None:
         """Close connections until at most ``target`` bytes are in use."""
         for account in self._sort_for_eviction(accounts):
             if self.used <= target:
@@ -236,9 +240,7 @@ class MemoryBudget:
             if account.buffered or account.retained:
                 account.evict()
 
-    def _sort_for_eviction(
-        self, accounts: list[ConnectionMemoryAccount]
-    ) -> list[ConnectionMemoryAccount]:
+    def _sort_for_eviction(self, accounts: list[MemoryAccount]) -> list[MemoryAccount]:
         """Start with the connections that have buffered the most for the longest time. Connections
         of other members come last, unless they use more than a quarter of the budget."""
         now = self.clock()
@@ -246,7 +248,7 @@ class MemoryBudget:
             sum(account.buffered for account in accounts if account.is_peer) <= self.limit // 4
         )
 
-        def eviction_priority(account: ConnectionMemoryAccount) -> tuple[bool, float, int]:
+        def eviction_priority(account: MemoryAccount) -> tuple[bool, float, int]:
             byte_seconds = account.buffered * account.stalled_seconds(now)
             return (
                 not (account.is_peer and protect_peers),
@@ -301,7 +303,7 @@ class MemoryBudget:
             self._schedule_wakeup()  # they might not use the memory
 
 
-class ConnectionMemoryAccount:
+class MemoryAccount:
     """The memory of one connection. ``disconnect`` is called if the budget closes it, and must not
     run any handlers before it returns. ``is_peer`` means that it is on the port for members."""
 

@@ -22,7 +22,7 @@ from kvorum.http2.core.grpc_headers import (
 )
 from kvorum.http2.core.header_validation import make_malformed_headers_error, validate_header_fields
 from kvorum.http2.core.hpack import HeaderField, encode_header_block
-from kvorum.http2.server.grpc_method import ClientVersionCallCounter, GrpcMethod
+from kvorum.http2.server.grpc_method import CallCounter, GrpcMethod
 
 _PSEUDO_HEADERS: Final = frozenset((b":method", b":scheme", b":path", b":authority"))
 # gRPC's own fields, which are not passed to handlers as metadata (as in grpc-go).
@@ -42,7 +42,7 @@ _MAX_TYPICAL_BYTES: Final = 4096
 
 _CLIENT_VERSION_HEADER: Final = b"client-api-version"
 """The field in which etcd's clients send their version."""
-_UNUSED_COUNTER: Final = ClientVersionCallCounter()
+_UNUSED_COUNTER: Final = CallCounter()
 """Used in headers that do not start a call, such as those of non-gRPC HTTP."""
 GRPC_ACCEPT_ENCODING: Final = (b"grpc-accept-encoding", b"gzip")
 _GRPC_CONTENT_TYPE: Final = (b"content-type", b"application/grpc")

@@ -34,9 +34,9 @@ from kvorum.http2.server.http_messages import (
 from kvorum.http2.server.input_scheduler import (
     SMALL_MESSAGE_BYTES,
     UNLIMITED_MESSAGE_BYTES,
-    ConnectionInputScheduler,
+    InputScheduler,
 )
-from kvorum.http2.server.memory_budget import ConnectionMemoryAccount, MemoryBudget
+from kvorum.http2.server.memory_budget import MemoryAccount, MemoryBudget
 from kvorum.http2.server.memory_trimmer import MemoryTrimmer
 from kvorum.http2.server.server_context import SharedServerContext
 from kvorum.net.acceptor_interface import (
@@ -48,7 +48,7 @@ from kvorum.net.disconnect_detection import has_disconnected
 
 _SWEEP_INTERVAL_SECONDS: Final = 1.0  # seconds between checks of all connections' timeouts
 _SLICES_PER_QUEUE: Final = 3
-"""Time per iteration for each of the `ConnectionInputScheduler`'s queues, as a multiple of
+"""Time per iteration for each of the `InputScheduler`'s queues, as a multiple of
 ``Limits.time_slice_seconds``. However many connections wait there, new input is handled soon."""
 _NEW_INPUT_SLICES: Final = 15
 """Time per iteration for connections with new input, as a multiple of
@@ -239,9 +239,7 @@ class ServerSocketProtocol(asyncio.Protocol):
         now = self._time()
         wake = partial(server.mark_for_flush, self)
         self._is_tls = remote.secure
-        account = ConnectionMemoryAccount(
-            server.budget, self._evict_for_memory, is_peer=server.serves_peers
-        )
+        account = MemoryAccount(server.budget, self._evict_for_memory, is_peer=server.serves_peers)
         core: _SansIoConnection
         if initial_data.startswith(PREFACE[:3]):
             context = server.context if remote.secure else server.h2c_context
@@ -495,7 +493,7 @@ class GrpcServer:
         # When the time for new input in this iteration ends (``_NEW_INPUT_SLICES``), or 0 if there
         # was none yet.
         self._new_input_deadline = 0.0
-        self.scheduler = ConnectionInputScheduler(
+        self.scheduler = InputScheduler(
             self.limits.time_slice_seconds * _SLICES_PER_QUEUE, perf_counter
         )
         # Bytes of gRPC messages received and sent by closed connections.

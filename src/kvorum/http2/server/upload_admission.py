@@ -18,7 +18,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Final
 
 if TYPE_CHECKING:
-    from kvorum.http2.server.memory_budget import ConnectionMemoryAccount, MemoryBudget
+    from kvorum.http2.server.memory_budget import MemoryAccount, MemoryBudget
 
 STALL_SECONDS: Final = 3.0
 """How long a client may hold memory without progress while others wait for it."""
@@ -76,7 +76,7 @@ def _noop() -> None:
 class ConnectionUploads:
     """The uploads of one connection."""
 
-    def __init__(self, queue: UploadQueue, account: ConnectionMemoryAccount) -> None:
+    def __init__(self, queue: UploadQueue, account: MemoryAccount) -> None:
         self.queue = queue
         self.account = account
         self.waiting: OrderedDict[Upload, None] = OrderedDict()

@@ -28,7 +28,7 @@ from kvorum.member.backend.errors import (
     ViewClosedError,
 )
 from kvorum.member.backend.external_revision_sort import (
-    ExternalRevisionSorter,
+    RevisionSorter,
     SortedRevisionReader,
 )
 from kvorum.member.backend.read_view import ReadView
@@ -47,11 +47,11 @@ __all__ = [
     "DatabaseLockedError",
     "DatabaseOpenError",
     "DefragError",
-    "ExternalRevisionSorter",
     "IndexFileTransaction",
     "KeyIndexFile",
     "KeyValueColumns",
     "ReadView",
+    "RevisionSorter",
     "SortedRevisionReader",
     "Throttle",
     "ViewClosedError",

@@ -1,7 +1,7 @@
 """The backend: etcd's buckets, with writes collected in memory and committed in the background.
 
 A write can be read immediately, and is on disk after the next commit. A commit is one LMDB
-transaction. It also contains the consistent index, which the `pre_commit` hook adds. After a
+transaction. It also contains the consistent index, which the observer adds. After a
 restart, the member therefore knows exactly which entries of the raft log it must apply again::
 
     in memory   x from entry 7, y from entry 8
@@ -16,14 +16,14 @@ from __future__ import annotations
 import asyncio
 import os
 import time
-from collections.abc import Awaitable, Callable, Coroutine, Iterable, Sequence
+from collections.abc import Callable, Coroutine, Iterable, Sequence
 from contextlib import AbstractAsyncContextManager
 from pathlib import Path
 from typing import Any, Final, TypeVar
 
 import lmdb
 
-from kvorum.common import errors, failpoint
+from kvorum.common import failpoint
 from kvorum.common.fsync import fsync_directory
 from kvorum.common.thread_pool import ThreadPool
 from kvorum.member.backend.committer import CommitBatches, Committer
@@ -44,8 +44,9 @@ from kvorum.member.backend.errors import (
     ViewClosedError,
 )
 from kvorum.member.backend.hash import HASH_IGNORED_KEYS, IgnoredKeys, hash_view
+from kvorum.member.backend.observer import BackendObserver, NullObserver
 from kvorum.member.backend.packed_records import PackedRecords
-from kvorum.member.backend.raw_file_copy import LmdbFileSnapshotReader
+from kvorum.member.backend.raw_file_copy import RawFileCopy
 from kvorum.member.backend.read_view import ReadView
 from kvorum.member.backend.reader import BackendReader
 from kvorum.member.backend.record_compression import compress_record
@@ -70,15 +71,6 @@ READ_THREADS: Final = 4
 """How many hashes, copies and snapshots can run at the same time. Others wait for a thread."""
 
 T = TypeVar("T")
-DurationObserver = Callable[[str, float], None]
-
-
-def _noop(*_: Any) -> None:
-    """Do nothing. This is the default for every hook."""
-
-
-async def _raise_unrepairable(error: CorruptRecordError) -> None:
-    raise errors.CorruptRecord from error
 
 
 class Backend(BackendReader):
@@ -95,21 +87,9 @@ class Backend(BackendReader):
     No commit starts while ``holds_commits`` is set, because the writes in memory are incomplete.
     After clearing it, the owner calls `start_postponed_commit`.
 
-    The owner can set these hooks:
-        pre_commit: called right before a commit takes the pending writes. It can add more.
-        on_commit: called after each commit, when `size` may have changed.
-        on_replace: called by `replace` in the same step in which reads start to see the new
-        content, so that nothing cached from the old content is used with the new.
-        on_fatal: called with an error after which the member must stop: a `CommitError`, after
-        which nothing is committed any more, or a `CorruptIndexFileError`.
-        on_corruption: called with each error that a read is about to raise because of corruption.
-        Any thread may call it.
-        wait_for_repair: waits until corrupt records can be read. Raises errors.CorruptRecord if
-        they cannot be repaired.
-        on_change: called before a row of a bucket other than ``key`` changes, with the bucket, the
-        key, and the new value or None.
-        observe_duration: called with the name of an operation (``commit``, ``defrag``, ``hash``,
-        ``hash_rev``) and its duration in seconds.
+    The file is opened before there is a server, which then sets itself as the ``observer``.
+    ``on_change`` is called before a row of a bucket other than ``key`` changes, with the bucket,
+    the key, and the new value or None.
     """
 
     def __init__(
@@ -126,14 +106,8 @@ class Backend(BackendReader):
 
         `Database` explains ``synced``, and the kinds of DatabaseOpenError that this raises.
         """
-        self.pre_commit: Callable[[], None] = _noop
-        self.on_commit: Callable[[], None] = _noop
-        self.on_replace: Callable[[], None] = _noop
-        self.on_fatal: Callable[[BackendError], None] = _noop
-        self.observe_duration: DurationObserver = _noop
-        self.on_corruption: Callable[[BackendError], None] = _noop
-        self.wait_for_repair: Callable[[CorruptRecordError], Awaitable[None]] = _raise_unrepairable
-        self.on_change: Callable[[str, bytes, bytes | None], None] = _noop
+        self.observer: BackendObserver = NullObserver()
+        self.on_change: Callable[[str, bytes, bytes | None], None] = lambda *_: None
         self.pending_ops = 0
         self.uncommitted_bytes = 0
         self.holds_commits = False
@@ -141,10 +115,9 @@ class Backend(BackendReader):
         self._committing_bytes = 0  # the part of `uncommitted_bytes` that is being written
         self.commit_count = 0
         self.database = _open_database(path, map_size, synced)
-        self.database.on_corruption = self._call_corruption_hook
-        # This must be a lambda because the owner sets `on_fatal` later.
+        self.database.on_corruption = self._report_to_observer
         self.index_file = KeyIndexFile(
-            path.with_name(INDEX_FILE_NAME), loop, lambda error: self.on_fatal(error)
+            path.with_name(INDEX_FILE_NAME), loop, lambda error: self.observer.on_fatal_error(error)
         )
         super().__init__(path, self.database)
         self._committer = Committer(self, loop, interval=batch_interval, limit=batch_limit)
@@ -265,13 +238,13 @@ class Backend(BackendReader):
             except ViewClosedError:
                 continue
             except CorruptRecordError as error:
-                await self.wait_for_repair(error)
+                await self.observer.wait_for_repair(error)
 
     async def run_in_thread(self, func: Callable[[], T], operation: str = "") -> T:
         """Run `func` in one of the `READ_THREADS`, and return its result.
 
-        If `operation` is given, the `observe_duration` hook is called with it and the duration in
-        seconds. Raises BackendError if the backend is closed.
+        If `operation` is given, its duration is reported to the observer.
+        Raises BackendError if the backend is closed.
         """
         assert self._loop is not None, "a backend without a loop has no threads"
         if self._closed:
@@ -279,7 +252,7 @@ class Backend(BackendReader):
         started_at = time.perf_counter()
         result = await self._loop.run_in_executor(self._read_pool, func)
         if operation:
-            self.observe_duration(operation, time.perf_counter() - started_at)
+            self.observer.record_backend_latency(operation, time.perf_counter() - started_at)
         return result
 
     @property
@@ -309,8 +282,8 @@ class Backend(BackendReader):
         """Like `size`, but without the free pages."""
         return self.database.sizes.in_use
 
-    def _call_corruption_hook(self, error: BackendError) -> None:
-        self.on_corruption(error)  # the owner sets this hook later
+    def _report_to_observer(self, error: BackendError) -> None:
+        self.observer.on_corruption(error)
 
     # Committing
 
@@ -347,7 +320,7 @@ class Backend(BackendReader):
         self._committer.commit_now()
 
     def take_pending_writes(self) -> CommitBatches:
-        """Call `pre_commit`, freeze the pending writes, and return them to the committer.
+        """Notify the observer, freeze the pending writes, and return them to the committer.
 
         For failpoints, the committer's thread must wait ``commit_delay`` seconds before it writes
         them.
@@ -355,15 +328,14 @@ class Backend(BackendReader):
         delay = 0.0
         if failpoint.active:
             delay += failpoint.evaluate("commitBeforePreCommitHook").delay
-        # Call the hook before taking the writes, so that the consistent index is part of the same
+        # This comes before taking the writes, so that the consistent index is part of the same
         # transaction.
-        self.pre_commit()
+        self.observer.before_commit()
         if failpoint.active:
             delay += failpoint.evaluate("commitAfterPreCommitHook").delay
             delay += failpoint.evaluate("beforeWritebackBuf").delay
-        assert self.uncommitted_bytes >= 0, (
-            self.uncommitted_bytes
-        )  # else MAX_UNCOMMITTED_BYTES has no effect
+        # Else MAX_UNCOMMITTED_BYTES has no effect.
+        assert self.uncommitted_bytes >= 0, self.uncommitted_bytes
         changed = [buffer for buffer in self._buffers.values() if buffer.overlay]
         batches: CommitBatches = [
             (buffer.bucket, part) for buffer in changed for part in buffer.freeze()
@@ -390,8 +362,8 @@ class Backend(BackendReader):
         if self._defrag is not None:
             self._defrag.add_to_backlog(batches)
         self.commit_count += 1
-        self.observe_duration("commit", seconds)
-        self.on_commit()
+        self.observer.record_backend_latency("commit", seconds)
+        self.observer.after_commit()
 
     def grow_map(self) -> None:
         """Double the size of LMDB's map. Called by the committer.
@@ -404,7 +376,7 @@ class Backend(BackendReader):
 
     # The file itself
 
-    async def open_raw_copy(self) -> LmdbFileSnapshotReader[ReadView]:
+    async def open_raw_copy(self) -> RawFileCopy[ReadView]:
         """Return the database file with everything written so far.
 
         The caller must close it. Raises CommitError if the writes could not be committed, and
@@ -415,7 +387,7 @@ class Backend(BackendReader):
         async with self._file_lock:
             await self._committer.pause()  # the file's newest meta page must match the view
             try:
-                return LmdbFileSnapshotReader(self.path, self.read_view())
+                return RawFileCopy(self.path, self.read_view())
             finally:
                 self._committer.resume()
 
@@ -488,9 +460,9 @@ class Backend(BackendReader):
                 self._defrag = None
                 if not job.installed:
                     job.discard_copy()
-            self.observe_duration("defrag", time.perf_counter() - started_at)
+            self.observer.record_backend_latency("defrag", time.perf_counter() - started_at)
             # The size of the file has changed.
-            self.on_commit()
+            self.observer.after_commit()
 
     async def _build_defrag_copy(self, job: DefragJob) -> None:
         """Create the copy, then write the commits made in the meantime to it, until few are
@@ -523,11 +495,12 @@ class Backend(BackendReader):
                 self._switch_database(job.copy)
             self._committer.resume()
 
-    async def replace(self, path: Path) -> None:
+    async def replace(self, path: Path, on_replaced: Callable[[], None] | None) -> None:
         """Replace this database with the one at `path`, which `write_database` has created.
 
         This discards the content of the current database, whether committed or not. The caller must
-        not have any writes in progress.
+        not have any writes in progress. ``on_replaced`` is called in the same step in which reads
+        start to see the new content, so that nothing cached from the old one is used with it.
 
         Raises:
             DatabaseOpenError: the database at `path` cannot be opened. Nothing has changed.
@@ -535,9 +508,9 @@ class Backend(BackendReader):
             start may find either database.
             CommitError: an earlier commit failed.
         """
-        await self.run_shielded(self._replace(path))
+        await self.run_shielded(self._replace(path, on_replaced))
 
-    async def _replace(self, path: Path) -> None:
+    async def _replace(self, path: Path, on_replaced: Callable[[], None] | None) -> None:
         # Prevent the index from being built from the old content while it is replaced.
         async with self._file_lock, self.index_file.lock:
             await self._committer.pause()
@@ -557,18 +530,19 @@ class Backend(BackendReader):
                     buffer.packed.clear()
                 self.pending_ops = self.uncommitted_bytes = 0
                 self._switch_database(replacement)
-                # This must happen before the hook, which reads everything again and opens the index
-                # that came with the new database.
+                # This must happen before `on_replaced`, which reads everything again and opens the
+                # index that came with the new database.
                 self.index_file.install_received_file()
-                self.on_replace()
+                if on_replaced is not None:
+                    on_replaced()
             finally:
                 self._committer.resume()
-            self.on_commit()
+            self.observer.after_commit()
 
     def _switch_database(self, database: Database) -> None:
         """Switch to another database, whose file has already been renamed to `path`."""
         database.path = self.path
-        database.on_corruption = self._call_corruption_hook
+        database.on_corruption = self._report_to_observer
         self.end_read()
         # The new database may have different records for the same revisions.
         self.record_cache.clear()

@@ -66,14 +66,12 @@ class Committer:
         self._interval = interval
         self._worker = None if loop is None else DiskThread("kvorum-commit", loop)
         self._timer: asyncio.TimerHandle | None = None
-        self._scheduled = (
-            False  # `_on_commit_soon` will be called in the next iteration of the event loop
-        )
+        # `_on_commit_soon` will be called in the next iteration of the event loop.
+        self._scheduled = False
         self._committing = False  # a commit is running: `_batches` are being written
         self._paused = False  # between `pause` and `resume`, when no commit can start
-        self._commit_requested = (
-            False  # a commit was requested while none could start, so it comes next
-        )
+        # A commit was requested while none could start, so it comes next.
+        self._commit_requested = False
         self._idle: asyncio.Future[None] | None = None  # `pause` waits for the running commit
         self._batches: CommitBatches = []
         self._started_at = 0.0
@@ -278,7 +276,7 @@ class Committer:
         self._next_waiters = []
         self._wake_waiters(error)
         # Uncommitted writes can still be read, but will never be on disk.
-        self._backend.on_fatal(error)
+        self._backend.observer.on_fatal_error(error)
 
     def _wake_waiters(self, error: CommitError | None) -> None:
         """Wake all callers that waited for the last commit, with an error if it failed."""
@@ -300,9 +298,8 @@ class Committer:
         if worker is not None:
             worker.close()
             worker.deliver_results()  # of the commit that was running
-        while (
-            self._committing
-        ):  # if the map was full, retry here, because there is no worker any more
+        # If the map was full, retry here, because there is no worker any more.
+        while self._committing:
             self._on_write_done(self._try_write())
 
 

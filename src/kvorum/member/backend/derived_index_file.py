@@ -39,7 +39,7 @@ from kvorum.member.backend.errors import (
     ViewClosedError,
 )
 from kvorum.member.backend.hash import iter_throttled
-from kvorum.member.backend.raw_file_copy import LmdbFileSnapshotReader, read_lmdb_file_size
+from kvorum.member.backend.raw_file_copy import RawFileCopy, read_lmdb_file_size
 
 MAP_BYTES: Final = 1 << 40
 """The size of the memory map in bytes. It is so large that it never has to grow while there are
@@ -370,7 +370,7 @@ def split_into_chunks(items: Iterator[T], size: int) -> Iterator[list[T]]:
 
 
 class PinnedReadTransaction:
-    """Preserves the current content of the file, for `LmdbFileSnapshotReader`."""
+    """Preserves the current content of the file, for `RawFileCopy`."""
 
     def __init__(self, env: lmdb.Environment) -> None:
         self._txn = env.begin()
@@ -540,7 +540,7 @@ class KeyIndexFile:
         if self.path.stat().st_size < size:
             os.truncate(self.path, size)
 
-    async def open_raw_copy(self) -> LmdbFileSnapshotReader[PinnedReadTransaction] | None:
+    async def open_raw_copy(self) -> RawFileCopy[PinnedReadTransaction] | None:
         """Return the current file, to send it to another member, or None if there is none.
 
         The caller must close it. Raises BackendError.
@@ -550,7 +550,7 @@ class KeyIndexFile:
             if env is None:
                 return None
             return await self.run_in_thread(
-                lambda: LmdbFileSnapshotReader(self.path, PinnedReadTransaction(env))
+                lambda: RawFileCopy(self.path, PinnedReadTransaction(env))
             )
 
     def install_received_file(self) -> bool:

@@ -30,7 +30,7 @@ _CHUNK_REVISIONS: Final = 1000
 """How many revisions are merged between two pauses."""
 
 
-class ExternalRevisionSorter:
+class RevisionSorter:
     """A sorted collection of revisions. Add all revisions, then call `sort` once.
 
     After that, any number of readers can go through them, but only one at a time. If a file is
@@ -94,7 +94,7 @@ class ExternalRevisionSorter:
 class SortedRevisionReader:
     """Reads sorted revisions once, from start to end."""
 
-    def __init__(self, revs: ExternalRevisionSorter) -> None:
+    def __init__(self, revs: RevisionSorter) -> None:
         self._revs = revs
         self._offset = 0
         self._buffer: list[RevKey] = []

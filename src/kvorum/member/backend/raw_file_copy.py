@@ -56,7 +56,7 @@ class ReadTransaction(Protocol):
 ViewT = TypeVar("ViewT", bound=ReadTransaction)
 
 
-class LmdbFileSnapshotReader(Generic[ViewT]):
+class RawFileCopy(Generic[ViewT]):
     """An LMDB file as seen by a view. ``size`` is in bytes.
 
     The copy owns the view, and closes it if the copy cannot be created. Only one thread can read

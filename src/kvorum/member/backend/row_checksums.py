@@ -31,9 +31,8 @@ def append_checksums(rows: Mapping[bytes, bytes]) -> Iterator[KeyValuePair]:
     # Every write passes through here, so each step is a loop in C.
     data = rows.values()
     checksums = map(_pack_checksum, map(extend, map(value, rows), data))
-    stored: Any = zip(
-        rows, map(add, data, checksums), strict=True
-    )  # mypyc would unpack a typed one
+    # Mypyc would unpack a typed one.
+    stored: Any = zip(rows, map(add, data, checksums), strict=True)
     return stored  # type: ignore[no-any-return]
 
 

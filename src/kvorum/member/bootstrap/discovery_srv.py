@@ -60,9 +60,8 @@ class _SrvMemberCollector:
         self._config = config
         self._resolver = resolver
         self._name_counter = itertools.count()
-        self._local_urls: dict[
-            tuple[str, int], URL
-        ] = {}  # this member's peer URLs, by address and port
+        # This member's peer URLs, by address and port.
+        self._local_urls: dict[tuple[str, int], URL] = {}
 
     async def query_service(self, scheme: str, service: str) -> str:
         """Add the members that an SRV service lists, with the scheme of their URLs. Return an empty

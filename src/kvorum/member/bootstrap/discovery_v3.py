@@ -14,6 +14,7 @@ from dataclasses import dataclass
 from typing import Final, TypeVar
 
 from kvorum.client.errors import Error
+from kvorum.common.backoff import Backoff
 from kvorum.common.errors import AuthFailed
 from kvorum.common.key_ranges import get_prefix_range_end
 from kvorum.common.log import get_logger
@@ -28,34 +29,22 @@ from kvorum.member.bootstrap.discovery_registry import (
 )
 from kvorum.member.server.errors import DiscoveryError
 
-MAX_BACKOFF_EXPONENT: Final = 8
-"""The maximum delay between attempts is two to this power, in seconds."""
+MIN_BACKOFF_SECONDS: Final = 2.0
+MAX_BACKOFF_SECONDS: Final = 256.0
 
-BackoffFunction = Callable[[int], float]
 T = TypeVar("T")
 
 lg = get_logger()
 
 
-def exponential_backoff(attempt: int) -> float:
-    """Return the seconds to wait after ``attempt`` consecutive failures: 2, 4, 8 and so on, up to
-    256."""
-    return float(1 << min(attempt, MAX_BACKOFF_EXPONENT))
-
-
 async def register_and_wait_for_peers(
-    config: ServerConfig,
-    member: MemberID,
-    registration: str,
-    *,
-    backoff: BackoffFunction = exponential_backoff,
+    config: ServerConfig, member: MemberID, registration: str
 ) -> str:
     """Register this member as ``registration``, in the format ``name=url``. Return the
     registrations of all members, separated by commas.
 
     Wait without a time limit until all members have registered. If the service does not respond,
-    retry after a delay. ``backoff`` returns its length in seconds for a number of consecutive
-    failures.
+    retry after a growing delay.
 
     Raises:
         DiscoveryError: the service refuses the request or does not know the token, or the cluster
@@ -66,9 +55,9 @@ async def register_and_wait_for_peers(
     except DiscoveryConfigError as error:
         raise DiscoveryError(str(error)) from None
     try:
-        initial_cluster = await _DiscoverySession(
-            client, config, member, backoff
-        ).register_and_wait(registration)
+        initial_cluster = await _DiscoverySession(client, config, member).register_and_wait(
+            registration
+        )
     except (DiscoveryRegistryError, Error) as error:
         # The token and the endpoints in the log line show the operator which service was used.
         lg.error("discovery failed to join cluster", **_discovery_log_fields(config), error=error)
@@ -97,11 +86,10 @@ class _DiscoverySession:
     client: DiscoveryClient
     config: ServerConfig
     member: MemberID
-    backoff: BackoffFunction
 
     def __post_init__(self) -> None:
         self._registry = DiscoveredMemberList(self.config.discovery_token)
-        self._failures = 0
+        self._backoff = Backoff(MIN_BACKOFF_SECONDS, MAX_BACKOFF_SECONDS)
 
     async def register_and_wait(self, registration: str) -> str:
         """Return the registrations of all members. Raises DiscoveryRegistryError."""
@@ -191,14 +179,13 @@ class _DiscoverySession:
                     raise  # retrying does not help with a wrong password
                 await self._back_off(step, error)
             else:
-                self._failures = 0
+                self._backoff.reset()
                 return result
 
     async def _back_off(self, step: str, error: Exception) -> None:
-        self._failures += 1
         # Wait longer after each failure, because a whole cluster may be waiting for the same
         # service.
-        delay = self.backoff(self._failures)
+        delay = self._backoff.next_delay()
         lg.warn(
             "retry connecting to discovery service", reason=step, backoff=delay, error=str(error)
         )

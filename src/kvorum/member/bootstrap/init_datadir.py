@@ -26,7 +26,9 @@ from kvorum.member.server.bootstrap_result import (
     open_backend,
 )
 from kvorum.member.server.repair.datadir_manifest import DataDirManifest
-from kvorum.member.server.repair.force_new_cluster_guard import record_force_new_cluster_flag
+from kvorum.member.server.repair.startup.force_new_cluster_guard import (
+    record_force_new_cluster_flag,
+)
 from kvorum.member.snap.snapshotter import SnapshotFiles
 from kvorum.member.wal.log import WAL
 from kvorum.pb import etcdserverpb as pb

@@ -50,15 +50,15 @@ from kvorum.member.server.repair.cluster_lineage import (
     check_origin_matches_log,
 )
 from kvorum.member.server.repair.datadir_manifest import DataDirManifest
-from kvorum.member.server.repair.force_new_cluster_guard import (
-    record_force_new_cluster_flag,
-    should_force_new_cluster,
-)
 from kvorum.member.server.repair.health import DataHealth, HealthEvent
-from kvorum.member.server.repair.startup_check import (
+from kvorum.member.server.repair.startup.file_checks import (
     check_member_identity,
     has_content,
     wrap_corruption_errors,
+)
+from kvorum.member.server.repair.startup.force_new_cluster_guard import (
+    record_force_new_cluster_flag,
+    should_force_new_cluster,
 )
 from kvorum.member.server.snapshots.bolt_import import (
     BOLT_FILE_NAME,
@@ -239,7 +239,7 @@ async def _finish_snapshot_install(files: _OpenedStorageFiles) -> bool:
                 lambda: check_file_integrity(path, check_records=True)
             )
         usable = await files.backend.run_in_thread(lambda: convert_if_bolt(path, converted))
-        await files.backend.replace(usable)
+        await files.backend.replace(usable, on_replaced=None)  # nothing is cached yet
     except (CorruptDatabaseError, BadDataDirectoryError) as error:
         raise UnusableDatabaseError(
             f"the database {path} from the leader is damaged: {error}"

@@ -28,14 +28,14 @@ from kvorum.member.server.errors import (
     LogLossError,
 )
 from kvorum.member.server.repair.datadir_manifest import DataDirManifest, ManifestData
-from kvorum.member.server.repair.force_new_cluster_guard import (
-    should_force_new_cluster,
-    warn_if_force_flag_ignored,
-)
 from kvorum.member.server.repair.health import DataHealth, HealthState
-from kvorum.member.server.repair.startup_check import (
+from kvorum.member.server.repair.startup.file_checks import (
     check_no_files_were_moved,
     find_directory_manager,
+)
+from kvorum.member.server.repair.startup.force_new_cluster_guard import (
+    should_force_new_cluster,
+    warn_if_force_flag_ignored,
 )
 from kvorum.member.server.snapshots.bolt_import import BOLT_FILE_NAME
 from kvorum.member.wal.segment_names import wal_exists

@@ -414,9 +414,8 @@ class Lessor:
                 break
             lease = self._leases[id]
             remaining = math.ceil(lease.expiry - now)
-            if (
-                remaining >= lease.ttl
-            ):  # just renewed, so no checkpoint is needed for another interval
+            # Just renewed, so no checkpoint is needed for another interval.
+            if remaining >= lease.ttl:
                 self._schedule_checkpoint(lease, now)
             elif remaining > 0:
                 lease.has_pending_checkpoint = True

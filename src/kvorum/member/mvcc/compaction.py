@@ -28,7 +28,7 @@ from kvorum.common import errors, failpoint
 from kvorum.member.backend import (
     Bucket,
     CorruptRecordError,
-    ExternalRevisionSorter,
+    RevisionSorter,
     SortedRevisionReader,
     ViewClosedError,
 )
@@ -78,7 +78,7 @@ class Compaction:
         self._should_save_hash = save_hash
         # Only current reads matter, because later ones cannot see what is being compacted.
         self._earlier_reads = frozenset(store.active_reads)
-        self._superseded: ExternalRevisionSorter | None = None
+        self._superseded: RevisionSorter | None = None
         """The revisions to delete from the backend, once they have been found."""
         self._remaining: SortedRevisionReader | None = None
         """The revisions that have not been deleted yet."""
@@ -104,7 +104,7 @@ class Compaction:
                     await self._store.index_manager.find_superseded(self.rev, self.rev)
                 )
 
-    def set_superseded(self, superseded: ExternalRevisionSorter) -> None:
+    def set_superseded(self, superseded: RevisionSorter) -> None:
         """Set the revisions to delete."""
         self._superseded, self._remaining = superseded, SortedRevisionReader(superseded)
 

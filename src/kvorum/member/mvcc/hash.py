@@ -23,7 +23,7 @@ import google_crc32c
 from kvorum.common.types import KeyValuePair
 from kvorum.member.backend import (
     Bucket,
-    ExternalRevisionSorter,
+    RevisionSorter,
     SortedRevisionReader,
 )
 from kvorum.member.backend.hash import HASH_CHUNK_PAIRS, extend_crc, iter_throttled
@@ -53,7 +53,7 @@ class HashRevisionScope(NamedTuple):
 
     rev: int
     compact_rev: int
-    superseded: ExternalRevisionSorter | None = None
+    superseded: RevisionSorter | None = None
 
 
 ChunkThrottle = Callable[[Iterable[list[KeyValuePair]]], Iterable[list[KeyValuePair]]]

@@ -6,7 +6,7 @@ from __future__ import annotations
 from typing import Final
 
 from kvorum.common.types import RevKey
-from kvorum.member.backend import Bucket, ExternalRevisionSorter
+from kvorum.member.backend import Bucket, RevisionSorter
 from kvorum.member.backend.read_view import DatabaseView
 from kvorum.member.mvcc.hash import HashRevisionScope, KeyValueHash, hash_records
 from kvorum.member.mvcc.kv_codec import decode_key
@@ -50,14 +50,14 @@ def hash_at_revision(view: DatabaseView, rev: int, compact_rev: int) -> KeyValue
 
 def _find_superseded_revisions(
     view: DatabaseView, rev: int, compact_rev: int
-) -> ExternalRevisionSorter | None:
+) -> RevisionSorter | None:
     """Return the revisions up to ``compact_rev`` that a compaction at ``rev`` would delete.
 
     These are all revisions except the latest one of each key that exists. Returns None if there are
     no keys at ``rev``.
     """
     latest_by_key: dict[bytes, bytes] = {}
-    superseded = ExternalRevisionSorter()
+    superseded = RevisionSorter()
     compact_bound = rev_lower_bound(compact_rev + 1)
     for chunk in view.chunks(Bucket.KEY, RECORDS_PER_CHUNK, b"", rev_lower_bound(rev + 1)):
         batch: list[RevKey] = []

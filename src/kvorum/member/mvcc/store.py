@@ -22,7 +22,7 @@ from kvorum.member.backend import (
     Backend,
     Bucket,
     CorruptRecordError,
-    ExternalRevisionSorter,
+    RevisionSorter,
     ViewClosedError,
 )
 from kvorum.member.mvcc.compaction import Compaction
@@ -216,7 +216,7 @@ class Store(StoreReader):
             except ViewClosedError:
                 continue  # the file had to grow; its size doubles each time, so this ends
             except CorruptRecordError as error:
-                await self.backend.wait_for_repair(error)
+                await self.backend.observer.wait_for_repair(error)
 
     async def _hash_kv(self, rev: int) -> tuple[KeyValueHash, Revision]:
         # As in etcd, a saved hash is returned even if its revision has since been compacted.
@@ -242,9 +242,7 @@ class Store(StoreReader):
             compute_hash = partial(hash_records, view, spec)
             return await self.backend.run_in_thread(compute_hash, "hash_rev"), current
 
-    async def _find_superseded(
-        self, hash_rev: int, compact_rev: int
-    ) -> ExternalRevisionSorter | None:
+    async def _find_superseded(self, hash_rev: int, compact_rev: int) -> RevisionSorter | None:
         """Return the revisions up to `compact_rev` that do not count for a hash at `hash_rev`.
 
         These are the revisions that a compaction at `hash_rev` would delete. But if it would not

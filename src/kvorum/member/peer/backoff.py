@@ -6,6 +6,8 @@ import asyncio
 from contextlib import suppress
 from typing import Final
 
+from kvorum.common.backoff import Backoff
+
 MAX_BACKOFF_FACTOR: Final = 10.0
 """Maximum delay between two attempts, as a multiple of the initial delay. A peer may stay
 unreachable forever, and each attempt can cost a handshake."""
@@ -22,7 +24,7 @@ class ReconnectBackoff:
 
     def __init__(self, loop: asyncio.AbstractEventLoop, min_delay: float) -> None:
         self._loop = loop
-        self._min_delay = min_delay
+        self._backoff = Backoff(min_delay, MAX_BACKOFF_FACTOR * min_delay)
         self._delay = 0.0
         self._last_attempt_at = 0.0
         self._next_attempt_at = 0.0
@@ -52,14 +54,13 @@ class ReconnectBackoff:
 
     def record_failure(self, *, is_listening: bool = False) -> None:
         self.is_listening = is_listening
-        self._delay = min(
-            max(2 * self._delay, self._min_delay), MAX_BACKOFF_FACTOR * self._min_delay
-        )
+        self._delay = self._backoff.next_delay()
         # Measured from the start of the last attempt, because it may have taken a long time to
         # fail.
         self._next_attempt_at = self._last_attempt_at + self._delay
 
     def reset(self) -> None:
         """Call this when the peer has responded, or has connected to this member."""
+        self._backoff.reset()
         self._delay = self._next_attempt_at = 0.0
         self._peer_responded.set()

@@ -69,7 +69,7 @@ class ReverseDialer(Dialer):
                 waiter.result()[1].abort()  # the connection arrived just as the caller gave up
             raise
         protocol = protocol_factory()
-        _ReverseDialSocketTransport(source, writer, protocol)
+        _SocketTransport(source, writer, protocol)
         return protocol
 
     @property
@@ -116,7 +116,7 @@ class DialDirectionSelector:
         self._direct_failed = False
 
 
-class _ReverseDialSocketTransport(asyncio.Transport):
+class _SocketTransport(asyncio.Transport):
     """The transport of a connection that this member's own server has accepted, for use by a client
     protocol. It supports only the methods that `HttpConnection` uses."""
 
@@ -212,7 +212,7 @@ class ReverseDialResponder:
         request = encode_request_headers(
             "GET", url, f"{REVERSE_PATH}{ctx.local_id_hex}", headers.items(), 0
         )
-        upgrade = _ReverseDialUpgradeHandshake(ctx, request)
+        upgrade = _UpgradeHandshake(ctx, request)
         try:
             async with asyncio.timeout(ctx.timing.dial):
                 await ctx.http.dialer.connect(url, lambda: upgrade)
@@ -232,7 +232,7 @@ class ReverseDialResponder:
             )
 
 
-class _ReverseDialUpgradeHandshake(asyncio.Protocol):
+class _UpgradeHandshake(asyncio.Protocol):
     """Requests the upgrade. Once the peer has accepted it, this member's server takes over the
     connection, and ``upgraded`` is done."""
 

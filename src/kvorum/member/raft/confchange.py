@@ -49,7 +49,7 @@ def enter_joint(
 
     For example, replacing voter 3 with 4 turns ``(1 2 3)`` into ``(1 2 4)&&(1 2 3)``.
     """
-    builder = _MembershipConfigBuilder(tracker, last_index)
+    builder = _ConfigBuilder(tracker, last_index)
     if builder.outgoing:
         raise ConfChangeError("config is already joint")
     if not builder.voters:
@@ -64,9 +64,8 @@ def enter_joint(
 def leave_joint(tracker: ProgressTracker) -> ChangedConfig:
     """Let the incoming voters decide alone, and turn the members of ``learners_next`` into
     learners."""
-    builder = _MembershipConfigBuilder(
-        tracker, NO_INDEX
-    )  # no member is added, so the last index is not needed
+    # No member is added, so the last index is not needed.
+    builder = _ConfigBuilder(tracker, NO_INDEX)
     if not builder.outgoing:
         raise ConfChangeError("can't leave a non-joint config")
     for member in builder.learners_next:
@@ -86,7 +85,7 @@ def apply_simple_change(
 ) -> ChangedConfig:
     """Apply ``changes`` without a joint configuration: at most one voter, and any number of
     learners."""
-    builder = _MembershipConfigBuilder(tracker, last_index)
+    builder = _ConfigBuilder(tracker, last_index)
     if builder.outgoing:
         raise ConfChangeError("can't apply simple config change in joint config")
     builder.apply_changes(changes)
@@ -132,7 +131,7 @@ def _build_single_changes(
     return [ConfChangeSingle(type, member) for member in members]
 
 
-class _MembershipConfigBuilder:
+class _ConfigBuilder:
     """A configuration that is being changed, with copies of everything that the change can
     modify."""
 

@@ -1,11 +1,12 @@
 """One member of a cluster: it accepts requests, replicates them through Raft, and applies them.
 
 The packages, in reading order: `consensus` turns a request into a log entry and gets it committed,
-and `disk` writes the log. `apply` applies committed entries, and `kv` implements the requests on
-keys. `authn` identifies the user who makes a request. `maintenance` contains periodic tasks,
-`observability` has metrics and slow request logging, and `snapshots` transfers whole databases
-between members. `member.bootstrap` opens or creates a data directory, and `cluster` handles all
-requests between members other than Raft's messages.
+and `disk` writes the log. `apply` applies committed entries, `kv` implements the requests on keys,
+and `responses` replies. `authn` identifies the user who makes a request. `maintenance` contains
+periodic tasks, `observability` has metrics and slow request logging, and `snapshots` transfers
+whole databases between members. `leadership` tracks the leader, `versions` the cluster version, and
+`cluster` handles all requests between members other than Raft's messages. `repair` finds and
+repairs damage.
 
 `server` starts and stops a member. `wiring` creates its components (listed in `components`), and
 `event_dispatcher` passes events between them.

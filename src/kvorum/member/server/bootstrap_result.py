@@ -24,7 +24,7 @@ from kvorum.member.raft.types import NO_INDEX, NO_TERM
 from kvorum.member.server.errors import BadDataDirectoryError, LogLossError, UnusableDatabaseError
 from kvorum.member.server.repair.datadir_manifest import DataDirManifest
 from kvorum.member.server.repair.health import DataHealth
-from kvorum.member.server.repair.startup_check import (
+from kvorum.member.server.repair.startup.file_checks import (
     check_database_files,
     remove_unclean_shutdown_marker,
 )

@@ -18,41 +18,46 @@ from kvorum.member.server.authn.admin_user import AdminUser
 from kvorum.member.server.authn.authenticator import Authenticator
 from kvorum.member.server.authn.login_handler import LoginHandler
 from kvorum.member.server.authn.token_provider import ReloadingTokenProvider
-from kvorum.member.server.cluster.coordinator import ClusterComponentCoordinator
-from kvorum.member.server.cluster.late_heartbeats import LateHeartbeatDetector
-from kvorum.member.server.cluster.peer_exit_reports import PeerExitReportStore
-from kvorum.member.server.cluster.timeout_cause import ProposalTimeoutClassifier
-from kvorum.member.server.cluster.transport_callbacks import ServerTransportCallbacks
+from kvorum.member.server.cluster.lease_forward import LeaseForwarder
+from kvorum.member.server.cluster.membership_changes import MembershipManager
+from kvorum.member.server.cluster.peer_exit_reports import ExitReportStore
+from kvorum.member.server.cluster.transport_callbacks import TransportCallbacks
 from kvorum.member.server.cluster.transport_peers import TransportPeerUpdater
 from kvorum.member.server.consensus.linearizable_reads import LinearizableReadQueue
 from kvorum.member.server.consensus.proposer import Caller, Proposer
 from kvorum.member.server.consensus.raftnode import RaftNode
 from kvorum.member.server.disk.wal_writer import WALWriter
-from kvorum.member.server.kv.chunked_reads import ChunkedReadScheduler
 from kvorum.member.server.kv.permissions import PermissionChecker
 from kvorum.member.server.kv.quota import BackendQuota
 from kvorum.member.server.kv.response_header import ResponseHeaderEncoder
-from kvorum.member.server.maintenance.attribute_publisher import MemberAttributePublisher
-from kvorum.member.server.maintenance.cluster_settings import ClusterSettingsFollower
+from kvorum.member.server.leadership.late_heartbeats import LateHeartbeatDetector
+from kvorum.member.server.leadership.timeout_cause import TimeoutClassifier
+from kvorum.member.server.leadership.tracker import LeaderTracker
+from kvorum.member.server.leadership.transfer import LeaderTransfer
+from kvorum.member.server.maintenance.attribute_publisher import AttributePublisher
+from kvorum.member.server.maintenance.cluster_settings import SettingsSubscriber
 from kvorum.member.server.maintenance.compaction import CompactionRunner
-from kvorum.member.server.maintenance.index_flush import KeyIndexFlushScheduler
+from kvorum.member.server.maintenance.index_flush import IndexFlusher
 from kvorum.member.server.maintenance.lease_expiry import ExpiredLeaseRevoker
 from kvorum.member.server.maintenance.nospace_alarm import NoSpaceAlarm
 from kvorum.member.server.observability.apply_metrics import ApplyMetricsRecorder
 from kvorum.member.server.observability.slow_requests import SlowRequestLogger
 from kvorum.member.server.observability.slow_steps import SlowStepTracker
 from kvorum.member.server.observability.watch_latency import InstrumentedWatchHub
-from kvorum.member.server.repair.cluster_lineage import ClusterLineageTracker
+from kvorum.member.server.repair.cluster_lineage import LineageTracker
+from kvorum.member.server.repair.compare.digest import TableDigest
 from kvorum.member.server.repair.log_loss import AckTracker
-from kvorum.member.server.repair.metadata_bucket_digest import BackendTableDigestTracker
 from kvorum.member.server.repair.record_repair import RecordRepairer
 from kvorum.member.server.repair.service import RepairService
+from kvorum.member.server.responses.chunked_reads import ChunkedReadScheduler
+from kvorum.member.server.responses.latency_metrics import ReadLatencyRecorder, WriteLatencyRecorder
 from kvorum.member.server.snapshots.install import SnapshotInstaller
-from kvorum.member.server.snapshots.sender import OutgoingSnapshotSource
-from kvorum.member.server.snapshots.snapshotter import RaftSnapshotter
+from kvorum.member.server.snapshots.sender import SnapshotSource
+from kvorum.member.server.snapshots.snapshotter import Snapshotter
+from kvorum.member.server.versions.manager import VersionManager
 
 
-class ReplicatedStateComponents(NamedTuple):
+class StateComponents(NamedTuple):
     """The replicated state, which committed entries change, and the components that present it to
     clients: response headers, watches, and chunked reads."""
 
@@ -70,7 +75,7 @@ class ReplicatedStateComponents(NamedTuple):
     hub: WatchHub
     chunked_reads: ChunkedReadScheduler
     record_repairer: RecordRepairer
-    digest: BackendTableDigestTracker
+    digest: TableDigest
 
     def reply(self, caller: Caller, response: Message | bytes) -> None:
         """Reply to a caller, with the current revision in the response header."""
@@ -87,20 +92,21 @@ class ConsensusComponents(NamedTuple):
     applier: Applier
     raft: RaftNode
     acks: AckTracker
-    lineage: ClusterLineageTracker
+    lineage: LineageTracker
+    write_latency: WriteLatencyRecorder
+    read_latency: ReadLatencyRecorder
 
 
 class PeerComponents(NamedTuple):
-    """The components that exchange Raft messages and snapshots with other members.
-    `ClusterComponentCoordinator` handles all other requests between members."""
+    """The components that exchange Raft messages and snapshots with other members."""
 
     list: TransportPeerUpdater
     heartbeats: LateHeartbeatDetector
-    timeout_classifier: ProposalTimeoutClassifier
-    snapshot_source: OutgoingSnapshotSource
+    timeout_classifier: TimeoutClassifier
+    snapshot_source: SnapshotSource
     installer: SnapshotInstaller
-    host: ServerTransportCallbacks
-    exit_reports: PeerExitReportStore
+    host: TransportCallbacks
+    exit_reports: ExitReportStore
 
 
 class MaintenanceComponents(NamedTuple):
@@ -112,11 +118,11 @@ class MaintenanceComponents(NamedTuple):
     slow_steps: SlowStepTracker
     no_space: NoSpaceAlarm
     compactions: CompactionRunner
-    index_flush: KeyIndexFlushScheduler
+    index_flush: IndexFlusher
     lease_expiry: ExpiredLeaseRevoker
-    snapshots: RaftSnapshotter
-    publisher: MemberAttributePublisher
-    settings: ClusterSettingsFollower
+    snapshots: Snapshotter
+    publisher: AttributePublisher
+    settings: SettingsSubscriber
 
 
 class AuthComponents(NamedTuple):
@@ -127,12 +133,16 @@ class AuthComponents(NamedTuple):
 
 
 class ServerComponents(NamedTuple):
-    """All groups of components, in the order in which they are created."""
+    """All components, in the order in which they are created."""
 
-    state: ReplicatedStateComponents
+    state: StateComponents
     consensus: ConsensusComponents
     peers: PeerComponents
+    leadership: LeaderTracker
+    leader_transfer: LeaderTransfer
     maintenance: MaintenanceComponents
-    coordinator: ClusterComponentCoordinator
+    members: MembershipManager
+    leases: LeaseForwarder
+    versions: VersionManager
     authn: AuthComponents
     repair: RepairService

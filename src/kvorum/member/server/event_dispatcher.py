@@ -1,24 +1,24 @@
 """Dispatches events from one server component to the others.
 
-Components do not reference each other. They report events to `ServerEventDispatcher`, and this
+Components do not reference each other. They report events to `EventDispatcher`, and this
 module alone decides which components are notified of a new leader, a backend commit, a database
 received from the leader, or a failure. Applied entries are different: they have subscribers
-(`AppliedBatchFeed`).
+(`AppliedFeed`).
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from kvorum.common import errors
 from kvorum.common.errors import ErrorReporter
 from kvorum.common.log import get_logger
 from kvorum.common.metrics.definitions import DiskMetrics
 from kvorum.common.types import Index, MemberID, Term
-from kvorum.member.backend import CorruptRecordError
+from kvorum.member.backend import BackendError, CorruptRecordError
 from kvorum.member.mvcc.index.file_manager import MAX_UNFLUSHED_CHANGES
 from kvorum.member.raft.types import NONE, ConfState, Message, Snapshot
 from kvorum.member.server.apply.confchange import sync_learners_with_raft
@@ -28,13 +28,18 @@ from kvorum.member.server.apply.meta_bucket import (
     write_consistent_index,
 )
 from kvorum.member.server.components import ServerComponents
-from kvorum.member.server.consensus.applied_feed import AppliedBatch, AppliedBatchFeed
+from kvorum.member.server.consensus.applied_feed import AppliedBatch, AppliedFeed
 from kvorum.member.server.errors import BadDataDirectoryError, MemberRemovedError
+from kvorum.member.server.observability.slow_requests import SlowRequest
 from kvorum.member.server.observability.slow_steps import MIN_STEP_SECONDS
 from kvorum.member.server.repair.health import DataHealth, HealthEvent
+from kvorum.member.server.sidecar.supervisor import SidecarSupervisor
 from kvorum.member.server.snapshots.snapshotter import MEMORY_SNAPSHOT_COUNT
 from kvorum.member.server.task_manager import TaskManager
 from kvorum.member.wal.log import WriteSyncDurations
+
+if TYPE_CHECKING:
+    from kvorum.member.server.autopilot.agent import AutopilotAgent
 
 MAX_UNCOMMITTED_BYTES: Final = 32 << 20
 """Bytes that the backend may hold only in memory because its disk is slower than the log's. Above
@@ -49,15 +54,14 @@ lg = get_logger(__name__)
 
 
 @dataclass(eq=False, repr=False)
-class ServerEventDispatcher:
+class EventDispatcher:
     """Receives events from all components, and decides how to react to each.
 
     It is created first, because the components use its methods as callbacks. No event may be
     reported until `attach_components` has been called.
 
-    The functions in ``leader_listeners`` are called when the leader changes or is lost. Those in
-    ``sync_listeners`` are called with the duration of each WAL sync, in seconds. Those in
-    ``repair_listeners`` are called like `on_record_repaired`.
+    This is the `RaftObserver` and the `BackendObserver`. The API, which the server does not know,
+    can add functions to ``leader_listeners``. They are called when the leader changes or is lost.
     """
 
     tasks: TaskManager
@@ -72,25 +76,32 @@ class ServerEventDispatcher:
     """Called with non-fatal errors."""
 
     def __post_init__(self) -> None:
-        self.feed = AppliedBatchFeed(self.report_error)
+        self.feed = AppliedFeed(self.report_error)
         self.leader_listeners: list[Callable[[], None]] = []
-        self.sync_listeners: list[Callable[[float], None]] = []
-        self.repair_listeners: list[Callable[[int, str], None]] = []
         self._last_leader = NONE
         self._leaderless_since = self.clock()
         # The last applied entry and the configuration that the current commit writes to disk.
         self._commit_point = (Index(0), Term(0), ConfState())
         self._prior_commits = 0  # commits completed before the current one began
 
-    def attach_components(self, components: ServerComponents) -> None:
+    def attach_components(
+        self,
+        components: ServerComponents,
+        sidecar: SidecarSupervisor,
+        autopilot: AutopilotAgent | None,
+    ) -> None:
         """Attach the components, once all of them exist."""
-        self._state, self._consensus, self._peers = (
-            components.state,
-            components.consensus,
-            components.peers,
-        )
-        self._maintenance, self._coordinator = components.maintenance, components.coordinator
+        self._state = components.state
+        self._consensus = components.consensus
+        self._peers = components.peers
+        self._leadership = components.leadership
+        self._maintenance = components.maintenance
+        self._leases = components.leases
+        self._versions = components.versions
         self._repair = components.repair
+        self._sidecar = sidecar
+        self._autopilot = autopilot
+        components.state.backend.observer = self
 
     # Stopping the member
 
@@ -146,9 +157,14 @@ class ServerEventDispatcher:
         if leader:
             # Until now, no member could accept the proposal.
             self._call_and_report_errors(self._maintenance.publisher.publish_if_needed)
-        self._call_and_report_errors(
-            lambda: self._coordinator.on_leader_changed(is_leader=is_leader)
-        )
+        # These wake the requests that wait for a leader, so that they are sent to the new one.
+        self._call_and_report_errors(self._leadership.on_leader_or_members_changed)
+        self._call_and_report_errors(self._leases.forwarder.on_leader_changed)
+        if is_leader:
+            # A new cluster has no version until its first leader sets one.
+            self._call_and_report_errors(self._versions.cluster_version.update_if_needed)
+        else:
+            self._maintenance.lease_expiry.on_demoted()
 
     def _record_leader(self, leader: MemberID, is_leader: bool) -> None:
         if not leader:
@@ -167,6 +183,7 @@ class ServerEventDispatcher:
             self._maintenance.metrics.record_leader_change()
         if is_leader:
             self._peers.timeout_classifier.on_elected(self.clock())
+        self._call_and_report_errors(self._sidecar.reporter.on_leader_changed)
         for listener in self.leader_listeners:
             self._call_and_report_errors(listener)
 
@@ -186,8 +203,9 @@ class ServerEventDispatcher:
         self.disk_metrics.wal_fsync.observe(times.sync)
         # Not every write needs a sync: a commit index alone does not.
         if times.sync:
-            for listener in self.sync_listeners:
-                listener(times.sync)
+            self._sidecar.reporter.record_wal_sync(times.sync)
+            if self._autopilot is not None:
+                self._autopilot.record_wal_sync(times.sync)
         if times.write + times.sync >= MIN_STEP_SECONDS:
             self._maintenance.slow_steps.record_step("writing the log", times.write)
             self._maintenance.slow_steps.record_step("syncing the log", times.sync)
@@ -228,8 +246,11 @@ class ServerEventDispatcher:
 
     def on_record_repaired(self, revision: int, source: str) -> None:
         """Handle a record that was replaced with a copy from the member named ``source``."""
-        for listener in self.repair_listeners:
-            listener(revision, source)
+        self._sidecar.reporter.on_record_repaired(revision, source)
+
+    def on_slow_request(self, slow: SlowRequest, steps: Sequence[tuple[str, float]]) -> None:
+        """Handle a call that was logged as slow."""
+        self._sidecar.reporter.calls.record_slow_request(slow, steps)
 
     # Other members
 
@@ -260,6 +281,16 @@ class ServerEventDispatcher:
             raft.apply_paused = self._should_pause_apply()
             # Entries may have been held back until now.
             raft.wake()
+
+    def on_corruption(self, error: BackendError) -> None:
+        self._repair.report_corruption(error)
+
+    def wait_for_repair(self, error: CorruptRecordError) -> Awaitable[None]:
+        return self._state.record_repairer.wait_for_repair(error)
+
+    def before_compaction(self, revision: int) -> Awaitable[None]:
+        """Wait until the revisions before ``revision`` may be deleted."""
+        return self._sidecar.wait_for_backups_before_compaction(revision)
 
     def record_backend_latency(self, operation: str, seconds: float) -> None:
         """Record the duration of a backend operation. `ApplyMetricsRecorder.record_backend_latency`

@@ -16,7 +16,7 @@ _BUDGET_BYTES_PER_JOB: Final = 128 << 10
 """A waiting call needs about 16 KiB, so a queue gets an eighth of the memory budget."""
 
 
-class FairConcurrencyLimiter:
+class JobLimiter:
     """Runs at most ``max_running`` jobs at a time. The others are queued, and clients are served
     round robin, no matter how many jobs each of them has.
 
@@ -83,8 +83,8 @@ class FairConcurrencyLimiter:
         self._free_slots += 1
 
 
-def make_budgeted_limiter(max_running: int, budget_bytes: int) -> FairConcurrencyLimiter:
+def make_budgeted_limiter(max_running: int, budget_bytes: int) -> JobLimiter:
     """Return a limiter for small requests that cause much work. Its queue grows with the memory
     budget, but leaves most of it to others, because it could take hours to empty."""
     max_queued = budget_bytes // _BUDGET_BYTES_PER_JOB
-    return FairConcurrencyLimiter(max_running, max_queued, errors.MemoryBudgetExhausted)
+    return JobLimiter(max_running, max_queued, errors.MemoryBudgetExhausted)

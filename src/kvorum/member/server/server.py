@@ -28,20 +28,21 @@ from kvorum.member.server import wiring
 from kvorum.member.server.authn.authenticator import AUTH_TICK_SECONDS
 from kvorum.member.server.authn.token_provider import KEY_RELOAD_INTERVAL_SECONDS
 from kvorum.member.server.bootstrap_result import BootState
-from kvorum.member.server.cluster.election_tick_advance import advance_initial_election_ticks
 from kvorum.member.server.cluster.peer_request_guard import require_peer_host_and_cluster_id
 from kvorum.member.server.cluster.peer_routes import PeerHttpHandlers
 from kvorum.member.server.components import ServerComponents
 from kvorum.member.server.errors import StartError
-from kvorum.member.server.event_dispatcher import ServerEventDispatcher
+from kvorum.member.server.event_dispatcher import EventDispatcher
+from kvorum.member.server.leadership.election_tick_advance import advance_initial_election_ticks
 from kvorum.member.server.maintenance.lease_expiry import EXPIRY_INTERVAL_SECONDS
 from kvorum.member.server.observability.apply_metrics import bind_memory_budget_metrics
 from kvorum.member.server.repair.health import DataHealth, HealthEvent
 from kvorum.member.server.sidecar.author_saver import AuthorSaver
-from kvorum.member.server.sidecar.request_forwarder import SidecarRequestForwarder
+from kvorum.member.server.sidecar.request_forwarder import SidecarForwarder
 from kvorum.member.server.sidecar.supervisor import REPORT_INTERVAL_SECONDS
 from kvorum.member.server.snapshots.snapshotter import PURGE_DELAY_SECONDS, PURGE_INTERVAL_SECONDS
 from kvorum.member.server.task_manager import TaskManager
+from kvorum.member.server.versions.cluster_version import VERSION_CHECK_INTERVAL_SECONDS
 from kvorum.member.server.wiring import ServerDependencies
 from kvorum.member.wal.errors import WALError, WALWriteError
 
@@ -95,14 +96,15 @@ class Server:
         self.failure: asyncio.Future[BaseException] = loop.create_future()
         self.tasks = TaskManager(loop)
         self.scheduler = FairScheduler(loop)
+        """Runs the work for clients that takes many steps."""
         # Watches must catch up faster than keys are written, however many other jobs there are.
         self._watch_scheduler = FairScheduler(loop)
-        """Runs the work for clients that takes many steps."""
-        self.budget = MemoryBudget(config.memory_budget)
+        cache = boot_state.backend.record_cache.large
+        self.budget = MemoryBudget(config.memory_budget, resize_cache=cache.resize)
         """The memory that all listeners share."""
         bind_memory_budget_metrics(telemetry.memory, self.budget)
         self.health = DataHealth(boot_state.manifest)
-        self.events = ServerEventDispatcher(
+        self.events = EventDispatcher(
             self.tasks,
             self.failure,
             self.health,
@@ -134,35 +136,39 @@ class Server:
         with wiring.close_files_on_error(deps.boot_state, writer):
             self.state = state = wiring.make_member_state(deps, self._schedule_watch_sync)
             self.consensus = consensus = wiring.make_consensus_components(deps, state, writer)
-            self.peers = peers = wiring.make_peer_components(deps, state, consensus)
-            self.maintenance = maintenance = wiring.make_maintenance_components(
-                deps, state, consensus, peers
+            self.peers = wiring.make_peer_components(deps, state, consensus)
+            self.leadership, self.leader_transfer = wiring.make_leadership(deps, state, consensus)
+            self.maintenance = wiring.make_maintenance_components(
+                deps, state, consensus, self.peers, self.leadership
             )
-            self.coordinator = coordinator = wiring.make_cluster_coordinator(
-                deps, state, consensus, maintenance
+            self.members, self.leases = wiring.make_forwarded_services(
+                deps, state, consensus, self.leadership
             )
-            self.authn = authn = wiring.make_auth_components(deps, state, consensus)
+            self.versions = wiring.make_version_manager(deps, state, consensus, self.maintenance)
+            self.authn = wiring.make_auth_components(deps, state, consensus)
             self.corruption = wiring.make_corruption_checker(deps, state, consensus)
-            self.repair = repair = wiring.make_repair_service(
-                deps, state, consensus, peers.host, self.corruption
+            self.repair = wiring.make_repair_service(
+                deps, state, consensus, self.peers.host, self.corruption
             )
             components = ServerComponents(
-                state, consensus, peers, maintenance, coordinator, authn, repair
+                state=state,
+                consensus=consensus,
+                peers=self.peers,
+                leadership=self.leadership,
+                leader_transfer=self.leader_transfer,
+                maintenance=self.maintenance,
+                members=self.members,
+                leases=self.leases,
+                versions=self.versions,
+                authn=self.authn,
+                repair=self.repair,
             )
-            events.attach_components(components)
-            self.reporter, self.sidecar, handlers = wiring.make_sidecar(deps, components)
-            self.autopilot = wiring.make_autopilot(deps, self.reporter, self.sidecar, handlers)
-            self.insight = SidecarRequestForwarder(self.sidecar, state)
+            self.sidecar, self.autopilot = wiring.make_sidecar(deps, components)
+            self.reporter = self.sidecar.reporter
+            self.insight = SidecarForwarder(self.sidecar, state)
             self.disk = DiskAndCertStatus(deps.config)
             wiring.subscribe_to_applied_batches(deps, components, self.reporter)
-            # Connected last, because a commit is reported to components that must exist by then.
-            backend = state.backend
-            backend.pre_commit = events.before_commit
-            backend.on_commit = events.after_commit
-            backend.on_fatal = events.on_fatal_error
-            backend.on_corruption = repair.report_corruption
-            backend.wait_for_repair = state.record_repairer.wait_for_repair
-            backend.observe_duration = events.record_backend_latency
+            events.attach_components(components, self.sidecar, self.autopilot)
 
     async def check_log_with_peers(self) -> None:
         """Ask the other members whether this one may take part under its ID. Call this before
@@ -206,16 +212,18 @@ class Server:
         every(SWEEP_INTERVAL_SECONDS, self._expire_requests)
         cache = self.state.backend.record_cache.large
         cache.resize(self.budget.cache_limit)
-        self.budget.resize_cache = cache.resize
         every(large_record_cache.EXPIRY_INTERVAL_SECONDS, cache.expire)
         every(SWEEP_INTERVAL_SECONDS, self.peers.exit_reports.withdraw_stale_reports)
-        every(EXPIRY_INTERVAL_SECONDS, self.coordinator.expire_leases)
+        every(EXPIRY_INTERVAL_SECONDS, self.maintenance.lease_expiry.expire_leases)
         every(PURGE_INTERVAL_SECONDS, self._purge_old_files)
         every(AUTH_TICK_SECONDS, self.authn.authenticator.tick)
         every(KEY_RELOAD_INTERVAL_SECONDS, self.state.token_config.reload_keys_if_changed)
         every(REPORT_INTERVAL_SECONDS, self.sidecar.tick)
-        for interval, task in self.coordinator.get_periodic_tasks():
-            every(interval, task)
+        every(VERSION_CHECK_INTERVAL_SECONDS, self.versions.check_versions)
+        # Twice per election timeout, which is in milliseconds.
+        every(self.config.election_timeout / 2000, self.leader_transfer.transfer_if_stalled)
+        if self.config.downgrade_check_time:
+            every(self.config.downgrade_check_time, self.versions.check_downgrade)
         if self.autopilot is not None:
             self.autopilot.start()
         self._send_progress_notifications()
@@ -226,7 +234,7 @@ class Server:
         self.tasks.cancel_timers()
         if self.state.lessor.primary:
             self.state.lessor.demote()  # the next leader would not know about renewals
-        await self.coordinator.leader_transfer.transfer_after_fatal_error()
+        await self.leader_transfer.transfer_after_fatal_error()
 
     async def stop(self) -> None:
         """Fail all waiting requests, write everything to disk, and close the files.
@@ -252,7 +260,7 @@ class Server:
         consensus.reads.close(errors.Stopped)
         # Ticks and messages continue here: without them, no other member could take over as leader.
         if not self.failure.done():
-            await self.coordinator.leader_transfer.run()
+            await self.leader_transfer.run()
         # Nothing below may start new work, and everything that reads or writes must finish before
         # the files are closed.
         self.tasks.cancel_timers()
@@ -306,14 +314,13 @@ class Server:
 
     def get_peer_routes(self) -> dict[str, HttpHandler]:
         """Return the handlers for the non-Raft HTTP requests from other members, by path."""
-        coordinator = self.coordinator
         handlers = PeerHttpHandlers(
             cluster=self.state.cluster,
             store=self.state.store,
-            members=coordinator.members,
-            leases=coordinator.leases,
+            members=self.members,
+            leases=self.leases,
             reads=self.consensus.reads,
-            storage_version=coordinator.storage_version,
+            storage_version=self.versions.storage_version,
             check_root=self.authn.authenticator.check_root,
         )
         kvorum_routes = {
@@ -334,7 +341,7 @@ class Server:
         """Advance Raft's clock by one tick, which is `--heartbeat-interval` long."""
         consensus = self.consensus
         # Before Raft's tick, which may handle messages that were sent before a pause.
-        self.coordinator.leadership.on_tick()
+        self.leadership.on_tick()
         consensus.raft.tick()
         self.maintenance.slow_requests.poll()
         consensus.reads.retry_or_time_out(self.loop.time(), self.config.request_timeout)

@@ -2,7 +2,7 @@
 
 Each function creates one group of components and receives the groups created before it, so no
 component can be used before it exists. Components that must call later ones receive methods of
-`ServerEventDispatcher`. That object is created first, and connected to the components last.
+`EventDispatcher`. That object is created first, and connected to the components last.
 """
 
 from __future__ import annotations
@@ -34,7 +34,6 @@ from kvorum.member.raft.config import Config as RaftConfig
 from kvorum.member.raft.rawnode import RawNode
 from kvorum.member.server.apply.applier import Applier
 from kvorum.member.server.apply.auth_applier import AuthApplier
-from kvorum.member.server.apply.responder import AppliedRequestResponder
 from kvorum.member.server.apply.state_machine import StateMachine
 from kvorum.member.server.authn.admin_user import AdminUser
 from kvorum.member.server.authn.authenticator import Authenticator
@@ -42,34 +41,20 @@ from kvorum.member.server.authn.login_handler import LoginHandler
 from kvorum.member.server.authn.password_hashing import PasswordHasher, hash_password
 from kvorum.member.server.authn.token_provider import ReloadingTokenProvider
 from kvorum.member.server.bootstrap_result import BootState
-from kvorum.member.server.cluster.cluster_version import ClusterVersionMonitor, MemberVersionFetcher
-from kvorum.member.server.cluster.coordinator import ClusterComponentCoordinator
-from kvorum.member.server.cluster.corruption import (
-    WHOLE_CLUSTER_ID,
-    CorruptionCheckDependencies,
-    CorruptionChecker,
-)
-from kvorum.member.server.cluster.downgrade import DowngradeManager
-from kvorum.member.server.cluster.fast_failover import FastFailover
-from kvorum.member.server.cluster.late_heartbeats import LateHeartbeatDetector
 from kvorum.member.server.cluster.leader_forward import LeaderForwarder
-from kvorum.member.server.cluster.leader_tracker import LeaderTracker
-from kvorum.member.server.cluster.leader_transfer import LeaderTransfer
 from kvorum.member.server.cluster.lease_forward import LeaseForwarder
-from kvorum.member.server.cluster.lost_proposals import LostProposalDetector
 from kvorum.member.server.cluster.membership_changes import MembershipManager
-from kvorum.member.server.cluster.peer_exit_reports import PeerExitReportStore
+from kvorum.member.server.cluster.peer_exit_reports import ExitReportStore
 from kvorum.member.server.cluster.peer_hashes import PeerHashClient
-from kvorum.member.server.cluster.timeout_cause import ProposalTimeoutClassifier
-from kvorum.member.server.cluster.transport_callbacks import ServerTransportCallbacks
+from kvorum.member.server.cluster.transport_callbacks import TransportCallbacks
 from kvorum.member.server.cluster.transport_peers import TransportPeerUpdater
 from kvorum.member.server.components import (
     AuthComponents,
     ConsensusComponents,
     MaintenanceComponents,
     PeerComponents,
-    ReplicatedStateComponents,
     ServerComponents,
+    StateComponents,
 )
 from kvorum.member.server.consensus.apply_wait import ApplyWaiter
 from kvorum.member.server.consensus.linearizable_reads import LinearizableReadQueue
@@ -78,17 +63,21 @@ from kvorum.member.server.consensus.raftnode import RaftNode
 from kvorum.member.server.consensus.request_codec import RequestIdGenerator
 from kvorum.member.server.disk.aio_fsync import AioFileSyncer
 from kvorum.member.server.disk.wal_writer import WALWriter
-from kvorum.member.server.event_dispatcher import ServerEventDispatcher
-from kvorum.member.server.kv.chunked_reads import ChunkedReadScheduler
-from kvorum.member.server.kv.latency_metrics import WriteLatencyRecorder
+from kvorum.member.server.event_dispatcher import EventDispatcher
 from kvorum.member.server.kv.permissions import PermissionChecker
 from kvorum.member.server.kv.quota import BackendQuota
 from kvorum.member.server.kv.response_header import ResponseHeaderEncoder
-from kvorum.member.server.maintenance.attribute_publisher import MemberAttributePublisher
+from kvorum.member.server.leadership.fast_failover import FastFailover
+from kvorum.member.server.leadership.late_heartbeats import LateHeartbeatDetector
+from kvorum.member.server.leadership.lost_proposals import LostProposalDetector
+from kvorum.member.server.leadership.timeout_cause import TimeoutClassifier
+from kvorum.member.server.leadership.tracker import LeaderTracker
+from kvorum.member.server.leadership.transfer import LeaderTransfer
+from kvorum.member.server.maintenance.attribute_publisher import AttributePublisher
 from kvorum.member.server.maintenance.autocompact import AutoCompactor
-from kvorum.member.server.maintenance.cluster_settings import ClusterSettingsFollower
+from kvorum.member.server.maintenance.cluster_settings import SettingsSubscriber
 from kvorum.member.server.maintenance.compaction import CompactionRunner
-from kvorum.member.server.maintenance.index_flush import KeyIndexFlushScheduler
+from kvorum.member.server.maintenance.index_flush import IndexFlusher
 from kvorum.member.server.maintenance.lease_expiry import (
     ExpiredLeaseRevoker,
     LeaseExpiryClockStarter,
@@ -98,30 +87,44 @@ from kvorum.member.server.observability.apply_metrics import ApplyMetricsRecorde
 from kvorum.member.server.observability.slow_requests import SlowRequestLogger
 from kvorum.member.server.observability.slow_steps import SlowStepTracker
 from kvorum.member.server.observability.watch_latency import InstrumentedWatchHub
-from kvorum.member.server.repair.checksum_checkpoints import ChecksumCheckpointTracker
-from kvorum.member.server.repair.cluster_lineage import ClusterLineageTracker
-from kvorum.member.server.repair.divergence import DivergenceMonitor
+from kvorum.member.server.repair.cluster_lineage import LineageTracker
+from kvorum.member.server.repair.compare.checkpoints import CheckpointTracker
+from kvorum.member.server.repair.compare.corruption import (
+    WHOLE_CLUSTER_ID,
+    CorruptionCheckDependencies,
+    CorruptionChecker,
+)
+from kvorum.member.server.repair.compare.digest import TableDigest
+from kvorum.member.server.repair.compare.divergence import DivergenceMonitor
+from kvorum.member.server.repair.compare.peer_comparison import PeerComparator
+from kvorum.member.server.repair.compare.scrubber import Scrubber
 from kvorum.member.server.repair.former_members import FormerMemberDetector
 from kvorum.member.server.repair.log_loss import AckTracker, LogLossDetector
-from kvorum.member.server.repair.metadata_bucket_digest import BackendTableDigestTracker
 from kvorum.member.server.repair.peer_client import PeerClient
-from kvorum.member.server.repair.peer_comparison import PeerStateComparator
 from kvorum.member.server.repair.record_repair import RecordRepairer
-from kvorum.member.server.repair.scrubber import DatabaseScrubber
 from kvorum.member.server.repair.serve_db import DatabaseSender
 from kvorum.member.server.repair.service import RepairService
-from kvorum.member.server.repair.startup_check import (
+from kvorum.member.server.repair.startup.file_checks import (
     check_index_if_store_is_small,
     remove_unclean_shutdown_marker,
     wrap_corruption_errors,
 )
+from kvorum.member.server.responses.chunked_reads import ChunkedReadScheduler
+from kvorum.member.server.responses.latency_metrics import ReadLatencyRecorder, WriteLatencyRecorder
+from kvorum.member.server.responses.responder import Responder
 from kvorum.member.server.sidecar.activity_reporter import ActivityReporter
 from kvorum.member.server.sidecar.author_saver import AuthorSaver
 from kvorum.member.server.sidecar.ipc_handlers import SidecarIpcHandlers
 from kvorum.member.server.sidecar.supervisor import SidecarSupervisor
 from kvorum.member.server.snapshots.install import SnapshotInstaller
-from kvorum.member.server.snapshots.sender import OutgoingSnapshotSource
-from kvorum.member.server.snapshots.snapshotter import RaftSnapshotter
+from kvorum.member.server.snapshots.sender import SnapshotSource
+from kvorum.member.server.snapshots.snapshotter import Snapshotter
+from kvorum.member.server.versions.cluster_version import (
+    ClusterVersionMonitor,
+    MemberVersionFetcher,
+)
+from kvorum.member.server.versions.downgrade import DowngradeManager
+from kvorum.member.server.versions.manager import VersionManager
 from kvorum.pb import etcdserverpb as pb
 
 if TYPE_CHECKING:
@@ -144,7 +147,7 @@ lg = get_logger()
 
 class ServerDependencies(NamedTuple):
     """The inputs for every group of components: the server's external dependencies, and its
-    `ServerEventDispatcher`. Simulations and tests substitute their own clocks and networks.
+    `EventDispatcher`. Simulations and tests substitute their own clocks and networks.
 
     ``on_ready`` is called once the cluster knows this member's name and client URLs.
     ``make_transport`` creates the connection to the other members. ``http`` sends HTTP requests to
@@ -156,7 +159,7 @@ class ServerDependencies(NamedTuple):
     loop: asyncio.AbstractEventLoop
     scheduler: FairScheduler
     boot_state: BootState
-    events: ServerEventDispatcher
+    events: EventDispatcher
     on_ready: Callable[[], None]
     make_transport: TransportFactory
     http: HttpClient
@@ -201,7 +204,7 @@ def close_files_on_error(boot_state: BootState, writer: WALWriter) -> Iterator[N
 
 def make_member_state(
     deps: ServerDependencies, wake_watches: Callable[[], None]
-) -> ReplicatedStateComponents:
+) -> StateComponents:
     """Read the replicated state from the backend into memory. Raises `UnusableDatabaseError`."""
     config, backend, cluster = deps.config, deps.boot_state.backend, deps.boot_state.cluster
     lessor = Lessor(
@@ -214,7 +217,7 @@ def make_member_state(
     )
     store, alarms = Store(backend), AlarmStore(backend)
     with wrap_corruption_errors(backend):
-        digest = BackendTableDigestTracker(backend)
+        digest = TableDigest(backend)
         lessor.restore(value for _, value in backend.range("lease", b"", None))
         store.restore()
         check_index_if_store_is_small(store)
@@ -234,7 +237,7 @@ def make_member_state(
     repairer = RecordRepairer(
         store, cluster, PeerClient(deps.http, cluster.id), deps.events.on_record_repaired
     )
-    return ReplicatedStateComponents(
+    return StateComponents(
         backend=backend,
         cluster=cluster,
         lessor=lessor,
@@ -265,21 +268,28 @@ def make_member_state(
 
 
 def make_consensus_components(
-    deps: ServerDependencies, state: ReplicatedStateComponents, writer: WALWriter
+    deps: ServerDependencies, state: StateComponents, writer: WALWriter
 ) -> ConsensusComponents:
     """Create the components that propose, replicate and apply writes, and those that serve
     linearizable reads. `RaftNode`, which drives the Raft state machine, needs both, so it is
     created last."""
     boot_state, loop = deps.boot_state, deps.loop
+    write_latency = WriteLatencyRecorder(deps.telemetry.server, loop.time)
+    read_latency = ReadLatencyRecorder(deps.telemetry.server)
     proposer = Proposer(
         # The clock makes the ids of this run differ from those that the member used before its
         # restart.
         RequestIdGenerator(state.cluster.local, int(deps.unix_time() * 1000)),
         max_request_bytes=deps.config.max_request_bytes,
         clock=loop.time,
+        # `Responder` counts the others. It never responds to a request that has timed
+        # out, even if that request is applied later.
+        on_request_failed=write_latency.record_failure,
     )
     # The leader uses these ids to tell the reads of different members apart.
-    reads = LinearizableReadQueue(next_id=proposer.ids.next, clock=loop.time)
+    reads = LinearizableReadQueue(
+        next_id=proposer.ids.next, clock=loop.time, on_read_failed=read_latency.on_read_failed
+    )
     state_machine = StateMachine(
         store=state.store,
         lessor=state.lessor,
@@ -314,12 +324,14 @@ def make_consensus_components(
         observer=deps.events,
         on_message=acks.record_message,
         # `make_peer_components` replaces this with the real transport. That transport calls a
-        # `ServerTransportCallbacks`, which needs this object.
+        # `TransportCallbacks`, which needs this object.
         transport=NullTransport(),
         loop=loop,
     )
-    lineage = ClusterLineageTracker(raft.core.log, applier, state.backend, lambda: state.store.rev)
-    return ConsensusComponents(writer, proposer, reads, applier, raft, acks, lineage)
+    lineage = LineageTracker(raft.core.log, applier, state.backend, lambda: state.store.rev)
+    return ConsensusComponents(
+        writer, proposer, reads, applier, raft, acks, lineage, write_latency, read_latency
+    )
 
 
 def _make_raft_config(deps: ServerDependencies) -> RaftConfig:
@@ -341,15 +353,15 @@ def _make_raft_config(deps: ServerDependencies) -> RaftConfig:
 
 
 def make_peer_components(
-    deps: ServerDependencies, state: ReplicatedStateComponents, consensus: ConsensusComponents
+    deps: ServerDependencies, state: StateComponents, consensus: ConsensusComponents
 ) -> PeerComponents:
     """Create the components that exchange messages and snapshots with the other members, and give
     Raft its transport."""
     config, loop, cluster, raft = deps.config, deps.loop, state.cluster, consensus.raft
     events = deps.events
-    source = OutgoingSnapshotSource(cluster, state.backend, loop, lambda: state.quota.limit)
-    # A received snapshot passes through the transport, `ServerTransportCallbacks`, this installer,
-    # and finally `ServerEventDispatcher`, which makes all components reload their state.
+    source = SnapshotSource(cluster, state.backend, loop, lambda: state.quota.limit)
+    # A received snapshot passes through the transport, `TransportCallbacks`, this installer,
+    # and finally `EventDispatcher`, which makes all components reload their state.
     installer = SnapshotInstaller(
         files=deps.boot_state.snapshots,
         backend=state.backend,
@@ -359,7 +371,7 @@ def make_peer_components(
         on_fatal_error=events.on_fatal_error,
         in_progress=deps.telemetry.server.snapshot_applying,
     )
-    host = ServerTransportCallbacks(
+    host = TransportCallbacks(
         cluster=cluster,
         raft=raft,
         installer=installer,
@@ -376,19 +388,45 @@ def make_peer_components(
     return PeerComponents(
         list=TransportPeerUpdater(cluster, raft.transport),
         heartbeats=LateHeartbeatDetector(config.tick_seconds, loop.time, late_heartbeats),
-        timeout_classifier=ProposalTimeoutClassifier(raft, cluster, config.election_timeout / 1000),
+        timeout_classifier=TimeoutClassifier(raft, cluster, config.election_timeout / 1000),
         snapshot_source=source,
         installer=installer,
         host=host,
-        exit_reports=PeerExitReportStore(cluster, raft.transport.active_since, loop.time),
+        exit_reports=ExitReportStore(cluster, raft.transport.active_since, loop.time),
     )
+
+
+def make_leadership(
+    deps: ServerDependencies, state: StateComponents, consensus: ConsensusComponents
+) -> tuple[LeaderTracker, LeaderTransfer]:
+    """Create the components that track the leader, and transfer leadership."""
+    tick, election_timeout = deps.config.tick_seconds, deps.config.election_timeout / 1000
+    tracker = LeaderTracker(
+        raft=consensus.raft,
+        cluster=state.cluster,
+        reads=consensus.reads,
+        tick=tick,
+        election_timeout=election_timeout,
+        loop=deps.loop,
+    )
+    transfer = LeaderTransfer(
+        consensus.raft,
+        state.cluster,
+        deps.loop,
+        tick=tick,
+        # Raft itself aborts a transfer after one election timeout (thesis, section 3.10).
+        timeout=2 * election_timeout,
+        spawn=deps.events.tasks.spawn,
+    )
+    return tracker, transfer
 
 
 def make_maintenance_components(
     deps: ServerDependencies,
-    state: ReplicatedStateComponents,
+    state: StateComponents,
     consensus: ConsensusComponents,
     peers: PeerComponents,
+    leadership: LeaderTracker,
 ) -> MaintenanceComponents:
     """Create the periodic tasks, the metrics, and the slow request log."""
     boot_state, events, spawn = deps.boot_state, deps.events, deps.events.tasks.spawn
@@ -402,6 +440,8 @@ def make_maintenance_components(
         proposer,
         checkpoints_enabled=checkpoints_enabled,
         get_principal=state.auth.get_internal_principal,
+        leadership=leadership,
+        spawn=spawn,
     )
     # Followers do not expire leases, so this counts only those revoked while this member was
     # leader.
@@ -417,6 +457,7 @@ def make_maintenance_components(
             config.tick_seconds,
             steps=slow_steps,
             clock=loop.time,
+            on_slow_request=events.on_slow_request,
         ),
         no_space=NoSpaceAlarm(state.cluster.local, state.alarms, state.quota, proposer),
         compactions=CompactionRunner(
@@ -427,13 +468,14 @@ def make_maintenance_components(
             spawn=spawn,
             on_fatal_error=events.on_fatal_error,
             metrics=telemetry.mvcc,
+            before_delete=events.before_compaction,
             always_hash=config.feature_gates.is_enabled("CompactHashCheck"),
         ),
-        index_flush=KeyIndexFlushScheduler(
+        index_flush=IndexFlusher(
             state.store, spawn, events.maybe_resume_apply, events.on_fatal_error
         ),
         lease_expiry=expiry,
-        snapshots=RaftSnapshotter(
+        snapshots=Snapshotter(
             files=boot_state.snapshots,
             wal=boot_state.wal,
             disk=consensus.writer,
@@ -450,7 +492,7 @@ def make_maintenance_components(
             on_saved=metrics.record_snapshot_save,
             commit_soon=state.backend.commit_soon,
         ),
-        publisher=MemberAttributePublisher(
+        publisher=AttributePublisher(
             name=config.name,
             client_urls=tuple(str(url) for url in config.advertise_client_urls),
             cluster=state.cluster,
@@ -462,8 +504,8 @@ def make_maintenance_components(
 
 
 def _make_settings_follower(
-    deps: ServerDependencies, state: ReplicatedStateComponents, consensus: ConsensusComponents
-) -> ClusterSettingsFollower:
+    deps: ServerDependencies, state: StateComponents, consensus: ConsensusComponents
+) -> SettingsSubscriber:
     compactor = AutoCompactor(
         deps.config.auto_compaction_mode,
         store=state.store,
@@ -472,75 +514,67 @@ def _make_settings_follower(
         clock=deps.loop.time,
         call_later=deps.events.tasks.call_later,
     )
-    return ClusterSettingsFollower(deps.config, state.auth, state.quota, compactor)
+    return SettingsSubscriber(deps.config, state.auth, state.quota, compactor)
 
 
-def make_cluster_coordinator(
+def make_forwarded_services(
     deps: ServerDependencies,
-    state: ReplicatedStateComponents,
+    state: StateComponents,
     consensus: ConsensusComponents,
-    maintenance: MaintenanceComponents,
-) -> ClusterComponentCoordinator:
-    """Create the components that handle HTTP requests between members: membership changes, lease
-    renewals and versions."""
-    config, loop, cluster, raft = deps.config, deps.loop, state.cluster, consensus.raft
-    proposer, reads, spawn = consensus.proposer, consensus.reads, deps.events.tasks.spawn
-    # Raft itself aborts a leadership transfer after one election timeout (thesis, section 3.10).
-    transfer_timeout = 2 * config.election_timeout / 1000
-    leadership = LeaderTracker(
-        raft=raft,
-        cluster=cluster,
-        reads=reads,
+    leadership: LeaderTracker,
+) -> tuple[MembershipManager, LeaseForwarder]:
+    """Create the components whose requests a follower may have to forward to the leader."""
+    config, loop = deps.config, deps.loop
+    apply_waiter = ApplyWaiter(consensus.raft, consensus.applier, deps.events.feed)
+    forwarder = LeaderForwarder(deps.http, leadership, config.request_timeout, loop)
+    members = MembershipManager(
+        cluster=state.cluster,
+        raft=consensus.raft,
+        apply_waiter=apply_waiter,
+        forwarder=forwarder,
+        metrics=deps.telemetry.server,
+        strict=config.strict_reconfig_check,
         tick=config.tick_seconds,
-        election_timeout=config.election_timeout / 1000,
+        wall_clock=deps.unix_time,
         loop=loop,
     )
-    apply_waiter = ApplyWaiter(raft, consensus.applier, deps.events.feed)
-    forwarder = LeaderForwarder(deps.http, leadership, config.request_timeout, loop)
-    versions = MemberVersionFetcher(cluster, deps.http, config.request_timeout)
-    return ClusterComponentCoordinator(
-        config,
-        cluster,
-        raft,
-        applier=consensus.applier,
-        expiry=maintenance.lease_expiry,
-        publisher=maintenance.publisher,
-        backend=state.backend,
+    leases = LeaseForwarder(
+        lessor=state.lessor,
+        proposer=consensus.proposer,
         leadership=leadership,
-        leader_transfer=LeaderTransfer(
-            raft, cluster, loop, tick=config.tick_seconds, timeout=transfer_timeout, spawn=spawn
-        ),
-        members=MembershipManager(
-            cluster=cluster,
-            raft=raft,
-            apply_waiter=apply_waiter,
-            forwarder=forwarder,
-            metrics=deps.telemetry.server,
-            strict=config.strict_reconfig_check,
-            tick=config.tick_seconds,
-            wall_clock=deps.unix_time,
-            loop=loop,
-        ),
-        leases=LeaseForwarder(
-            lessor=state.lessor,
-            proposer=proposer,
-            leadership=leadership,
-            apply_waiter=apply_waiter,
-            forwarder=forwarder,
-            fast_keep_alive=config.feature_gates.is_enabled("FastLeaseKeepAlive"),
-            store=state.store,
-            clock=loop.time,
-            spawn=spawn,
-        ),
+        apply_waiter=apply_waiter,
+        forwarder=forwarder,
+        fast_keep_alive=config.feature_gates.is_enabled("FastLeaseKeepAlive"),
+        store=state.store,
+        clock=loop.time,
+        spawn=deps.events.tasks.spawn,
+    )
+    return members, leases
+
+
+def make_version_manager(
+    deps: ServerDependencies,
+    state: StateComponents,
+    consensus: ConsensusComponents,
+    maintenance: MaintenanceComponents,
+) -> VersionManager:
+    """Create the components for the cluster version, downgrades and the storage version."""
+    cluster, proposer, spawn = state.cluster, consensus.proposer, deps.events.tasks.spawn
+    versions = MemberVersionFetcher(cluster, deps.http, deps.config.request_timeout)
+    return VersionManager(
+        cluster=cluster,
+        raft=consensus.raft,
+        applier=consensus.applier,
+        backend=state.backend,
         cluster_version=ClusterVersionMonitor(
             cluster=cluster, proposer=proposer, member_versions=versions, spawn=spawn
         ),
+        publisher=maintenance.publisher,
         downgrades=DowngradeManager(
-            cluster=cluster, proposer=proposer, reads=reads, member_versions=versions
+            cluster=cluster, proposer=proposer, reads=consensus.reads, member_versions=versions
         ),
         spawn=spawn,
         snapshots=maintenance.snapshots,
-        clock=loop.time,
     )
 
 
@@ -549,22 +583,18 @@ def subscribe_to_applied_batches(
 ) -> None:
     """Subscribe every component that reacts to applied batches.
 
-    The order matters. `AppliedRequestResponder` comes first, so that a client receives the response
-    to its write before watchers see the change. `AppliedRequestResponder` also pins the revisions
+    The order matters. `Responder` comes first, so that a client receives the response
+    to its write before watchers see the change. `Responder` also pins the revisions
     that large responses have yet to read, and `CompactionRunner`, which comes later, must not
     delete these.
     """
     state, consensus, maintenance = components.state, components.consensus, components.maintenance
     raft, clock, feed = consensus.raft, deps.loop.time, deps.events.feed
-    latency = WriteLatencyRecorder(deps.telemetry.server, clock)
-    # `AppliedRequestResponder` counts a request when it responds to it. It never responds to a
-    # request that has timed out, even if that request is applied later.
-    consensus.proposer.on_request_failed = latency.record_failure
     feed.subscribe(
-        AppliedRequestResponder(
+        Responder(
             consensus.proposer,
             state.header,
-            latency=latency,
+            latency=consensus.write_latency,
             long_reads=state.chunked_reads,
             reject_no_space=maintenance.no_space.raise_alarm_and_reject,
             is_catching_up=lambda index: index <= raft.last_catch_up_index,
@@ -589,7 +619,8 @@ def subscribe_to_applied_batches(
         maintenance.compactions,
         maintenance.settings,
         components.peers.list,
-        components.coordinator,
+        components.leadership,
+        components.versions,
         components.repair,
         LostProposalDetector(
             raft,
@@ -599,13 +630,10 @@ def subscribe_to_applied_batches(
             call_later=deps.events.tasks.call_later,
         ),
     )
-    deps.events.sync_listeners.append(reporter.record_wal_sync)
-    deps.events.repair_listeners.append(reporter.on_record_repaired)
-    deps.events.leader_listeners.append(reporter.on_leader_changed)
 
 
 def make_auth_components(
-    deps: ServerDependencies, state: ReplicatedStateComponents, consensus: ConsensusComponents
+    deps: ServerDependencies, state: StateComponents, consensus: ConsensusComponents
 ) -> AuthComponents:
     """Create the components that authenticate clients."""
     config, auth, token_config = deps.config, state.auth, state.token_config
@@ -640,64 +668,52 @@ def make_auth_components(
 
 def make_sidecar(
     deps: ServerDependencies, components: ServerComponents
-) -> tuple[ActivityReporter, SidecarSupervisor, SidecarIpcHandlers]:
-    """Create the sidecar's event reporter, process supervisor and call handlers."""
+) -> tuple[SidecarSupervisor, AutopilotAgent | None]:
+    """Create the sidecar's supervisor, and the server's part of the autopilot unless it is off.
+    They call each other, so the lambdas refer to objects that are created further down."""
+    config, cluster = deps.config, components.state.cluster
     reporter = ActivityReporter(components, deps.telemetry, deps.unix_time, deps.authors)
-    handlers = SidecarIpcHandlers(
+    agent, autopilot_handlers = None, {}
+    if config.autopilot:
+        from kvorum.member.server.autopilot.agent import AutopilotAgent
+        from kvorum.member.server.autopilot.executor import AutopilotExecutor
+
+        agent = AutopilotAgent(
+            components=components,
+            config=config,
+            peers=PeerClient(deps.http, cluster.id),
+            tasks=deps.events.tasks,
+            metrics=AutopilotMetrics(deps.telemetry.registry),
+            record_event=reporter.on_autopilot_event,
+            get_status=lambda: ServerStatus(*handlers.get_status()),
+            fetch_archived_revision=lambda: sidecar.call("archived revision"),
+            clock=deps.loop.time,
+        )
+        autopilot_handlers = dict(AutopilotExecutor(agent).get_handlers())
+    handlers: SidecarIpcHandlers = SidecarIpcHandlers(
         components,
-        deps.config,
+        config,
         deps.http,
         deps.telemetry,
         clock=deps.loop.time,
         unix_time=deps.unix_time,
-        # The sidecar is created a few lines below.
         open_in_sidecar=lambda: sidecar.call("open files"),
+        encode_autopilot_report=lambda: (
+            agent.build_autopilot_report().SerializeToString() if agent else b""
+        ),
     )
-    cluster = components.state.cluster
-    sidecar = SidecarSupervisor(
+    sidecar: SidecarSupervisor = SidecarSupervisor(
         reporter,
-        init_args=(pickle.dumps(deps.config), (cluster.local, cluster.id, deps.unix_time())),
-        handlers=handlers.get_handlers(),
+        init_args=(pickle.dumps(config), (cluster.local, cluster.id, deps.unix_time())),
+        handlers={**handlers.get_handlers(), **autopilot_handlers},
         on_exit=handlers.clear_stale_readers,
+        takes_backups=bool(config.backup_to),
     )
-    if deps.config.backup_to:
-        components.maintenance.compactions.before_delete = (
-            sidecar.wait_for_backups_before_compaction
-        )
-    return reporter, sidecar, handlers
-
-
-def make_autopilot(
-    deps: ServerDependencies,
-    reporter: ActivityReporter,
-    sidecar: SidecarSupervisor,
-    handlers: SidecarIpcHandlers,
-) -> AutopilotAgent | None:
-    """Create the server's part of the autopilot, or return None if it is off."""
-    if not deps.config.autopilot:
-        return None
-    from kvorum.member.server.autopilot.agent import AutopilotAgent
-    from kvorum.member.server.autopilot.executor import AutopilotExecutor
-
-    agent = AutopilotAgent(
-        components=handlers.components,
-        config=deps.config,
-        peers=PeerClient(deps.http, handlers.components.state.cluster.id),
-        tasks=deps.events.tasks,
-        metrics=AutopilotMetrics(deps.telemetry.registry),
-        record_event=reporter.on_autopilot_event,
-        get_status=lambda: ServerStatus(*handlers.get_status()),
-        fetch_archived_revision=lambda: sidecar.call("archived revision"),
-        clock=deps.loop.time,
-    )
-    sidecar.add_handlers(AutopilotExecutor(agent).get_handlers())
-    handlers.encode_autopilot_report = lambda: agent.build_autopilot_report().SerializeToString()
-    deps.events.sync_listeners.append(agent.record_wal_sync)
-    return agent
+    return sidecar, agent
 
 
 def make_corruption_checker(
-    deps: ServerDependencies, state: ReplicatedStateComponents, consensus: ConsensusComponents
+    deps: ServerDependencies, state: StateComponents, consensus: ConsensusComponents
 ) -> CorruptionChecker:
     """Create the checker that verifies that all members have the same keys."""
     config, cluster = deps.config, state.cluster
@@ -718,9 +734,9 @@ def make_corruption_checker(
 
 def make_repair_service(
     deps: ServerDependencies,
-    state: ReplicatedStateComponents,
+    state: StateComponents,
     consensus: ConsensusComponents,
-    host: ServerTransportCallbacks,
+    host: TransportCallbacks,
     corruption: CorruptionChecker,
 ) -> RepairService:
     """Create the components that detect and repair corruption."""
@@ -765,7 +781,7 @@ def make_repair_service(
         ),
         former_members=former_members,
         divergence=divergence,
-        scrubber=DatabaseScrubber(
+        scrubber=Scrubber(
             store=state.store,
             cluster=cluster,
             record_repairer=state.record_repairer,
@@ -786,7 +802,7 @@ def make_repair_service(
 
 def _make_divergence_monitor(
     deps: ServerDependencies,
-    state: ReplicatedStateComponents,
+    state: StateComponents,
     consensus: ConsensusComponents,
     *,
     corruption: CorruptionChecker,
@@ -797,8 +813,8 @@ def _make_divergence_monitor(
         if not state.alarms.is_active(pb.CORRUPT):
             corruption.raise_alarm(WHOLE_CLUSTER_ID)
 
-    comparator = PeerStateComparator(
-        checkpoints=ChecksumCheckpointTracker(
+    comparator = PeerComparator(
+        checkpoints=CheckpointTracker(
             state.digest,
             consensus.applier,
             state.backend,

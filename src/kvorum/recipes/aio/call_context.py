@@ -5,7 +5,6 @@ This is the only module of the recipes that uses more than the client's public i
 
 from __future__ import annotations
 
-import random
 from asyncio import sleep
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager
@@ -32,7 +31,7 @@ from kvorum.client import (
     WaitTimeout,
     WatchEvent,
 )
-from kvorum.client.backoff import OutageBackoff, convert_error
+from kvorum.client.backoff import OutageBackoff, convert_error, make_conflict_backoff
 from kvorum.client.validation import check_callback, check_seconds
 
 T = TypeVar("T")
@@ -41,8 +40,6 @@ _LEASE_CHECK_SECONDS: Final = 3.0
 """Seconds between checks of the lease."""
 _MIN_CONFLICT_RETRY_SECONDS: Final = 2.0
 """Seconds during which conflicts are retried even with a shorter timeout, such as 0."""
-_MAX_BACKOFF_SECONDS: Final = 0.2
-"""The maximum wait after a conflict."""
 
 
 def check_client_type(db: AsyncClient[T]) -> AsyncClient[T]:
@@ -71,7 +68,7 @@ class RecipeCallContext:
             None if timeout is None else self._started_at + check_seconds("timeout", timeout)
         )
         self._outage_backoff = OutageBackoff(description, self._deadline)
-        self._conflict_backoff = 0.001
+        self._conflict_backoff = make_conflict_backoff()
         self._view = db._view
         self.db: AsyncClient = db._derive(model=bytes, serializable=False, deadline=self._deadline)
         """The client for this call. It is untyped, and its reads are never out of date."""
@@ -104,9 +101,7 @@ class RecipeCallContext:
         """Wait after a conflict with another process. Raises WaitTimeout if the time is up."""
         if monotonic() > self._started_at + _MIN_CONFLICT_RETRY_SECONDS:
             self._clamp_to_deadline(0)
-        # The delay is random, because processes that conflicted would otherwise conflict again.
-        await sleep(random.uniform(0, self._conflict_backoff))
-        self._conflict_backoff = min(self._conflict_backoff * 2, _MAX_BACKOFF_SECONDS)
+        await sleep(self._conflict_backoff.next_delay())
 
     def _clamp_to_deadline(self, duration: float) -> float:
         self._check_lease()

@@ -16,6 +16,7 @@ from math import ceil, inf
 from pathlib import Path
 from typing import Final, NamedTuple, Protocol
 
+from kvorum.common.backoff import Backoff
 from kvorum.common.fsync import durable_rename
 from kvorum.common.gocompat.text_format import format_byte_size
 from kvorum.common.log import get_logger
@@ -289,15 +290,17 @@ class BackupScheduler:
         is_due: Callable[[], bool],
         work: Callable[[], Awaitable[None]],
     ) -> None:
-        delay, wakeup = POLL_INTERVAL_SECONDS, self._wakeups[kind]
+        backoff = Backoff(POLL_INTERVAL_SECONDS, MAX_BACKOFF_SECONDS)
+        delay, wakeup = backoff.next_delay(), self._wakeups[kind]
         while True:
             with suppress(TimeoutError):
                 async with asyncio.timeout(delay):
                     await wakeup.wait()
             wakeup.clear()
             if self.is_active and is_due():
-                failed = not await self._run_and_record_error(_OPERATION_NAMES[kind], work)
-                delay = min(2 * delay, MAX_BACKOFF_SECONDS) if failed else POLL_INTERVAL_SECONDS
+                if await self._run_and_record_error(_OPERATION_NAMES[kind], work):
+                    backoff.reset()
+                delay = backoff.next_delay()
 
     # Changes
 

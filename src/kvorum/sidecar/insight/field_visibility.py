@@ -47,16 +47,14 @@ FIELD_VISIBILITY: Final[Mapping[str, _FieldVisibility]] = {
     "insightpb.Silence": _FieldVisibility("member name reason"),
     "insightpb.MembersResponse": _FieldVisibility("header members"),
     "insightpb.MemberReport": _FieldVisibility(
-        "launch peer_urls compacted "
+        "has_tokens peer_urls compacted "
         "id name client_urls state silence last_heard version release started committed applied"
         " last_words heard_words"
         " behind sync_p50 sync_p99 sync_history clock_offset db_size db_size_in_use quota disk_free"
         " disk_size certificates calls call_p99 alarms memory cpu term leader learner backup"
         " repaired integrity autopilot overrides"
-        " links secondhand log_term log_index confirmed cluster_alarms certificates_unknown"
-    ),
-    "insightpb.Launch": _FieldVisibility(
-        "by name namespace has_tokens member", root="command pid data_dir"
+        " links secondhand log_term log_index confirmed cluster_alarms certificates_unknown",
+        root="data_dir",
     ),
     "insightpb.Integrity": _FieldVisibility(
         "agreed scrubbed outliers disputed damaged blocked last_fault last_repair former_members"
@@ -85,7 +83,7 @@ FIELD_VISIBILITY: Final[Mapping[str, _FieldVisibility]] = {
     "insightpb.Evidence": _FieldVisibility("now revision traffic usual space"),
     "insightpb.Fact": _FieldVisibility("question severity answer detail detail_severity"),
     "insightpb.Finding": _FieldVisibility(
-        "rule severity fault figures since ended first command on link member column",
+        "rule severity fault figures since ended command on link member column",
         readers="prefix",
         root="user address",
     ),

@@ -31,7 +31,6 @@ from kvorum.sidecar.insight.handlers.revision_authors import RevisionAuthorsHand
 from kvorum.sidecar.insight.handlers.space_usage import SpaceUsageHandler
 from kvorum.sidecar.insight.handlers.traffic import TrafficHandler
 from kvorum.sidecar.insight.health_tracker import HealthTracker
-from kvorum.sidecar.insight.launch_info import MemberLaunchInfoTracker
 from kvorum.sidecar.insight.lease_owners import LeaseOwnerTracker
 from kvorum.sidecar.insight.peer_client import PeerClient
 from kvorum.sidecar.insight.revision_authors import RevisionAuthorTracker
@@ -70,7 +69,6 @@ class InsightService:
             self.authors.observe(record)
         self.lease_owners = LeaseOwnerTracker()
         self.peers = PeerClient(context)
-        self.launches = MemberLaunchInfoTracker(context, self.peers)
         self.health = HealthTracker(context)
         self.events = ClusterEventLog(context, last_logged_sequence)
         self.sizes = SpaceUsageTracker(context.files, context.unix_time)
@@ -87,7 +85,6 @@ class InsightService:
     def observe(self, report: ServerActivityReport) -> None:
         """Record what the server reports."""
         self.context.observe(report)
-        self.launches.observe(report.connected)
         self.traffic.observe(report)
         self.authors.observe(report)
         self.lease_owners.observe(report)

@@ -21,13 +21,14 @@ from kvorum.common.types import ANONYMOUS, LeaseID, MemberID
 from kvorum.config import make_config
 from kvorum.http2.server import GrpcMethod
 from kvorum.http2.server.call_memory import CallMemory
-from kvorum.http2.server.memory_budget import ConnectionMemoryAccount, MemoryBudget
+from kvorum.http2.server.memory_budget import MemoryAccount, MemoryBudget
 from kvorum.member.api.rpc.kv import KVService
 from kvorum.member.api.rpc.unary import make_unary_method
 from kvorum.member.backend import Backend
 from kvorum.member.mvcc.store import Store
-from kvorum.member.server.kv.chunked_reads import ChunkedReadScheduler
 from kvorum.member.server.kv.response_header import ResponseHeaderEncoder
+from kvorum.member.server.responses.chunked_reads import ChunkedReadScheduler
+from kvorum.member.server.responses.latency_metrics import ReadLatencyRecorder
 from kvorum.member.server.server import Server
 from kvorum.pb import etcdserverpb as pb
 
@@ -76,9 +77,9 @@ class FakeReadQueuingMember:
             reporter=SimpleNamespace(calls=Mock()),
             consensus=SimpleNamespace(
                 proposer=None,
+                read_latency=ReadLatencyRecorder(MemberMetricGroups().server),
                 reads=SimpleNamespace(read=self._queue_read, wait_seconds=0.0),
             ),
-            telemetry=MemberMetricGroups(),
             maintenance=SimpleNamespace(
                 slow_requests=SimpleNamespace(threshold=inf), no_space=None
             ),
@@ -113,7 +114,7 @@ class FakeCancelingCall:
 
     def __init__(self, max_messages: int = KEY_COUNT) -> None:
         self.conn = self
-        self.memory = CallMemory(ConnectionMemoryAccount(MemoryBudget()))
+        self.memory = CallMemory(MemoryAccount(MemoryBudget()))
         self.done = False
         self.backlog = 0
         self.remaining_messages = max_messages

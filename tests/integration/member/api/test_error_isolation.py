@@ -30,7 +30,7 @@ SOURCE_DIR: Final = str(Path(kvorum.__file__).parent)
 ERROR_BOUNDARIES: Final = frozenset(
     (
         "ServerCall._run_callback",
-        "AppliedBatchFeed.publish",
+        "AppliedFeed.publish",
         "GrpcServer.call_or_abort_connection",
         "ServerSocketProtocol.data_received",
         "ChunkedReadScheduler._run_step",
@@ -49,8 +49,8 @@ STATE_CHANGING_FUNCTIONS: Final = frozenset(
         "Backend.put",
         "RaftNode._step_and_process_ready",
         "RaftNode._on_wal_write_done",
-        "ServerEventDispatcher.after_commit",
-        "ServerEventDispatcher.before_commit",
+        "EventDispatcher.after_commit",
+        "EventDispatcher.before_commit",
     )
 )
 """Exceptions raised in these functions may leave the member's state inconsistent."""

@@ -59,7 +59,7 @@ class FakeHealthCheckedServer:
 
     def __post_init__(self) -> None:
         self.state = self.consensus = self.writer = self
-        self.coordinator = SimpleNamespace(storage_version=lambda: self.storage_version)
+        self.versions = SimpleNamespace(storage_version=lambda: self.storage_version)
         self.alarms = self.cluster = self.raft = self.reads = self.applier = self
         self.proposer = self.quota = self.backend = self.database = self
         disk = SimpleNamespace(start_refresh=lambda: None, space=None, certificates=())

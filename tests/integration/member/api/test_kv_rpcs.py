@@ -12,8 +12,8 @@ from kvorum.common import errors, failpoint, scheduler
 from kvorum.common.errors import Code
 from kvorum.common.types import LeaseID
 from kvorum.http2.client.calls import StreamCall
-from kvorum.member.server.kv import chunked_reads
 from kvorum.member.server.kv.range_requests import KEYS_PER_STEP
+from kvorum.member.server.responses import chunked_reads
 from kvorum.member.wal.log import WriteSyncDurations
 from kvorum.pb import etcdserverpb as pb
 from tests.harness.embedded_member import (
@@ -150,9 +150,8 @@ async def test_invalid_requests_are_rejected(
 async def test_write_is_applied_after_its_deadline_expires(tmp_path: Path) -> None:
     """The client gets the error immediately, but the entry is in the log and is still applied."""
     async with run_embedded_member(tmp_path) as (member, client):
-        member.server.consensus.writer._last_times = WriteSyncDurations(
-            0.0, 1.0
-        )  # forces the next write onto the WAL thread
+        # Forces the next write onto the WAL thread.
+        member.server.consensus.writer._last_times = WriteSyncDurations(0.0, 1.0)
         failpoint.enable("walBeforeSync", "1*sleep(300)")
         try:
             slow_put = client.unary(

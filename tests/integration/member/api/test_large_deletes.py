@@ -126,7 +126,7 @@ async def test_delete_is_completed_after_crash_or_stop(tmp_path: Path, kind: str
 @async_test
 async def test_only_leases_that_are_not_ending_are_renewed(tmp_path: Path, kind: str) -> None:
     async with run_embedded_member(tmp_path) as (member, client):
-        leases = member.server.coordinator.leases
+        leases = member.server.leases
         await client.call(LEASE_GRANT, ID=6, TTL=60)
         async with delete_half(member, client, kind) as deletion:
             renewal = leases.renew(LeaseID(LEASE))
@@ -163,7 +163,7 @@ async def test_keys_of_large_lease_are_listed_at_one_revision(tmp_path: Path) ->
             if start == 1500:
                 await store.index_manager.flush()
         listing = pb.LeaseTimeToLiveResponse(ID=LEASE, TTL=1)
-        listed = asyncio.ensure_future(member.server.coordinator.leases.add_attached_keys(listing))
+        listed = asyncio.ensure_future(member.server.leases.add_attached_keys(listing))
         await asyncio.sleep(0)
         # Not through the log, because the listing could be done before the disk has synced.
         for i in (0, 1599, 1999):

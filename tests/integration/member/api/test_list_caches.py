@@ -50,7 +50,7 @@ async def test_caches_are_dropped_when_database_is_replaced(tmp_path: Path) -> N
         await list_twice(client, old)
         assert backend.record_cache.large.size
         assert len(store.cached_counts) == 1
-        backend.on_replace = store.restore  # keep the membership and the position in the log
-        await backend.replace(shutil.copyfile(other_path, tmp_path / "received"))
+        # Keep the membership and the position in the log.
+        await backend.replace(shutil.copyfile(other_path, tmp_path / "received"), store.restore)
         assert not store.cached_counts
         await list_twice(client, new)

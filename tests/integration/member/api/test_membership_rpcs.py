@@ -12,7 +12,6 @@ import pytest
 
 from kvorum.common import errors
 from kvorum.common.errors import Code, EtcdError
-from kvorum.member.server.cluster import coordinator
 from kvorum.pb import etcdserverpb as pb
 from tests.harness.embedded_member import (
     MemberClient,
@@ -123,7 +122,7 @@ async def test_max_learners_flag_raises_learner_limit(tmp_path: Path) -> None:
 async def test_downgrade_is_enabled_and_canceled(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(coordinator, "VERSION_CHECK_INTERVAL_SECONDS", 0.05)
+    monkeypatch.setattr("kvorum.member.server.server.VERSION_CHECK_INTERVAL_SECONDS", 0.05)
     async with run_embedded_member(tmp_path) as (member, client):
         validate, enable, cancel = (
             getattr(pb.DowngradeRequest, name) for name in ("VALIDATE", "ENABLE", "CANCEL")

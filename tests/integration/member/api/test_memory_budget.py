@@ -15,8 +15,8 @@ from kvorum.common import errors
 from kvorum.config import ConfigError
 from kvorum.embed import Member
 from kvorum.http2.client.calls import StreamCall
-from kvorum.http2.server.memory_budget import ConnectionMemoryAccount, MemoryBudget
-from kvorum.member.server.kv import chunked_reads
+from kvorum.http2.server.memory_budget import MemoryAccount, MemoryBudget
+from kvorum.member.server.responses import chunked_reads
 from kvorum.pb import etcdserverpb as pb
 from kvorum.pb import v3electionpb
 from kvorum.pb.wire_encoding import encode_delimited
@@ -178,7 +178,7 @@ async def test_write_responses_wait_for_budget(
     tmp_path: Path, rpc: RpcMethod[Any], fields: dict[str, Any]
 ) -> None:
     async with start_populated_member(tmp_path, 1) as (member, client, budget):
-        account = ConnectionMemoryAccount(budget)
+        account = MemoryAccount(budget)
         account.add_buffered(budget.soft_limit)
         store, slow_client = member.server.state.store, client.new_connection()
         revision = store.rev
@@ -239,7 +239,7 @@ async def test_events_queued_for_observers_count_against_budget(tmp_path: Path) 
         observers = [await start_call(client, observe_path, request) for _ in range(100)]
         for stream in observers:
             await read_stream_message(stream, response_class)
-        other_client = ConnectionMemoryAccount(budget)
+        other_client = MemoryAccount(budget)
         other_client.add_buffered(budget.soft_limit - budget.used - (1 << 20))
         await client.put(b"k/1", LARGE_VALUES[1])
         for stream in observers:

@@ -9,8 +9,10 @@ from typing import Any
 
 import pytest
 
+from kvorum.common.backoff import Backoff
 from kvorum.common.types import MemberID
 from kvorum.config import ServerConfig, parse_urls
+from kvorum.member.bootstrap import discovery_v3
 from kvorum.member.bootstrap.discovery_v3 import register_and_wait_for_peers
 from kvorum.member.bootstrap.new_cluster import resolve_new_cluster
 from kvorum.member.membership import compute_cluster_id, compute_member_id
@@ -206,26 +208,28 @@ async def test_invalid_peer_registration_is_rejected(
             await bootstrap_cluster(make_discovery_config(tmp_path, discovery_service, token))
 
 
-def test_discovery_survives_service_outages(tmp_path: Path, etcd35: EtcdBinaries) -> None:
+def test_discovery_survives_service_outages(
+    tmp_path: Path, etcd35: EtcdBinaries, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """The member keeps retrying, and its earlier registration remains valid."""
 
     async def run_scenario() -> None:
         process = MemberProcess(etcd35.etcd, tmp_path / "service", flags=FAST_ELECTION_FLAGS)
-        attempts: list[int] = []
+        attempts: list[float] = []
         retried = asyncio.Event()
 
-        def record_backoff(attempt: int) -> float:
-            attempts.append(attempt)
-            retried.set()
-            return 0.05
+        class ShortBackoff(Backoff):
+            def next_delay(self) -> float:
+                attempts.append(super().next_delay())
+                retried.set()
+                return 0.05
 
+        monkeypatch.setattr(discovery_v3, "Backoff", ShortBackoff)
         config = make_discovery_config(
             tmp_path, process, "late", discovery_request_timeout=1.0, discovery_dial_timeout=0.5
         )
         join_task = asyncio.ensure_future(
-            register_and_wait_for_peers(
-                config, MemberID(1), "m1=http://10.0.0.1:1", backoff=record_backoff
-            )
+            register_and_wait_for_peers(config, MemberID(1), "m1=http://10.0.0.1:1")
         )
         try:
             await retried.wait()
@@ -235,12 +239,10 @@ def test_discovery_survives_service_outages(tmp_path: Path, etcd35: EtcdBinaries
                 # Connection errors are retried, but an unknown token is fatal.
                 with pytest.raises(DiscoveryError, match="size key not found"):
                     await join_task
-                assert attempts[:1] == [1]
+                assert attempts[:1] == [2]
                 await registry.put("late/_config/size", "2")
                 join_task = asyncio.ensure_future(
-                    register_and_wait_for_peers(
-                        config, MemberID(1), "m1=http://10.0.0.1:1", backoff=record_backoff
-                    )
+                    register_and_wait_for_peers(config, MemberID(1), "m1=http://10.0.0.1:1")
                 )
                 while not await registry.get_prefix("late/members"):
                     assert not join_task.done()

@@ -76,7 +76,7 @@ def test_interrupted_install_is_retried(tmp_path: Path, monkeypatch: pytest.Monk
     path = write_snapshot_db(config, 15)
     converted_names: list[str] = []
 
-    async def interrupt_replace(self: Backend, converted: Path) -> None:
+    async def interrupt_replace(self: Backend, converted: Path, on_replaced: None) -> None:
         converted_names.append(converted.name)
         raise KeyboardInterrupt
 

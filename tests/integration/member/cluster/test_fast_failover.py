@@ -132,7 +132,7 @@ async def test_replaced_leader_does_not_deny_new_lease(tmp_path: Path) -> None:
         await cluster.wait_until("a confirmation", lambda: raft.quorum_confirmed_at > 0)
         reject_connections(cluster, leader, *followers)
         await followers[0].propose("lease_grant", pb.LeaseGrantRequest(ID=LEASE, TTL=600))
-        leases = leader.server.coordinator.leases
+        leases = leader.server.leases
         renewal = leases.renew(LEASE)
         query = asyncio.create_task(leases.time_to_live(LEASE, keys=False))
         await asyncio.sleep(0.01)

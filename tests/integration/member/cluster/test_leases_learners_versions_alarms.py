@@ -12,9 +12,9 @@ from kvorum.common import errors
 from kvorum.common.types import LeaseID
 from kvorum.member.membership import conf_change_codec, reconfig_checks
 from kvorum.member.raft.types import Entry, EntryType
-from kvorum.member.server.cluster import coordinator
 from kvorum.member.server.consensus.proposer import NullCaller
 from kvorum.member.server.errors import LogLossError
+from kvorum.member.server.versions import manager
 from kvorum.pb import etcdserverpb as pb
 from tests.harness.embedded_member import async_test
 from tests.harness.inprocess_cluster import (
@@ -60,14 +60,12 @@ async def test_lease_can_be_renewed_through_any_member(tmp_path: Path) -> None:
         assert lease is not None
         for node in (leader, follower, other):
             lease.expiry -= 30
-            assert await node.server.coordinator.leases.renew(LEASE_ID) == 60
-            response = await node.server.coordinator.leases.time_to_live(LEASE_ID, keys=True)
+            assert await node.server.leases.renew(LEASE_ID) == 60
+            response = await node.server.leases.time_to_live(LEASE_ID, keys=True)
             assert response.TTL in (59, 60)
             assert (response.grantedTTL, list(response.keys)) == (60, [b"k"])
-            assert await node.server.coordinator.leases.renew(LeaseID(9)) == 0
-            assert (
-                await node.server.coordinator.leases.time_to_live(LeaseID(9), keys=True)
-            ).TTL == -1
+            assert await node.server.leases.renew(LeaseID(9)) == 0
+            assert (await node.server.leases.time_to_live(LeaseID(9), keys=True)).TTL == -1
 
 
 @pytest.mark.slow
@@ -90,7 +88,7 @@ async def test_lease_survives_leader_change_and_then_expires(tmp_path: Path) -> 
         assert lease is not None
         assert lease.expiry > killed_at + 3
         for _ in range(9):
-            assert await followers[0].server.coordinator.leases.renew(LEASE_ID) == 3
+            assert await followers[0].server.leases.renew(LEASE_ID) == 3
             await asyncio.sleep(0.4)
         assert all(map(has_lease, followers))
         await cluster.wait_until("lease expiry", lambda: not any(map(has_lease, followers)))
@@ -108,12 +106,12 @@ async def test_deposed_leader_does_not_expire_leases(tmp_path: Path) -> None:
         cluster.network.isolate(old_leader.id)
         new_leader = await wait_for_primary_lessor(cluster, *followers)
         for _ in range(16):
-            assert await new_leader.server.coordinator.leases.renew(LEASE_ID) == 3
+            assert await new_leader.server.leases.renew(LEASE_ID) == 3
             await asyncio.sleep(0.25)
         cluster.network.heal()
         await cluster.wait_for_leader()
         for _ in range(4):
-            assert await old_leader.server.coordinator.leases.renew(LEASE_ID) == 3
+            assert await old_leader.server.leases.renew(LEASE_ID) == 3
             await asyncio.sleep(0.25)
         assert all(map(has_lease, cluster.running_nodes))
 
@@ -132,7 +130,7 @@ async def retry_membership_change(
     """Retry a membership change until the cluster is healthy and any learner is ready."""
     while True:
         try:
-            return await getattr(node.server.coordinator.members, method)(*arguments, **options)
+            return await getattr(node.server.members, method)(*arguments, **options)
         except (errors.Unhealthy, errors.LearnerNotReady):
             await asyncio.sleep(0.01)
 
@@ -154,7 +152,7 @@ async def test_learner_is_added_and_promoted_through_follower(tmp_path: Path) ->
             "learner added", lambda: bool(leader.server.state.cluster.learners())
         )
         with pytest.raises(errors.LearnerNotReady):
-            await follower.server.coordinator.members.promote(learner_id)
+            await follower.server.members.promote(learner_id)
         learner = await cluster.join("d")
         assert learner.id == learner_id
         await cluster.wait_until("learner catch-up", lambda: learner.get_local("k49") is not None)
@@ -166,7 +164,7 @@ async def test_learner_is_added_and_promoted_through_follower(tmp_path: Path) ->
         await learner.put("k", "v")
         await cluster.wait_for_same_state()
         with pytest.raises(errors.MemberNotLearner):
-            await follower.server.coordinator.members.promote(learner_id)
+            await follower.server.members.promote(learner_id)
 
 
 @pytest.mark.usefixtures("short_health_interval")
@@ -190,7 +188,7 @@ async def test_stopped_or_wiped_learner_is_not_promoted(tmp_path: Path, wiped: b
             with pytest.raises(LogLossError, match="has run before"):
                 await learner.start()
         with pytest.raises(errors.LearnerNotReady):
-            await leader.server.coordinator.members.promote(learner_id)
+            await leader.server.members.promote(learner_id)
         assert leader.server.state.cluster.learners()
 
 
@@ -206,7 +204,7 @@ async def test_membership_change_that_would_break_quorum_is_rejected(tmp_path: P
         stopped_id, transport = stopped.id, leader.server.consensus.raft.transport
         await stopped.stop()
         await cluster.wait_until("disconnect", lambda: transport.active_since(stopped_id) is None)
-        members = leader.server.coordinator.members
+        members = leader.server.members
         with pytest.raises(errors.Unhealthy):
             await members.add(["http://127.0.0.1:99"], learner=False)
         with pytest.raises(errors.Unhealthy):
@@ -228,19 +226,19 @@ async def test_v2_requests_in_log_trigger_snapshot(tmp_path: Path, has_version: 
     """
     with pytest.MonkeyPatch.context() as patch:
         if not has_version:
-            patch.setattr(coordinator.ClusterVersionMonitor, "update_if_needed", lambda _: None)
+            patch.setattr(manager.ClusterVersionMonitor, "update_if_needed", lambda _: None)
         async with run_inprocess_cluster(tmp_path, "a") as cluster:
             node = await wait_for_primary_lessor(cluster)
             await node.put("k")
             assert bool(node.server.state.cluster.version) == has_version
             request = encode_v2_request(f"/0/members/{node.id:x}/attributes", '{"name":"a"}')
-            node.server.coordinator.raft._node.propose([Entry(0, 0, EntryType.NORMAL, request)])
+            node.server.versions.raft._node.propose([Entry(0, 0, EntryType.NORMAL, request)])
             await node.put("k")
-            index = node.server.coordinator.snapshots.storage.last_index()
+            index = node.server.versions.snapshots.storage.last_index()
             await node.stop()
             patch.undo()
             await node.start()
-            snapshots = node.server.coordinator.snapshots
+            snapshots = node.server.versions.snapshots
             await cluster.wait_until("a snapshot", lambda: snapshots.last_snapshot_index >= index)
 
 
@@ -248,23 +246,23 @@ async def test_v2_requests_in_log_trigger_snapshot(tmp_path: Path, has_version: 
 async def test_version_is_raised_only_when_all_members_are_reachable(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(coordinator, "VERSION_CHECK_INTERVAL_SECONDS", 0.05)
+    monkeypatch.setattr("kvorum.member.server.server.VERSION_CHECK_INTERVAL_SECONDS", 0.05)
     async with run_inprocess_cluster(tmp_path) as cluster:
         leader = await wait_for_primary_lessor(cluster)
         follower = cluster.get_followers(leader)[0]
 
         def get_versions() -> set[tuple[str, str]]:
             return {
-                (n.server.state.cluster.version, n.server.coordinator.storage_version())
+                (n.server.state.cluster.version, n.server.versions.storage_version())
                 for n in cluster.running_nodes
             }
 
         await cluster.wait_until("3.7", lambda: get_versions() == {("3.7.0", "3.7.0")})
-        await leader.server.coordinator.downgrades.enable("3.6")
+        await leader.server.versions.downgrades.enable("3.6")
         await cluster.wait_until("3.6", lambda: get_versions() == {("3.6.0", "3.6.0")})
         await follower.stop()
         await cluster.wait_for_leader()
-        await cluster.running_nodes[0].server.coordinator.downgrades.cancel()
+        await cluster.running_nodes[0].server.versions.downgrades.cancel()
         for _ in range(5):  # the version is not raised while a member is unreachable
             await cluster.running_nodes[0].put("k")
             await asyncio.sleep(0.05)
@@ -277,20 +275,18 @@ async def test_version_is_raised_only_when_all_members_are_reachable(
 async def test_downgrade_persists_across_restart(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(coordinator, "VERSION_CHECK_INTERVAL_SECONDS", 0.05)
+    monkeypatch.setattr("kvorum.member.server.server.VERSION_CHECK_INTERVAL_SECONDS", 0.05)
     async with run_inprocess_cluster(tmp_path, names="a") as cluster:
         node = await wait_for_primary_lessor(cluster)
         await cluster.wait_until("a version", lambda: node.server.state.cluster.version == "3.7.0")
         snapshot = node.server.maintenance.snapshots.last_snapshot_index
         with pytest.raises(errors.InvalidDowngradeTargetVersion):
-            await node.server.coordinator.downgrades.enable("3.5")
-        assert await node.server.coordinator.downgrades.enable("3.6") == "3.7.0"
+            await node.server.versions.downgrades.enable("3.5")
+        assert await node.server.versions.downgrades.enable("3.6") == "3.7.0"
         # InvalidDowngradeTargetVersion is raised if the cluster version is already 3.6.
         with pytest.raises((errors.DowngradeInProcess, errors.InvalidDowngradeTargetVersion)):
-            await node.server.coordinator.downgrades.validate("3.6")
-        await cluster.wait_until(
-            "3.6", lambda: node.server.coordinator.storage_version() == "3.6.0"
-        )
+            await node.server.versions.downgrades.validate("3.6")
+        await cluster.wait_until("3.6", lambda: node.server.versions.storage_version() == "3.6.0")
         await cluster.wait_until(
             "a snapshot", lambda: node.server.maintenance.snapshots.last_snapshot_index > snapshot
         )
@@ -300,18 +296,16 @@ async def test_downgrade_persists_across_restart(
         assert node.server.state.cluster.downgrade_target == "3.6.0"
         assert (
             node.server.state.cluster.version,
-            node.server.coordinator.storage_version(),
+            node.server.versions.storage_version(),
         ) == (
             "3.6.0",
             "3.6.0",
         )
         with pytest.raises(errors.DowngradeInProcess):
-            await node.server.coordinator.downgrades.enable("3.5")
+            await node.server.versions.downgrades.enable("3.5")
         # The leader may raise the version again as soon as the cancellation is applied.
-        assert await node.server.coordinator.downgrades.cancel() in ("3.6.0", "3.7.0")
-        await cluster.wait_until(
-            "3.7", lambda: node.server.coordinator.storage_version() == "3.7.0"
-        )
+        assert await node.server.versions.downgrades.cancel() in ("3.6.0", "3.7.0")
+        await cluster.wait_until("3.7", lambda: node.server.versions.storage_version() == "3.7.0")
 
 
 # Alarms

@@ -11,7 +11,6 @@ from kvorum.sidecar.insight.rules.rule_engine import diagnose_cluster
 NOW_MS: Final = 1_797_800_000_000
 DAY_MS: Final = 86_400_000
 GIB: Final = 1 << 30
-SYSTEMD_LAUNCH: Final = pb.Launch(by=pb.Launch.SYSTEMD, name="kvorum")
 
 
 def make_report(name: str, **fields: Any) -> pb.MemberReport:
@@ -53,7 +52,7 @@ def make_unresponsive_report(
     name: str, reason: str = "connection refused", **fields: Any
 ) -> pb.MemberReport:
     member_id = int(name[1:])
-    defaults: dict[str, Any] = {"last_heard": NOW_MS - 60_000 * member_id, "launch": SYSTEMD_LAUNCH}
+    defaults: dict[str, Any] = {"last_heard": NOW_MS - 60_000 * member_id}
     return pb.MemberReport(id=member_id, name=name, silence=reason, **(defaults | fields))
 
 

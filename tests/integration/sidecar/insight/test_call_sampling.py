@@ -7,7 +7,7 @@ from collections import Counter
 
 import pytest
 
-from kvorum.http2.server.grpc_method import ClientVersionCallCounter
+from kvorum.http2.server.grpc_method import CallCounter
 from kvorum.member.ipc.key_truncation import MAX_PREFIX_BYTES
 from kvorum.member.server.sidecar.sampling import (
     SAMPLES_PER_SECOND,
@@ -24,7 +24,7 @@ class SamplingSimulator:
     """Simulates sampling the calls to one method, one second at a time."""
 
     def __init__(self, seed: int) -> None:
-        self.counters = ClientVersionCallCounter(0)
+        self.counters = CallCounter(0)
         self.schedule = CallSamplingSchedule(self.counters, random.Random(seed).random)
         self.actual: Counter[str] = Counter()
         self.estimated: Counter[str] = Counter()

@@ -48,7 +48,6 @@ def test_lost_majority_finding_names_members_to_start() -> None:
         " then resume within seconds."
     )
     assert start.severity == pb.FAILING
-    assert (start.command, start.on) == ("systemctl start kvorum", "n2")
     # n3 failed first, but the majority was not lost until n2 failed.
     assert start.since == NOW_MS - 120_000
     assert format_finding(rebuild).startswith(
@@ -75,17 +74,18 @@ def test_one_unresponsive_member_is_only_warning() -> None:
     [finding] = get_findings("silent", *members)
     assert format_finding(finding) == (
         "n3 is not responding. No response within 1 s. If another member fails, writes will stop."
-        " If its machine is permanently lost, run `kvorumctl member replace n3`."
+        " Start or restart it. If its machine is permanently lost, run"
+        " `kvorumctl member replace n3`."
     )
     assert (finding.severity, finding.member, finding.column) == (pb.WARNING, "n3", "state")
-    # The port accepts connections, so the service is running and `start` would do nothing.
-    assert finding.command == "systemctl restart kvorum"
 
 
 def test_unresponsive_learner_does_not_affect_quorum() -> None:
     members = (N1, N2, N3, make_unresponsive_report("n4", learner=True))
     [finding] = get_findings("silent", *members)
-    assert format_finding(finding) == "n4 is not responding. Connection refused."
+    assert format_finding(finding) == (
+        "n4 is not responding. Connection refused. Start it in the same way as before."
+    )
     assert not get_findings("even", *members)
 
 

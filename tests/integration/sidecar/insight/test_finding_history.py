@@ -6,7 +6,7 @@ from __future__ import annotations
 import pytest
 
 from kvorum.pb import insightpb as pb
-from kvorum.sidecar.insight.handlers.diagnose import RESOLVED_RETENTION_MS, DiagnosticFindingTracker
+from kvorum.sidecar.insight.handlers.diagnose import RESOLVED_RETENTION_MS, FindingTracker
 from kvorum.sidecar.insight.rules.rule_engine import RESOLVED_TEXTS
 from tests.integration.sidecar.insight.cluster_state_builders import (
     NOW_MS,
@@ -23,20 +23,20 @@ def make_lag_findings(behind: int = 3900) -> list[pb.Finding]:
 
 
 def test_finding_in_first_diagnosis_has_no_start_time() -> None:
-    history = DiagnosticFindingTracker()
+    history = FindingTracker()
     assert not history.update(make_lag_findings(), NOW_MS)[0].HasField("since")
     assert not history.update(make_lag_findings(5000), NOW_MS + 1000)[0].HasField("since")
 
 
 def test_new_finding_starts_when_first_seen() -> None:
-    history = DiagnosticFindingTracker()
+    history = FindingTracker()
     history.update([], NOW_MS)
     assert history.update(make_lag_findings(), NOW_MS + 1000)[0].since == NOW_MS + 1000
     assert history.update(make_lag_findings(5000), NOW_MS + 2000)[0].since == NOW_MS + 1000
 
 
 def test_resolved_finding_is_kept_for_one_minute() -> None:
-    history = DiagnosticFindingTracker()
+    history = FindingTracker()
     history.update(make_lag_findings(), NOW_MS)
     [resolved] = history.update([], NOW_MS + 1000)
     assert (resolved.fault, resolved.severity) == ("n2 has caught up.", pb.SOUND)
@@ -48,7 +48,7 @@ def test_resolved_finding_is_kept_for_one_minute() -> None:
 
 
 def test_recurring_finding_is_no_longer_resolved() -> None:
-    history = DiagnosticFindingTracker()
+    history = FindingTracker()
     history.update(make_lag_findings(), NOW_MS)
     history.update([], NOW_MS + 1000)
     [finding] = history.update(make_lag_findings(), NOW_MS + 2000)
@@ -56,7 +56,7 @@ def test_recurring_finding_is_no_longer_resolved() -> None:
 
 
 def test_findings_of_unresponsive_member_are_not_reported_as_resolved() -> None:
-    history = DiagnosticFindingTracker()
+    history = FindingTracker()
     history.update(make_lag_findings(), NOW_MS)
     unresponsive = get_findings(
         "silent", make_report("n1"), make_unresponsive_report("n2"), make_report("n3")
@@ -65,14 +65,14 @@ def test_findings_of_unresponsive_member_are_not_reported_as_resolved() -> None:
 
 
 def test_history_is_discarded_after_long_gap() -> None:
-    history = DiagnosticFindingTracker()
+    history = FindingTracker()
     history.update(make_lag_findings(), NOW_MS)
     assert history.update([], NOW_MS + 3_600_000) == []
 
 
 @pytest.mark.parametrize("rule", [name for name, text in RESOLVED_TEXTS.items() if text])
 def test_resolved_finding_never_has_blank_name(rule: str) -> None:
-    history = DiagnosticFindingTracker()
+    history = FindingTracker()
     history.update([pb.Finding(rule=rule, fault="It is broken.")], 1000)
     [resolved] = history.update([], 2000)
     assert "{" not in RESOLVED_TEXTS[rule] or resolved.fault != RESOLVED_TEXTS[rule].format(
@@ -82,6 +82,6 @@ def test_resolved_finding_never_has_blank_name(rule: str) -> None:
 
 @pytest.mark.parametrize("names", [("", "n1"), ("n1", "")])
 def test_slow_disk_is_not_resolved_when_only_its_scope_changes(names: tuple[str, str]) -> None:
-    history = DiagnosticFindingTracker()
+    history = FindingTracker()
     history.update([pb.Finding(rule="slow-disk", member=names[0])], 1000)
     assert len(history.update([pb.Finding(rule="slow-disk", member=names[1])], 2000)) == 1

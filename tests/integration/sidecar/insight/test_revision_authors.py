@@ -12,7 +12,7 @@ from kvorum.common.types import Index, Principal, Revision, Term
 from kvorum.member.ipc.sidecar_messages import RevisionAuthorBatch
 from kvorum.member.server.consensus.applied_feed import AppliedBatch
 from kvorum.member.server.consensus.proposer import NullCaller, Proposal, noop
-from kvorum.member.server.sidecar.revision_authors import RevisionAuthorRecorder
+from kvorum.member.server.sidecar.revision_authors import AuthorRecorder
 from kvorum.sidecar.insight import revision_authors
 from kvorum.sidecar.insight.revision_authors import RevisionAuthorInfo, RevisionAuthorTracker
 
@@ -39,7 +39,7 @@ class AuthorTrackingHarness:
         self.state = SimpleNamespace(index=Index(100), rev=Revision(50))
         self.now = 1000.0
         self.catch_up_index = 100
-        self.recorder = RevisionAuthorRecorder(
+        self.recorder = AuthorRecorder(
             lambda: (self.state.index, self.state.rev),
             is_timely=lambda index: index > self.catch_up_index,
             unix_time=lambda: self.now,

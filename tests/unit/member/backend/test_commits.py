@@ -24,7 +24,12 @@ from kvorum.member.backend import (
 from kvorum.member.backend.backend import RECORD_OVERHEAD_BYTES
 from kvorum.member.backend.committer import CommitBatches
 from kvorum.member.backend.database import Database, DatabaseSizes
-from tests.harness.backend_helpers import COMMIT_FAILPOINTS, read_meta_bucket, run_with_backend
+from tests.harness.backend_helpers import (
+    COMMIT_FAILPOINTS,
+    observe_backend,
+    read_meta_bucket,
+    run_with_backend,
+)
 
 
 class CommitGate:
@@ -134,7 +139,7 @@ def test_uncommitted_bytes_are_counted(tmp_path: Path, monkeypatch: pytest.Monke
 def test_commit_runs_automatically_after_batch_interval(tmp_path: Path) -> None:
     async def scenario(backend: Backend) -> None:
         committed = asyncio.Event()
-        backend.on_commit = committed.set
+        observe_backend(backend, after_commit=committed.set)
         backend.put("meta", b"a", b"1")
         await committed.wait()
         assert (backend.commit_count, backend.pending_ops) == (1, 0)
@@ -146,7 +151,7 @@ def test_commit_runs_automatically_after_batch_interval(tmp_path: Path) -> None:
 def test_commit_runs_early_at_batch_limit_or_on_request(tmp_path: Path, trigger: str) -> None:
     async def scenario(backend: Backend) -> None:
         committed = asyncio.Event()
-        backend.on_commit = committed.set
+        observe_backend(backend, after_commit=committed.set)
         for i in range(9):
             backend.put_revision(b"%017d" % i, b"")
         assert backend.pending_ops == 9
@@ -172,7 +177,7 @@ def test_pre_commit_hook_writes_join_same_commit(tmp_path: Path) -> None:
         def on_pre_commit() -> None:
             backend.put("meta", b"index", b"%d" % index)
 
-        backend.pre_commit = on_pre_commit
+        observe_backend(backend, before_commit=on_pre_commit)
         for index in range(1, 4):
             backend.put("meta", b"data", b"%d" % index)
             await backend.commit()
@@ -248,7 +253,7 @@ def test_failed_commit_fails_all_waiters_and_later_commits(
 ) -> None:
     async def scenario(backend: Backend) -> None:
         fatal_errors: list[CommitError] = []
-        backend.on_fatal = fatal_errors.append
+        observe_backend(backend, on_fatal_error=fatal_errors.append)
         backend.put("meta", b"a", b"1")
         await backend.commit()
         FullDiskFault(monkeypatch)

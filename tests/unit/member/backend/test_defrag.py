@@ -17,7 +17,7 @@ from kvorum.member.backend.bulk_load import write_database
 from kvorum.member.backend.committer import CommitBatches
 from kvorum.member.backend.database import Database, DatabaseSizes
 from kvorum.member.backend.defrag import DefragJob
-from tests.harness.backend_helpers import read_meta_bucket, run_with_backend
+from tests.harness.backend_helpers import observe_backend, read_meta_bucket, run_with_backend
 
 VALUE = bytes(3000)
 
@@ -59,7 +59,7 @@ def test_defrag_shrinks_file_and_preserves_data(tmp_path: Path) -> None:
         expected = await fragment_database(backend)
         before = backend.size()
         reported_sizes: list[int] = []
-        backend.on_commit = lambda: reported_sizes.append(backend.size())
+        observe_backend(backend, after_commit=lambda: reported_sizes.append(backend.size()))
         await backend.defrag()
         assert backend.size() == backend.size_in_use() < before / 5
         assert reported_sizes[-1] == backend.size()
@@ -251,7 +251,7 @@ def test_directory_fsync_failure_after_rename_is_fatal(
     async def scenario(backend: Backend) -> None:
         expected = await fragment_database(backend)
         fatal_errors: list[CommitError] = []
-        backend.on_fatal = fatal_errors.append
+        observe_backend(backend, on_fatal_error=fatal_errors.append)
 
         def failing_fsync(_: Path) -> None:
             raise OSError(5, "Input/output error")
@@ -385,7 +385,7 @@ class TestReplaceDatabase:
             backend.put("meta", b"uncommitted", b"1")
             write_database(received, batches)
             with backend.read_view() as view:
-                await backend.replace(received)
+                await backend.replace(received, None)
                 assert dict(view.items("meta")) == old
             assert backend.range("meta", b"", None) == [(b"a", b"new")]
             assert backend.get("authUsers", b"u" * 600) == b"user"
@@ -408,7 +408,7 @@ class TestReplaceDatabase:
             await backend.commit()
             assert backend.get_revisions(revs, 1 << 30, cached=True) == [b"ours"] * len(revs)
             write_database(received, [(Bucket.KEY, [(rev, b"theirs") for rev in revs])])
-            await backend.replace(received)
+            await backend.replace(received, None)
             assert backend.get_revisions(revs, 1 << 30, cached=True) == [b"theirs"] * len(revs)
 
         run_with_backend(tmp_path, scenario)
@@ -428,7 +428,7 @@ class TestReplaceDatabase:
                 return rename(self, target)
 
             monkeypatch.setattr(Path, "rename", slow_rename)
-            replace_task = asyncio.create_task(backend.replace(tmp_path / "received"))
+            replace_task = asyncio.create_task(backend.replace(tmp_path / "received", None))
             await asyncio.to_thread(rename_started.wait, 20)
             threading.Timer(0.05, resume.set).start()
             backend.close()

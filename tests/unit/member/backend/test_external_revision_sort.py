@@ -1,4 +1,4 @@
-"""Tests that `ExternalRevisionSorter` yields its revisions in order every time it is read, whether
+"""Tests that `RevisionSorter` yields its revisions in order every time it is read, whether
 they are held in memory or have been spilled to a file."""
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ import pytest
 
 from kvorum.common.types import RevKey
 from kvorum.member.backend import (
-    ExternalRevisionSorter,
+    RevisionSorter,
     SortedRevisionReader,
     external_revision_sort,
 )
@@ -22,7 +22,7 @@ def make_rev_key(main: int, sub: int) -> RevKey:
     return RevKey(main.to_bytes(8, "big") + b"_" + sub.to_bytes(8, "big") + suffix)
 
 
-def read_in_random_batches(revs: ExternalRevisionSorter, rng: random.Random) -> Iterator[RevKey]:
+def read_in_random_batches(revs: RevisionSorter, rng: random.Random) -> Iterator[RevKey]:
     reader, main = SortedRevisionReader(revs), 0
     while main < 1 << 10:
         main += rng.randint(1, 200)
@@ -45,7 +45,7 @@ def test_revisions_are_read_in_sorted_order(
     rng = random.Random(1)
     expected = sorted({make_rev_key(rng.randrange(1000), rng.randrange(3)) for _ in range(900)})
     inputs = rng.sample(expected, len(expected)) if shuffled else expected
-    revs = ExternalRevisionSorter(tmp_path)
+    revs = RevisionSorter(tmp_path)
     for offset in range(0, len(inputs), 50):
         revs.add(inputs[offset : offset + 50])
     pause_count = 0
@@ -64,7 +64,7 @@ def test_revisions_are_read_in_sorted_order(
 
 
 def test_empty_input_yields_no_revisions() -> None:
-    revs = ExternalRevisionSorter()
+    revs = RevisionSorter()
     revs.add([])
     revs.sort(iter)
     assert SortedRevisionReader(revs).take_below(b"\xff") == []

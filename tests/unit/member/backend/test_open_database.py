@@ -175,7 +175,7 @@ def test_sync_setting_survives_defrag_and_replace(tmp_path: Path, synced: bool) 
         await backend.defrag()
         databases.append(backend.database)
         Backend(tmp_path / "other.mdb").close()
-        await backend.replace(tmp_path / "other.mdb")
+        await backend.replace(tmp_path / "other.mdb", None)
         databases.append(backend.database)
         assert len(set(databases)) == 3
         flags = backend.database.env.flags()

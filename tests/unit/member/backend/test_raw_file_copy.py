@@ -10,7 +10,7 @@ import pytest
 from kvorum.member.backend import Backend, Bucket, CorruptDatabaseError, ViewClosedError
 from kvorum.member.backend.database import Database
 from kvorum.member.backend.raw_file_copy import (
-    LmdbFileSnapshotReader,
+    RawFileCopy,
     is_lmdb_file,
     read_value_from_file,
 )
@@ -28,7 +28,7 @@ async def populate_backend(backend: Backend) -> None:
     await backend.commit()
 
 
-def read_remaining(image: LmdbFileSnapshotReader) -> bytes:
+def read_remaining(image: RawFileCopy) -> bytes:
     chunks = []
     while chunk := image.read(100_000):
         chunks.append(chunk)

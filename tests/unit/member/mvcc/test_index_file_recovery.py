@@ -438,7 +438,6 @@ async def _replace_database(data_dir: Path) -> None:
     shutil.copytree(data_dir, other)
     backend = Backend(data_dir / "kvorum.mdb", loop=asyncio.get_running_loop())
     store = Store(backend)
-    backend.on_replace = store.restore
     store.restore()
     store.index_manager.enable_subprocess()
     for prefix in (b"first/%d", b"second/%d"):
@@ -449,7 +448,7 @@ async def _replace_database(data_dir: Path) -> None:
         store.changes.clear()
         await store.index_manager.flush()
         if prefix == b"first/%d":
-            await backend.replace(other / "kvorum.mdb")
+            await backend.replace(other / "kvorum.mdb", store.restore)
     backend.close()
 
 

@@ -19,7 +19,7 @@ from kvorum.member.mvcc.index.layered_index import IndexMismatchError
 from kvorum.member.mvcc.integrity_checks import check_store_integrity
 from kvorum.member.mvcc.revision import encode_rev_key
 from kvorum.member.mvcc.store import Store
-from kvorum.member.server.repair.scrub_subprocess import scrub_database
+from kvorum.member.server.repair.compare.scrub_subprocess import scrub_database
 from tests.harness.compaction_runner import run_compaction_sync
 from tests.harness.random_seeds import parametrize_seeds
 

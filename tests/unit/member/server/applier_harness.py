@@ -22,22 +22,23 @@ from kvorum.member.raft.types import ConfChange, ConfState, Entry, EntryType
 from kvorum.member.server.apply.applier import Applier
 from kvorum.member.server.apply.auth_applier import AuthApplier
 from kvorum.member.server.apply.meta_bucket import read_consistent_index, write_consistent_index
-from kvorum.member.server.apply.responder import AppliedRequestResponder
 from kvorum.member.server.apply.state_machine import StateMachine
 from kvorum.member.server.consensus.applied_feed import AppliedBatch
 from kvorum.member.server.consensus.proposer import Proposer, send_error
 from kvorum.member.server.consensus.request_codec import RequestIdGenerator
-from kvorum.member.server.kv.chunked_reads import ChunkedReadScheduler
-from kvorum.member.server.kv.latency_metrics import WriteLatencyRecorder
 from kvorum.member.server.kv.permissions import PermissionChecker
 from kvorum.member.server.kv.quota import BackendQuota
 from kvorum.member.server.kv.request_parser import from_message
 from kvorum.member.server.kv.response_header import ResponseHeaderEncoder
 from kvorum.member.server.kv.validate import validate_request
+from kvorum.member.server.responses.chunked_reads import ChunkedReadScheduler
+from kvorum.member.server.responses.latency_metrics import WriteLatencyRecorder
+from kvorum.member.server.responses.responder import Responder
 from kvorum.pb import etcdserverpb as pb
 from kvorum.pb import membershippb
 from kvorum.pb.varint import encode_varint
 from kvorum.pb.wire_encoding import encode_delimited, encode_tag
+from tests.harness.backend_helpers import observe_backend
 from tests.harness.compaction_runner import run_compaction_sync
 from tests.harness.flatten_chunks import flatten_chunks
 from tests.harness.lessor_helpers import list_lease_keys
@@ -115,7 +116,7 @@ class ApplierHarness:
             self.state_machine, self.cluster, store=self.state.store, proposer=self.proposer
         )
         self._scheduled: list[Callable[[], None]] = []
-        self.responder = AppliedRequestResponder(
+        self.responder = Responder(
             self.proposer,
             self.header,
             latency=WriteLatencyRecorder(MemberMetricGroups().server, lambda: 0.0),
@@ -130,7 +131,7 @@ class ApplierHarness:
             report_error=self._fail_test,
         )
         self.applier.index, self.applier.term = read_consistent_index(self.state.backend)
-        self.state.backend.pre_commit = self._before_commit
+        observe_backend(self.state.backend, before_commit=self._before_commit)
 
     def _before_commit(self) -> None:
         if self.applier.index:

@@ -16,13 +16,13 @@ from kvorum.member.membership import ClusterMember, RaftCluster
 from kvorum.member.raft.progress import ProgressState
 from kvorum.member.raft.types import ConfChange
 from kvorum.member.server.cluster.leader_forward import LeaderForwarder
-from kvorum.member.server.cluster.leader_tracker import LeaderTracker
 from kvorum.member.server.cluster.membership_changes import MembershipManager
-from kvorum.member.server.consensus.applied_feed import AppliedBatch, AppliedBatchFeed
+from kvorum.member.server.consensus.applied_feed import AppliedBatch, AppliedFeed
 from kvorum.member.server.consensus.apply_wait import ApplyWaiter
 from kvorum.member.server.consensus.linearizable_reads import LinearizableReadQueue
 from kvorum.member.server.consensus.proposer import Caller, Proposal, Proposer
 from kvorum.member.server.consensus.request_codec import RequestIdGenerator
+from kvorum.member.server.leadership.tracker import LeaderTracker
 from tests.harness.fake_backend import InMemoryBackend
 
 LOCAL_ID, SECOND_ID, THIRD_ID = MemberID(0xA1), MemberID(0xB2), MemberID(0xC3)
@@ -175,7 +175,7 @@ class MembershipHarness:
             election_timeout=1.0,
             loop=loop,
         )
-        self.feed = AppliedBatchFeed(log_request_error)
+        self.feed = AppliedFeed(log_request_error)
         self.apply_waiter = ApplyWaiter(self.raft, self.applier, self.feed)
         self.leader_forwarder = LeaderForwarder(
             http=self.http, leadership=self.leadership, timeout=timeout, loop=loop

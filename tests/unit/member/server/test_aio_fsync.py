@@ -6,6 +6,7 @@ import asyncio
 import errno
 import gc
 import os
+import sys
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Any
@@ -185,8 +186,7 @@ class LoopWithoutAddReader(asyncio.SelectorEventLoop):
 @pytest.mark.parametrize(
     ("missing", "reason"),
     [
-        ("the library", "no module caio.linux_aio"),
-        ("the C module", "no module caio.linux_aio"),
+        ("the library", "caio.linux_aio"),
         ("capacity", "Resource temporarily unavailable"),
         ("readers", "files are not watched"),
     ],
@@ -198,9 +198,7 @@ def test_open_logs_reason_when_aio_is_unavailable(
     monkeypatch.setattr(aio_fsync, "log_aio_unavailable", lambda error: reasons.append(str(error)))
     loop = LoopWithoutAddReader() if missing == "readers" else asyncio.new_event_loop()
     if missing == "the library":
-        monkeypatch.setattr(aio_fsync, "find_spec", lambda name: None)
-    elif missing == "the C module":
-        monkeypatch.setattr(aio_fsync.PathFinder, "find_spec", lambda *_: None)
+        monkeypatch.setitem(sys.modules, "caio.linux_aio", None)
     elif missing == "capacity":
         monkeypatch.setattr(aio_fsync, "import_module", lambda name: ExhaustedAioModule)
     assert AioFileSyncer.open_if_supported(loop) is None

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from kvorum.member.server.consensus.applied_feed import AppliedBatch, AppliedBatchFeed
+from kvorum.member.server.consensus.applied_feed import AppliedBatch, AppliedFeed
 
 
 class OneShotSubscriber:
     """A subscriber that unsubscribes from within its callback."""
 
-    def __init__(self, feed: AppliedBatchFeed) -> None:
+    def __init__(self, feed: AppliedFeed) -> None:
         self.feed = feed
         self.call_count = 0
 
@@ -23,7 +23,7 @@ class OneShotSubscriber:
 
 def test_unsubscribing_during_publish_does_not_skip_next_subscriber() -> None:
     failures: list[str] = []
-    feed = AppliedBatchFeed(lambda context, _: failures.append(context))
+    feed = AppliedFeed(lambda context, _: failures.append(context))
     subscribers = [OneShotSubscriber(feed) for _ in range(3)]
     feed.subscribe(*subscribers)
     feed.publish(AppliedBatch())

@@ -10,7 +10,7 @@ import pytest
 
 from kvorum.common.types import MemberID
 from kvorum.member.membership import RaftCluster
-from kvorum.member.server.cluster.leader_transfer import LeaderTransfer
+from kvorum.member.server.leadership.transfer import LeaderTransfer
 from tests.harness.fake_backend import InMemoryBackend
 from tests.unit.member.server.membership_harness import (
     LOCAL_ID,

@@ -16,10 +16,11 @@ from kvorum.common.types import ANONYMOUS, LeaseID, MemberID
 from kvorum.member.backend import Backend
 from kvorum.member.mvcc.index import layered_index
 from kvorum.member.mvcc.store import Store
-from kvorum.member.server.kv import chunked_reads, range_requests
-from kvorum.member.server.kv.chunked_reads import ChunkedReadScheduler
+from kvorum.member.server.kv import range_requests
 from kvorum.member.server.kv.range_requests import read_range
 from kvorum.member.server.kv.response_header import ResponseHeaderEncoder
+from kvorum.member.server.responses import chunked_reads
+from kvorum.member.server.responses.chunked_reads import ChunkedReadScheduler
 from kvorum.pb import etcdserverpb as pb
 from tests.harness.compaction_runner import run_compaction
 from tests.harness.store_steps import (

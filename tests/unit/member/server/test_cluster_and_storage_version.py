@@ -15,15 +15,18 @@ from kvorum.common.types import Index, MemberID, Term
 from kvorum.member.membership import Version
 from kvorum.member.raft.codec import encode_conf_change
 from kvorum.member.raft.types import ConfChange, Entry, EntryType
-from kvorum.member.server.cluster.cluster_version import ClusterVersionMonitor, MemberVersionFetcher
-from kvorum.member.server.cluster.downgrade import DowngradeManager
-from kvorum.member.server.cluster.storage_version import (
+from kvorum.member.server.consensus.request_codec import RequestIdGenerator, encode_request
+from kvorum.member.server.versions.cluster_version import (
+    ClusterVersionMonitor,
+    MemberVersionFetcher,
+)
+from kvorum.member.server.versions.downgrade import DowngradeManager
+from kvorum.member.server.versions.storage_version import (
     StorageMigrationError,
     detect_storage_version,
     get_target_storage_version,
     migrate_storage_schema,
 )
-from kvorum.member.server.consensus.request_codec import RequestIdGenerator, encode_request
 from kvorum.pb import etcdserverpb as pb
 from tests.harness.fake_backend import InMemoryBackend
 from tests.unit.member.server.membership_harness import (

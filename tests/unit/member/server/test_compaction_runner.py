@@ -37,6 +37,7 @@ class CompactionHarness:
             spawn=self.tasks.spawn,
             on_fatal_error=self._on_failure,
             metrics=self.metrics,
+            before_delete=lambda revision: asyncio.sleep(0),
         )
 
     def _on_failure(self, error: BaseException) -> None:

@@ -11,10 +11,10 @@ import pytest
 from kvorum.common import errors
 from kvorum.common.types import MemberID, Revision
 from kvorum.member.mvcc.hash import KeyValueHash
-from kvorum.member.server.cluster import corruption
-from kvorum.member.server.cluster.corruption import WHOLE_CLUSTER_ID, CorruptionChecker
 from kvorum.member.server.cluster.peer_hashes import ClusterIDMismatchError, PeerHashResult
 from kvorum.member.server.errors import CorruptMemberError
+from kvorum.member.server.repair.compare import corruption
+from kvorum.member.server.repair.compare.corruption import WHOLE_CLUSTER_ID, CorruptionChecker
 from tests.unit.member.server.log_capture import read_log_messages
 
 LEADER_ID, B, C, D, E = (MemberID(number) for number in range(0xA, 0xF))

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from kvorum.common import errors
-from kvorum.member.server.job_limiter import FairConcurrencyLimiter
+from kvorum.member.server.job_limiter import JobLimiter
 from tests.unit.member.server.membership_harness import run_in_new_loop
 
 
@@ -14,7 +14,7 @@ class JobLimiterHarness:
     the jobs in the order in which they started."""
 
     def __init__(self, max_running: int, max_waiting: int = 100) -> None:
-        self.limiter = FairConcurrencyLimiter(max_running, max_waiting)
+        self.limiter = JobLimiter(max_running, max_waiting)
         self.started: list[str] = []
         self._finish_events: dict[str, asyncio.Event] = {}
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from math import inf
+from unittest.mock import Mock
 
 from kvorum.common import errors
 from kvorum.common.types import ANONYMOUS, LeaseID, MemberID
@@ -34,6 +35,8 @@ class LeaseExpiryHarness:
             self.proposer,
             checkpoints_enabled=checkpoints,
             get_principal=lambda: ANONYMOUS,
+            leadership=Mock(),
+            spawn=Mock(),
         )
 
     def grant_leases(self, count: int, ttl: int = 1) -> None:

@@ -10,7 +10,7 @@ from kvorum.member.raft.types import Entry, Message, MsgType
 from kvorum.member.server.consensus.outbox import (
     COMMIT_UPDATE_DELAY_SECONDS,
     NO_DELAY_WINDOW_SECONDS,
-    RaftMessageOutbox,
+    RaftOutbox,
     drop_redundant_messages,
 )
 
@@ -151,7 +151,7 @@ class OutboxHarness:
     def __init__(self) -> None:
         self.sent: list[Message] = []
         self.loop = FakeTimerLoop()
-        self.outbox = RaftMessageOutbox(self.sent.extend, self.loop)  # type: ignore[arg-type]
+        self.outbox = RaftOutbox(self.sent.extend, self.loop)  # type: ignore[arg-type]
 
     def send(self, *messages: Message) -> list[Message]:
         """Pass messages to the outbox and return those that it sends immediately."""

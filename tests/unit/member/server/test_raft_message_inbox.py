@@ -22,7 +22,7 @@ from kvorum.member.raft.types import (
     SnapshotMetadata,
 )
 from kvorum.member.server.consensus import inbox as inbox_module
-from kvorum.member.server.consensus.inbox import RaftMessageInbox
+from kvorum.member.server.consensus.inbox import RaftInbox
 from kvorum.member.server.consensus.proposer import Proposer
 from kvorum.member.server.consensus.request_codec import RequestIdGenerator
 from kvorum.member.server.errors import ApplyError
@@ -46,7 +46,7 @@ class InboxHarness:
         self.node = RawNode(Config(id=LOCAL_ID, storage=storage))
         self.storage = storage
         self.connected = True
-        self.inbox = RaftMessageInbox(
+        self.inbox = RaftInbox(
             self.node,
             self.proposer,
             wake=self._wake,

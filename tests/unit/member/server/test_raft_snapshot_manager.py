@@ -17,7 +17,7 @@ from kvorum.member.raft.storage import MemoryStorage
 from kvorum.member.raft.types import ConfState, Entry, EntryType, HardState, Snapshot
 from kvorum.member.server.consensus.applied_feed import AppliedBatch
 from kvorum.member.server.snapshots import snapshotter
-from kvorum.member.server.snapshots.snapshotter import RaftSnapshotter
+from kvorum.member.server.snapshots.snapshotter import Snapshotter
 from kvorum.member.snap.errors import SnapError
 from kvorum.member.snap.snapshotter import SaveDurations, SnapshotFiles
 from kvorum.member.wal.errors import WALError
@@ -47,7 +47,7 @@ class SnapshotManagerHarness:
         self.save_durations: list[SaveDurations] = []
         self.cluster = RaftCluster(7, LOCAL_ID, InMemoryBackend())
         self.cluster.add(ClusterMember(LOCAL_ID, ("http://p:1",), "me", ("http://c:1",)))
-        self.manager = RaftSnapshotter(
+        self.manager = Snapshotter(
             files=self.files,
             wal=self.wal,
             disk=self.disk,

@@ -34,7 +34,12 @@ class SlowRequestHarness:
         )
         self.steps = SlowStepTracker(lambda: self.now)
         self.logger = SlowRequestLogger(
-            self.proposer, threshold, 0.1, steps=self.steps, clock=lambda: self.now
+            self.proposer,
+            threshold,
+            0.1,
+            steps=self.steps,
+            clock=lambda: self.now,
+            on_slow_request=lambda *_: None,
         )
         self.logged_steps: list[list[str]] = []
         monkeypatch.setattr(slow_requests, "log_slow_request", self.record_warning)

@@ -6,7 +6,7 @@ from kvorum.common import errors
 from kvorum.common.types import MemberID
 from kvorum.member.membership import ClusterMember, RaftCluster
 from kvorum.member.peer.null_transport import NullTransport
-from kvorum.member.server.cluster.timeout_cause import ProposalTimeoutClassifier
+from kvorum.member.server.leadership.timeout_cause import TimeoutClassifier
 from tests.harness.fake_backend import InMemoryBackend
 
 LOCAL_ID, PEER_B, PEER_C = MemberID(1), MemberID(2), MemberID(3)
@@ -22,7 +22,7 @@ class TimeoutClassifierHarness(NullTransport):
         for member in (LOCAL_ID, PEER_B, PEER_C):
             cluster.add(ClusterMember(member, (f"http://{member}:1",)))
         raft = SimpleNamespace(leader=leader, transport=self)
-        self.classifier = ProposalTimeoutClassifier(raft, cluster, 1.0)  # type: ignore[arg-type]
+        self.classifier = TimeoutClassifier(raft, cluster, 1.0)  # type: ignore[arg-type]
 
     def active_since(self, member: MemberID) -> float | None:
         return self.connected_since[member]

@@ -96,8 +96,6 @@ def format_diagnosis(response: pb.DiagnoseResponse) -> Iterator[str]:
     ]
     for finding in (*response.findings, *upcoming):
         yield f"{_SEVERITY_LABELS[finding.severity]:<{_LABEL_WIDTH}}{_format_finding(finding)}"
-        if finding.first:
-            yield f"{'':<{_LABEL_WIDTH}}first: {finding.first}"
         if finding.command:
             location = f"   (on {finding.on})" if finding.on else ""
             yield f"{'':<{_LABEL_WIDTH}}do: {finding.command}{location}"

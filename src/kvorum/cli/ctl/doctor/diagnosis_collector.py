@@ -20,7 +20,6 @@ from typing import Final, NamedTuple
 
 from kvorum.cli.ctl.connection import Connection
 from kvorum.cli.ctl.doctor.local_member_files import (
-    add_local_launch_info,
     identify_members_from_files,
 )
 from kvorum.cli.ctl.error_messages import to_command_error
@@ -327,7 +326,6 @@ def merge_diagnoses(
     members = list(reports.values())
     if len(missing) < len(best.unreached_members):
         reconcile_member_reports(members)
-    add_local_launch_info(members, environ)
     return rerun_diagnosis(best.response, best.cluster_state._replace(members=members))
 
 

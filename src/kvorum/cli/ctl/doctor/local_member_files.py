@@ -1,11 +1,9 @@
-"""Adds information from the files of a member on this machine to a diagnosis: how each member was
-started, whether it is running, and its exit report. The other members may not know these, or may
-all be down."""
+"""Adds information from the files of a member on this machine to a diagnosis: whether it is
+running, and its exit report. The other members may not know these, or may all be down."""
 
 from __future__ import annotations
 
-import os
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from typing import Final
 
 from kvorum.member.ipc.exit_report import (
@@ -18,12 +16,12 @@ from kvorum.pb import insightpb as pb
 from kvorum.provisioning.change_address import has_lost_address, uses_default_route
 from kvorum.provisioning.member_dir import MemberDir, find_local_member_dir, read_text_or_empty
 from kvorum.sidecar.insight.exit_reports import exit_report_to_proto
-from kvorum.sidecar.insight.launch_info import read_launch_info_file
 from kvorum.sidecar.insight.rules.formatting import format_as_sentence
 from kvorum.sidecar.insight.rules.member_exit_reasons import (
     add_exit_reasons_to_findings,
     update_findings_for_stopped_member,
 )
+from kvorum.sidecar.insight.rules.report_sanitizer import is_safe_name
 
 ETCD_DEFAULT_DATA_DIR: Final = "/var/lib/etcd"
 """The usual data directory of a member that was migrated from etcd."""
@@ -47,48 +45,15 @@ def _list_candidate_data_dirs(environ: Mapping[str, str]) -> list[str]:
     )
 
 
-def add_local_launch_info(members: Iterable[pb.MemberReport], environ: Mapping[str, str]) -> None:
-    """Complete the members' launch info. Only a member's own file has the command that starts it.
-    Without a majority, members cannot verify that a user is root, so they hide other parts, too."""
-    stored = {
-        record.id: record.launch
-        for data_dir in _list_candidate_data_dirs(environ)
-        for record in read_launch_info_file(os.path.join(data_dir, "member"))
-    }
-    for member in members:
-        if member.silence and not member.launch.data_dir and member.id in stored:
-            member.launch.CopyFrom(stored[member.id])
-        if member.launch.data_dir and not member.launch.command:
-            for own in read_launch_info_file(os.path.join(member.launch.data_dir, "member"))[-1:]:
-                # A member that joins again keeps its URLs, but gets a new ID.
-                if own.id == member.id or not {*own.peer_urls}.isdisjoint(member.peer_urls):
-                    member.launch.CopyFrom(own.launch)
-
-
 def identify_members_from_files(
     members: Sequence[pb.MemberReport], environ: Mapping[str, str]
 ) -> None:
-    """Fill in the ID, name and launch info of members that are only known by an endpoint."""
+    """Fill in the ID and name of this machine's member, if it is only known by an endpoint."""
     for data_dir in _list_candidate_data_dirs(environ):
         identity, _ = read_exit_report_file(data_dir)
-        stored = read_launch_info_file(os.path.join(data_dir, "member"))
-        if identity is None or not stored:
-            continue
-        # Unless this member was queried, too, these may be another cluster on the same hosts.
-        if not any(_matches_identity(member, identity) for member in members):
-            continue
         for member in members:
-            host = _split_host_port(member.name)[0]
-            same_host = [
-                record
-                for record in stored
-                if host in (_split_host_port(url)[0] for url in record.peer_urls)
-            ]
-            # Members on one host cannot be told apart, because only their peer URLs are stored.
-            matches = stored[-1:] if _matches_identity(member, identity) else same_host
-            if len(matches) == 1 and matches[0].launch.member:
-                member.id, member.name = matches[0].id, matches[0].launch.member
-                member.launch.CopyFrom(matches[0].launch)
+            if identity and is_safe_name(identity.name) and _matches_identity(member, identity):
+                member.id, member.name = identity.member, identity.name
 
 
 def add_local_exit_reports(diagnosis: pb.DiagnoseResponse, environ: Mapping[str, str]) -> None:

@@ -9,7 +9,7 @@ from typing import Final
 from kvorum.common.errors import ErrorReporter
 from kvorum.common.scheduler import FairScheduler
 from kvorum.http2.server.http_messages import ResponseWriter
-from kvorum.http2.server.memory_budget import ConnectionMemoryAccount
+from kvorum.http2.server.memory_budget import MemoryAccount
 
 MAX_BACKLOG_BYTES: Final = 64 * 1024
 """While more bytes than this wait for the client, no more JSON is created."""
@@ -29,7 +29,7 @@ class ResponseBodyWriter:
         self,
         scheduler: FairScheduler,
         client: object,
-        account: ConnectionMemoryAccount,
+        account: MemoryAccount,
         report: ErrorReporter,
         *,
         memory_factor: int = 1,

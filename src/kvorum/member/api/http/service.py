@@ -38,8 +38,8 @@ from kvorum.member.api.origin_checks import (
     strip_default_port,
     to_cors_flag_value,
 )
-from kvorum.member.server.cluster.cluster_version import encode_version_response
 from kvorum.member.server.server import Server
+from kvorum.member.server.versions.cluster_version import encode_version_response
 
 DASHBOARD_PREFIX: Final = "/ui/"
 
@@ -128,7 +128,7 @@ class HttpService:
     def _handle_version(self, request: HttpRequest) -> HttpResponse:
         server = self._server
         body = encode_version_response(
-            server.state.cluster.version, server.coordinator.storage_version()
+            server.state.cluster.version, server.versions.storage_version()
         )
         return HttpResponse(200, body, [("Content-Type", "application/json")])
 

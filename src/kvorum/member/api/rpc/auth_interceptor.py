@@ -87,7 +87,7 @@ class AuthInterceptor:
         index = server.authn.authenticator.get_token_min_index(call)
         if index <= server.consensus.applier.index:
             return None
-        return lambda: server.coordinator.leases.apply_waiter.wait_for_index(index)
+        return lambda: server.leases.apply_waiter.wait_for_index(index)
 
     async def _handle_after_catch_up(
         self, call: ServerCall, handler: Handler, message: tuple[bytes, ...], catch_up: CatchUpWait

@@ -29,7 +29,7 @@ class ClusterService:
         self._send_response(caller, pb.MemberListResponse(members=map(_member_to_proto, members)))
 
     async def member_add(self, call: ServerCall, request: pb.MemberAddRequest) -> None:
-        membership = self._server.coordinator.members
+        membership = self._server.members
         member, members = await membership.add(request.peerURLs, learner=request.isLearner)
         protos = map(_member_to_proto, members)
         self._send_response(
@@ -37,17 +37,17 @@ class ClusterService:
         )
 
     async def member_remove(self, call: ServerCall, request: pb.MemberRemoveRequest) -> None:
-        members = await self._server.coordinator.members.remove(MemberID(request.ID))
+        members = await self._server.members.remove(MemberID(request.ID))
         self._send_response(call, pb.MemberRemoveResponse(members=map(_member_to_proto, members)))
 
     async def member_update(self, call: ServerCall, request: pb.MemberUpdateRequest) -> None:
-        membership = self._server.coordinator.members
+        membership = self._server.members
         members = await membership.update(MemberID(request.ID), request.peerURLs)
         self._send_response(call, pb.MemberUpdateResponse(members=map(_member_to_proto, members)))
 
     async def member_promote(self, call: ServerCall, request: pb.MemberPromoteRequest) -> None:
         # If another member is the leader, the request is forwarded to it with the caller's token.
-        membership = self._server.coordinator.members
+        membership = self._server.members
         members = await membership.promote(MemberID(request.ID), token=call.token or "")
         self._send_response(call, pb.MemberPromoteResponse(members=map(_member_to_proto, members)))
 

@@ -42,7 +42,7 @@ class LeaseRenewer:
 
     def __init__(self, server: Server) -> None:
         self.server = server
-        self.leases = server.coordinator.leases
+        self.leases = server.leases
         self.busy_streams = 0
         """Number of streams with renewals that wait for their response."""
 

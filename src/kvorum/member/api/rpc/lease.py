@@ -17,9 +17,8 @@ from kvorum.pb.wire_encoding import encode_delimited, encode_int64_field
 
 LEASES_PER_STEP = 250
 """How many leases are listed per step. A step takes about a millisecond."""
-_POSITIVE_ID_MASK = (
-    1 << 63
-) - 1  # a mask, because members generate only positive lease ids, like etcd
+# A mask, because members generate only positive lease ids, like etcd.
+_POSITIVE_ID_MASK = (1 << 63) - 1
 
 
 class LeaseService:
@@ -36,9 +35,9 @@ class LeaseService:
         self._auth = server.state.auth
         self._permissions = server.state.permissions
         self._authenticator = server.authn.authenticator
-        self._leases = server.coordinator.leases
-        self._leadership = server.coordinator.leadership
-        self._apply_wait = server.coordinator.leases.apply_waiter
+        self._leases = server.leases
+        self._leadership = server.leadership
+        self._apply_wait = server.leases.apply_waiter
         self._renewer = LeaseRenewer(server)
 
     def lease_grant(self, call: ServerCall, request: pb.LeaseGrantRequest, message: bytes) -> None:

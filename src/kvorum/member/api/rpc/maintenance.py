@@ -53,7 +53,7 @@ class MaintenanceService:
             raftAppliedIndex=server.consensus.applier.index,
             raftTerm=server.consensus.raft.term,
             isLearner=server.state.cluster.is_learner(),
-            storageVersion=server.coordinator.storage_version(),
+            storageVersion=server.versions.storage_version(),
             dbSizeQuota=server.state.quota.limit,
         )
         target = server.state.cluster.downgrade_target
@@ -92,12 +92,12 @@ class MaintenanceService:
         call.reply(self._server.state.header.encode(current_rev) + body)
 
     async def move_leader(self, call: ServerCall, request: pb.MoveLeaderRequest) -> None:
-        await self._server.coordinator.members.move_leader(MemberID(request.targetID))
+        await self._server.members.move_leader(MemberID(request.targetID))
         # As in etcd, this response has no header.
         call.reply(b"")
 
     async def downgrade(self, call: ServerCall, request: pb.DowngradeRequest) -> None:
-        downgrades = self._server.coordinator.downgrades
+        downgrades = self._server.versions.downgrades
         if request.action == pb.DowngradeRequest.VALIDATE:
             version = await downgrades.validate(request.version)
         elif request.action == pb.DowngradeRequest.ENABLE:

@@ -17,7 +17,7 @@ from kvorum.http2.server import ServerCall
 from kvorum.member.api.rpc.unary import expect_single_request, spawn_cancelable_handler
 from kvorum.member.backend import Backend
 from kvorum.member.server.apply.meta_bucket import read_storage_version
-from kvorum.member.server.job_limiter import FairConcurrencyLimiter, make_budgeted_limiter
+from kvorum.member.server.job_limiter import JobLimiter, make_budgeted_limiter
 from kvorum.member.server.server import Server
 from kvorum.member.server.snapshots.db_stream import DatabaseStream, open_database_stream
 from kvorum.pb import etcdserverpb as pb
@@ -81,7 +81,7 @@ class SnapshotService:
 class _SnapshotStreamer:
     """Sends a file to a client, as fast as the client reads."""
 
-    def __init__(self, call: ServerCall, backend: Backend, limiter: FairConcurrencyLimiter) -> None:
+    def __init__(self, call: ServerCall, backend: Backend, limiter: JobLimiter) -> None:
         self.call = call
         self._backend = backend
         self._limiter = limiter

@@ -12,9 +12,10 @@ from google.protobuf.message import DecodeError, Message
 
 from kvorum.common import errors
 from kvorum.common.errors import Code, EtcdError
+from kvorum.common.request_error_log import log_request_error
 from kvorum.http2.server import GrpcMethod, ServerCall
 from kvorum.http2.server.call_memory import REQUEST_COPIES
-from kvorum.member.server.consensus.proposer import send_error
+from kvorum.member.server.consensus.proposer import abort_with_internal_error, send_error
 from kvorum.member.server.kv.request_limits import MAX_TOTAL_TXN_OPS
 from kvorum.member.server.kv.request_parser import (
     KINDS_BY_MESSAGE_TYPE,
@@ -214,3 +215,11 @@ async def wait_until_writable(call: ServerCall, size: int) -> None:
     call.on_writable = previous_callback
     if previous_callback is not None:
         previous_callback()
+
+
+def fail_call(call: ServerCall, context: str, error: Exception) -> None:
+    """End a call with an error. If that is unexpected, log it with ``context``."""
+    if isinstance(error, EtcdError):
+        send_error(call, error)
+    else:
+        abort_with_internal_error(call, context, error, log_request_error)

@@ -117,7 +117,7 @@ FenceCount = tuple[bytes, int, int]
 these numbers can be negative."""
 
 
-class IndexCoverageCheckpoint(NamedTuple):
+class IndexCheckpoint(NamedTuple):
     """What the index covers.
 
     ``last_rev`` is the last revision in it, and ``crc`` is the checksum of its record, which shows
@@ -238,7 +238,7 @@ class DiskIndex:
 
     # Startup
 
-    def read_checkpoints(self) -> list[IndexCoverageCheckpoint]:
+    def read_checkpoints(self) -> list[IndexCheckpoint]:
         """Return what the index covers and, if the last write to it did not finish, what it would
         cover after that.
 
@@ -266,12 +266,12 @@ class DiskIndex:
         return map(_decode_row, chain.from_iterable(self._tables[LONG_KEY_TABLE].iter_chunks()))
 
 
-def _decode_checkpoint(value: bytes, database_id: bytes) -> IndexCoverageCheckpoint:
+def _decode_checkpoint(value: bytes, database_id: bytes) -> IndexCheckpoint:
     _, main, crc = _checkpoint_struct.unpack_from(value)
-    return IndexCoverageCheckpoint(RevKey(value[_checkpoint_struct.size :]), crc, main, database_id)
+    return IndexCheckpoint(RevKey(value[_checkpoint_struct.size :]), crc, main, database_id)
 
 
-def _encode_checkpoint(checkpoint: IndexCoverageCheckpoint) -> bytes:
+def _encode_checkpoint(checkpoint: IndexCheckpoint) -> bytes:
     return (
         _checkpoint_struct.pack(_FORMAT_VERSION, checkpoint.main, checkpoint.crc)
         + checkpoint.last_rev
@@ -297,7 +297,7 @@ def _decode_row(row: KeyValuePair) -> KeyValuePair:
 
 
 def plan_flush_steps(
-    memtable: Memtable, checkpoint: IndexCoverageCheckpoint, pace: Throttle, flush_id: bytes = b""
+    memtable: Memtable, checkpoint: IndexCheckpoint, pace: Throttle, flush_id: bytes = b""
 ) -> list[FlushStep]:
     """Return the steps for writing a memtable to the file, each of which is a separate transaction.
 
@@ -343,8 +343,8 @@ def _flush_part(
     *,
     memtable: Memtable,
     keys: Sequence[bytes],
-    pending_checkpoint: IndexCoverageCheckpoint | None,
-    final_checkpoint: IndexCoverageCheckpoint | None,
+    pending_checkpoint: IndexCheckpoint | None,
+    final_checkpoint: IndexCheckpoint | None,
     progress: bytes,
 ) -> None:
     """Write the entries of some keys.

@@ -29,7 +29,7 @@ from kvorum.common.types import RevKey
 from kvorum.member.backend import (
     Bucket,
     CorruptIndexFileError,
-    ExternalRevisionSorter,
+    RevisionSorter,
     ViewClosedError,
 )
 from kvorum.member.backend.bucket import INDEX_OWNER_KEY
@@ -45,7 +45,7 @@ from kvorum.member.mvcc.index.disk_index import (
     INDEX_TABLES,
     PRUNED_TABLES,
     DiskIndex,
-    IndexCoverageCheckpoint,
+    IndexCheckpoint,
     count_flushed_parts,
     plan_flush_steps,
     prune_compacted_rows,
@@ -93,9 +93,8 @@ class IndexFileManager:
         self._writer: SubprocessIndexWriter | None = None
         self._database_id = NO_DATABASE_ID
         """The ID of the database, which is written to the index with the next write."""
-        self._id_committed = (
-            False  # whether both files have the ID, and the former one is no longer valid
-        )
+        # Whether both files have the ID, and the former one is no longer valid.
+        self._id_committed = False
 
     def enable_subprocess(self) -> None:
         """Use a subprocess for future writes to the file.
@@ -195,7 +194,7 @@ class IndexFileManager:
             self._discard_index()
         return b""
 
-    def _matches_database(self, checkpoint: IndexCoverageCheckpoint, finished_rev: int) -> bool:
+    def _matches_database(self, checkpoint: IndexCheckpoint, finished_rev: int) -> bool:
         """Whether the index was built from these records.
 
         If there was a compaction after the last revision in the index, records that it needs are
@@ -225,7 +224,7 @@ class IndexFileManager:
                     rev, record = chunk[-1]
                     # This also covers everything that compactions have deleted until now.
                     main = max(main_revision(rev), finished_rev)
-                    checkpoint = IndexCoverageCheckpoint(
+                    checkpoint = IndexCheckpoint(
                         RevKey(rev), _crc32c(record), main, self._database_id
                     )
                     self._flush_blocking(checkpoint)
@@ -248,7 +247,7 @@ class IndexFileManager:
         if self._store.index.unflushed_changes:
             self._flush_blocking(self._current_checkpoint())
 
-    def _flush_blocking(self, checkpoint: IndexCoverageCheckpoint) -> None:
+    def _flush_blocking(self, checkpoint: IndexCheckpoint) -> None:
         index = self._store.index
         layers = index.begin_flush()
         while layers:
@@ -284,24 +283,24 @@ class IndexFileManager:
                 index.finish_flush(memtable, DiskIndex(self._file.refresh_view()))
                 await self._free_memtable(memtable)
 
-    def _checkpoint_after(self, memtable: Memtable) -> IndexCoverageCheckpoint:
+    def _checkpoint_after(self, memtable: Memtable) -> IndexCheckpoint:
         """Return what the file covers with a layer that may end in the middle of a revision."""
         return self._make_checkpoint(memtable.last_rev, main_revision(memtable.last_rev) - 1)
 
-    def _current_checkpoint(self) -> IndexCoverageCheckpoint:
+    def _current_checkpoint(self) -> IndexCheckpoint:
         """Return what the index currently covers."""
         store = self._store
         assert not store.in_write_txn, "a transaction is open"
         return self._make_checkpoint(RevKey(self._backend.get_last_revision() or b""), store.rev)
 
-    def _make_checkpoint(self, last: RevKey, main: int) -> IndexCoverageCheckpoint:
+    def _make_checkpoint(self, last: RevKey, main: int) -> IndexCheckpoint:
         # A corrupt record must not stop the member, because it may be repaired. Its checksum is
         # wrong then, so a start before the next flush rebuilds the index.
         record = self._backend.get_revision_if_intact(last) or b""
-        return IndexCoverageCheckpoint(last, _crc32c(record), main, self._database_id)
+        return IndexCheckpoint(last, _crc32c(record), main, self._database_id)
 
     def _write_memtable(
-        self, memtable: Memtable, checkpoint: IndexCoverageCheckpoint, *, paced: bool
+        self, memtable: Memtable, checkpoint: IndexCheckpoint, *, paced: bool
     ) -> None:
         """Write a memtable to the file, creating the file if necessary."""
         if self._store.index.disk is None:
@@ -340,7 +339,7 @@ class IndexFileManager:
 
     # Compactions and hashes
 
-    async def find_superseded(self, main: int, max_rev: int) -> ExternalRevisionSorter:
+    async def find_superseded(self, main: int, max_rev: int) -> RevisionSorter:
         """Write the index, and find the revisions up to `max_rev` that a compaction at `main` need
         not keep.
 
@@ -349,7 +348,7 @@ class IndexFileManager:
         """
         await self.flush()
         await self.commit_database_id()
-        index, revisions = self._store.index, ExternalRevisionSorter(self._file.path.parent)
+        index, revisions = self._store.index, RevisionSorter(self._file.path.parent)
         start: bytes | None = None if index.disk is None else b""
         while start is not None:
             find = partial(self._find_superseded_batch, revisions, start, main, max_rev)
@@ -359,7 +358,7 @@ class IndexFileManager:
         return revisions
 
     def _find_superseded_batch(
-        self, revisions: ExternalRevisionSorter, start: bytes, main: int, max_rev: int
+        self, revisions: RevisionSorter, start: bytes, main: int, max_rev: int
     ) -> bytes | None:
         batch, next_start = self._run_compaction_step(
             scan_superseded_revisions.__name__, start, main, max_rev

@@ -22,7 +22,7 @@ from kvorum.member.backend.derived_index_file import generate_random_id
 from kvorum.member.mvcc.index.disk_index import (
     INDEX_TABLES,
     FlushStep,
-    IndexCoverageCheckpoint,
+    IndexCheckpoint,
     plan_flush_steps,
     prune_compacted_rows,
     scan_superseded_revisions,
@@ -56,7 +56,7 @@ class SubprocessIndexWriter:
         """Identifies the latest write in the file. See `disk_index.plan_flush_steps`."""
         return self._token + self._write_count.to_bytes(8, "big")
 
-    def send_memtable(self, memtable: Memtable, checkpoint: IndexCoverageCheckpoint) -> int:
+    def send_memtable(self, memtable: Memtable, checkpoint: IndexCheckpoint) -> int:
         """Send a memtable, and return the number of parts in which it will be written."""
         self._write_count += 1
         for name in SENT_ATTRIBUTES:
@@ -99,9 +99,7 @@ class MemtableWriter:
 
     def start_write(self, write_id: bytes, *checkpoint: Any) -> int:
         """Start writing the memtable, which is now complete. Return its number of parts."""
-        self._parts = plan_flush_steps(
-            self._memtable, IndexCoverageCheckpoint(*checkpoint), iter, write_id
-        )
+        self._parts = plan_flush_steps(self._memtable, IndexCheckpoint(*checkpoint), iter, write_id)
         self._memtable = Memtable()
         return len(self._parts)
 

@@ -29,7 +29,7 @@ from kvorum.member.backend import CorruptRecordError
 from kvorum.member.mvcc.store_reader import BulkDelete, KeyChange
 from kvorum.member.mvcc.watch.event_batch import EncodedWatchResponse, EventBatch, PrevKvLookup
 from kvorum.member.mvcc.watch.large_revision import LargeRevision
-from kvorum.member.mvcc.watch.progress_scheduler import ProgressNotifyScheduler
+from kvorum.member.mvcc.watch.progress_scheduler import ProgressScheduler
 from kvorum.member.mvcc.watch.response_encoding import encode_cancel_body, split_into_fragments
 from kvorum.member.mvcc.watch.stream import WatchStream
 from kvorum.member.mvcc.watch.types import (
@@ -128,7 +128,7 @@ class WatchHub:
         self._large: LargeRevision | None = None
         self._ready: deque[WatchStream] = deque()
         self._closing: deque[WatchStream] = deque()
-        self._progress = ProgressNotifyScheduler(self.limits.progress_interval, self._rng)
+        self._progress = ProgressScheduler(self.limits.progress_interval, self._rng)
 
     @property
     def slow_watcher_total(self) -> int:

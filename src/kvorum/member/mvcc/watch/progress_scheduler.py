@@ -12,7 +12,7 @@ QUEUE_COUNT: Final = 16
 """The number of different intervals between notifications."""
 
 
-class ProgressNotifyScheduler:
+class ProgressScheduler:
     """The watchers that receive a progress notification in every interval.
 
     As in etcd, the interval is extended by up to 10% at random, so that watches created at the same

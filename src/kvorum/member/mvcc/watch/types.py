@@ -168,7 +168,7 @@ class Watcher:
     which is empty for ID 0.
 
     ``bucket`` is the watcher's position in its `WatcherGroup`. ``progress_queue`` is its position
-    in the `ProgressNotifyScheduler`, or -1 if it receives no progress notifications.
+    in the `ProgressScheduler`, or -1 if it receives no progress notifications.
 
     Progress notifications are sent to watchers that had no events since the last notification was
     due. ``received_history`` means that the watcher has received history since then

@@ -36,7 +36,7 @@ def write_consistent_index(backend: MetaBucketBackend, index: Index, term: Term)
     assert index >= (previous := read_consistent_index(backend)[0]), (index, previous)
     backend.put("meta", CONSISTENT_INDEX_KEY, index.to_bytes(8, "big"))
     # As in etcd. A database without a term is considered older than 3.5
-    # (`cluster.storage_version`).
+    # (`versions.storage_version`).
     if term > 0:
         backend.put("meta", b"term", term.to_bytes(8, "big"))
 

@@ -11,6 +11,7 @@ from typing import Final
 
 from google.protobuf.message import DecodeError
 
+from kvorum.common.backoff import Backoff
 from kvorum.common.errors import EtcdError
 from kvorum.common.log import get_logger
 from kvorum.common.metrics.definitions import AutopilotMetrics
@@ -76,7 +77,8 @@ class AutopilotAgent:
         self._syncs = SyncLatencyWindow()
         self._repack = RepackEstimator(self.components, self.tasks)
         self._is_confirming = self._is_defragmenting = False
-        self._retry_at, self._retry_delay = -inf, MIN_RETRY_SECONDS
+        self._retry_at = -inf
+        self._backoff = Backoff(MIN_RETRY_SECONDS, MAX_RETRY_SECONDS)
         self._defragmented_sizes = (0, 0)
 
     def start(self) -> None:
@@ -238,7 +240,7 @@ class AutopilotAgent:
             with self._repack.reset_on_success():
                 await defragment(state.backend, state.quota)
             self._defragmented_sizes = self._get_sizes()
-            self._retry_delay = MIN_RETRY_SECONDS
+            self._backoff.reset()
         except (BackendError, OSError) as error:
             lg.warn("the autopilot's defragmentation has failed", error=str(error))
             # Every user can read the event, and the error may contain paths.
@@ -249,5 +251,4 @@ class AutopilotAgent:
             self._is_defragmenting = False
 
     def _postpone_defragmentation(self) -> None:
-        self._retry_at = self.clock() + self._retry_delay
-        self._retry_delay = min(2 * self._retry_delay, MAX_RETRY_SECONDS)
+        self._retry_at = self.clock() + self._backoff.next_delay()

@@ -109,7 +109,7 @@ class AutopilotExecutor:
             growth = max(backend.size() - size, backend.size_in_use() - used)
             if growth >= GROWTH_FRACTION * quota > 0:
                 break
-        leadership = self._agent.components.coordinator.leadership
+        leadership = self._agent.components.leadership
         while not self._raft.is_leader:
             self._is_blocked = False
             await leadership.wait_until(lambda: self._raft.is_leader, clock() + 3600)
@@ -216,4 +216,4 @@ class AutopilotExecutor:
     async def _move_leader(self, member: int) -> None:
         # A failed transfer counts too, because it also holds up writes.
         self._agent.transferred_at = self._agent.clock()
-        await self._agent.components.coordinator.members.move_leader(MemberID(member))
+        await self._agent.components.members.move_leader(MemberID(member))

@@ -19,7 +19,7 @@ from kvorum.common.fair_queue import FairQueue
 from kvorum.common.types import MemberID
 from kvorum.member.lease.lessor import NotPrimaryError
 from kvorum.member.peer.http_client import HttpClient
-from kvorum.member.server.cluster.leader_tracker import LeaderTracker
+from kvorum.member.server.leadership.tracker import LeaderTracker
 
 RETRY_INTERVAL_SECONDS: Final = 0.05
 """Seconds to wait after all of the leader's URLs have failed, as in etcd."""

@@ -35,7 +35,6 @@ from kvorum.member.lease.lessor import (
 from kvorum.member.mvcc.store import Store
 from kvorum.member.peer.handshake import CLUSTER_ID_HEADER
 from kvorum.member.server.cluster.leader_forward import LeaderForwarder, RetryableForwardError
-from kvorum.member.server.cluster.leader_tracker import LeaderTracker
 from kvorum.member.server.consensus.apply_wait import ApplyWaiter
 from kvorum.member.server.consensus.awaitable_requests import (
     RequestFailedError,
@@ -44,6 +43,7 @@ from kvorum.member.server.consensus.awaitable_requests import (
 )
 from kvorum.member.server.consensus.proposer import Proposer
 from kvorum.member.server.kv.range_requests import KEYS_PER_STEP
+from kvorum.member.server.leadership.tracker import LeaderTracker
 from kvorum.member.server.task_manager import TaskCoroutine
 from kvorum.pb import etcdserverpb as pb
 from kvorum.pb import leasepb

@@ -28,7 +28,7 @@ lg = get_logger()
 
 
 @dataclass(eq=False, repr=False)
-class PeerExitReportStore:
+class ExitReportStore:
     """The latest exit report of each member. ``active_since`` is `Transport.active_since`, and
     ``clock`` returns the event loop's time.
 

@@ -29,7 +29,6 @@ from kvorum.member.lease.lessor import NotPrimaryError
 from kvorum.member.membership import ClusterMember, RaftCluster
 from kvorum.member.mvcc.store import Store
 from kvorum.member.peer.handshake import CLUSTER_ID_HEADER
-from kvorum.member.server.cluster.cluster_version import encode_version_response
 from kvorum.member.server.cluster.lease_forward import (
     BATCH_PATH,
     BATCH_SIZE,
@@ -52,6 +51,7 @@ from kvorum.member.server.consensus.awaitable_requests import (
     wait_for_read_index,
 )
 from kvorum.member.server.consensus.linearizable_reads import LinearizableReadQueue
+from kvorum.member.server.versions.cluster_version import encode_version_response
 from kvorum.pb import etcdserverpb as pb
 from kvorum.pb import leasepb
 

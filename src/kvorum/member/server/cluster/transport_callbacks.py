@@ -20,20 +20,20 @@ from kvorum.member.peer.transport_interface import (
 from kvorum.member.raft.types import Message, MsgType
 from kvorum.member.server.consensus.raftnode import RaftNode
 from kvorum.member.server.snapshots.install import SnapshotInstaller
-from kvorum.member.server.snapshots.sender import OutgoingSnapshotSource
+from kvorum.member.server.snapshots.sender import SnapshotSource
 
 lg = get_logger(__name__)
 
 
 @dataclass(eq=False, repr=False, kw_only=True)
-class ServerTransportCallbacks:
+class TransportCallbacks:
     """Implements `peer.transport_interface.TransportMemberCallbacks`, which describes the
     methods."""
 
     cluster: RaftCluster
     raft: RaftNode
     installer: SnapshotInstaller
-    source: OutgoingSnapshotSource
+    source: SnapshotSource
     on_removed: Callable[[], None]
     on_peer_down: Callable[[MemberID], None]
     on_snapshot_failed: Callable[[], None]

@@ -88,7 +88,7 @@ class AppliedBatchSubscriber(Protocol):
         the leader has replaced the state, or `on_applied` has raised an exception."""
 
 
-class AppliedBatchFeed:
+class AppliedFeed:
     """Calls its subscribers in the order in which they subscribed. Exceptions that they raise are
     passed to ``report_error``."""
 

@@ -7,7 +7,7 @@ from typing import Final
 
 from kvorum.common import errors
 from kvorum.common.types import Index
-from kvorum.member.server.consensus.applied_feed import AppliedBatch, AppliedBatchFeed
+from kvorum.member.server.consensus.applied_feed import AppliedBatch, AppliedFeed
 from kvorum.member.server.consensus.raftnode import LogApplier, RaftNode
 
 APPLY_TIMEOUT_SECONDS: Final = 1.0
@@ -19,7 +19,7 @@ class ApplyWaiter:
     `wait_until_caught_up` only if it returns false. It subscribes to applied batches only while a
     coroutine is waiting."""
 
-    def __init__(self, raft: RaftNode, applier: LogApplier, feed: AppliedBatchFeed) -> None:
+    def __init__(self, raft: RaftNode, applier: LogApplier, feed: AppliedFeed) -> None:
         self._feed = feed
         self._raft = raft
         self._applier = applier

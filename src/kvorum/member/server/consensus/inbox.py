@@ -40,7 +40,7 @@ _REPLICATION_TYPES: Final = frozenset(
 lg = get_logger(__name__)
 
 
-class RaftMessageInbox:
+class RaftInbox:
     """Feeds one Raft state machine.
 
     ``wake`` is called for the first message in an event loop iteration; the owner then calls

@@ -27,8 +27,8 @@ from kvorum.member.server.consensus.proposer import Caller, noop, send_error
 
 ReadHandler = Callable[[Any, Any], None]
 """Serves a read: called with the request and its caller."""
-ReadFailedCallback = Callable[[ReadHandler, float], None]
-"""Called for a read that fails, with its function and the seconds that it has waited."""
+ReadFailedCallback = Callable[[Any, float], None]
+"""Called for a read that fails, with its request and the seconds that it has waited."""
 PendingRead = tuple[ReadHandler, Any, Caller, float]
 """A read: its function, request and caller, and the time at which its batch was started."""
 
@@ -71,13 +71,14 @@ class LinearizableReadQueue:
         *,
         next_id: Callable[[], int],
         clock: Callable[[], float],
+        on_read_failed: ReadFailedCallback = noop,
         time_slice: float = TIME_SLICE_SECONDS,
     ) -> None:
         self.failed = 0
         self.slow = 0
         self.closed: type[EtcdError] | None = None
         self.wait_seconds = 0.0
-        self.on_read_failed: ReadFailedCallback = noop
+        self._on_read_failed = on_read_failed
         self._next_id = next_id
         self.request_read_index: Callable[[bytes], None] = noop
         self.wake: Callable[[], None] = noop
@@ -230,6 +231,6 @@ class LinearizableReadQueue:
     def _fail_reads(self, reads: Sequence[PendingRead], error: type[EtcdError]) -> None:
         self._pending_count -= len(reads)
         now = self._clock()
-        for handler, _, caller, started_at in reads:
-            self.on_read_failed(handler, now - started_at)
+        for _, request, caller, started_at in reads:
+            self._on_read_failed(request, now - started_at)
             send_error(caller, error)

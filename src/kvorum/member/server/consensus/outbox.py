@@ -6,7 +6,7 @@ tolerates lost messages, so the others are not sent. On a busy leader, this halv
 messages.
 
 In addition, an idle leader briefly delays a new commit index, and a follower does not repeat its
-last acknowledgement: see `RaftMessageOutbox`.
+last acknowledgement: see `RaftOutbox`.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ immediately, because a client is waiting until that member has applied its reque
 _COALESCED_TYPES: Final = frozenset({MsgType.APP, MsgType.APP_RESP, MsgType.HEARTBEAT})
 
 
-class RaftMessageOutbox:
+class RaftOutbox:
     """Passes Raft's messages to ``deliver``.
 
     When a client's only put is committed, the followers must learn the new commit index. The next

@@ -120,9 +120,8 @@ class Proposal:
         self.kind = kind
         self.request = request
         self.caller = caller
-        self.pinned_call: ServerCall | None = (
-            None  # separate, because ``caller`` is wrapped if it waits long
-        )
+        # separate, because ``caller`` is wrapped if it waits long.
+        self.pinned_call: ServerCall | None = None
         self.data = data
         self.started_at = started_at
         self.leader_only = False
@@ -152,6 +151,7 @@ class Proposer:
         *,
         max_request_bytes: int,
         clock: Callable[[], float],
+        on_request_failed: Callable[[str, float], None] = noop,
     ) -> None:
         self.wake: Callable[[], None] = noop
         self.ids = ids
@@ -161,7 +161,7 @@ class Proposer:
         self.failed = 0
         self.apply_backlog_full = False
         self.closed: type[EtcdError] | None = None
-        self.on_request_failed: Callable[[str, float], None] = noop
+        self._on_request_failed = on_request_failed
         self._max_request_bytes = max_request_bytes
         self._clock = clock
         self._entries: list[Entry] = []
@@ -365,7 +365,7 @@ class Proposer:
     def _fail_proposal(self, proposal: Proposal, error: type[EtcdError]) -> None:
         self.pop_pending(proposal.id)
         if proposal.kind != CONF_CHANGE:
-            self.on_request_failed(proposal.kind, self._clock() - proposal.started_at)
+            self._on_request_failed(proposal.kind, self._clock() - proposal.started_at)
         send_error(proposal.caller, error)
 
 

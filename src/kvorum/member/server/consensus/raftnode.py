@@ -42,9 +42,9 @@ from kvorum.member.raft.types import (
     StateType,
 )
 from kvorum.member.server.consensus.applied_feed import AppliedBatch
-from kvorum.member.server.consensus.inbox import RaftMessageInbox
+from kvorum.member.server.consensus.inbox import RaftInbox
 from kvorum.member.server.consensus.linearizable_reads import LinearizableReadQueue
-from kvorum.member.server.consensus.outbox import RaftMessageOutbox
+from kvorum.member.server.consensus.outbox import RaftOutbox
 from kvorum.member.server.consensus.proposer import Caller, Proposal, Proposer
 from kvorum.member.server.disk.wal_writer import WALWriter
 from kvorum.member.wal.encoder import WriteBatch
@@ -152,12 +152,10 @@ class RaftNode:
         self.is_wal_stalled = False
         """Whether a write of the log has taken more than `STALL_ELECTION_TIMEOUTS`. During that
         time, writes cannot complete, and linearizable reads are held back as well."""
-        self.blocked_by: CorruptRecordError | None = (
-            None  # set while the next entry waits for records
-        )
-        self.is_apply_stalled = (
-            False  # set while that takes so long that another member should lead
-        )
+        # Set while the next entry waits for records.
+        self.blocked_by: CorruptRecordError | None = None
+        # Set while that takes so long that another member should lead.
+        self.is_apply_stalled = False
         self.apply_paused = False
         """Set while the backend holds too much data in memory that is not on disk. No entries are
         applied until a commit has freed memory, so clients have to wait."""
@@ -178,21 +176,19 @@ class RaftNode:
         self._writes_in_flight = 0
         self._wal_wait_ticks = 0  # since a write of the log finished, or the first one started
         self._role = StateType.FOLLOWER
-        self._last_writes: list[
-            PendingStorageWrite
-        ] = []  # complete with the newest batch for the log
+        # Complete with the newest batch for the log.
+        self._last_writes: list[PendingStorageWrite] = []
         # Several batches may be synced together, but are reported one by one. Their messages and
         # their size in bytes are collected until the last one.
         self._released_messages: list[Message] = []
         self._logged_bytes = 0
-        self._unwritten_hard_state: HardState | None = (
-            None  # a hard state that must still be written
-        )
+        # A hard state that must still be written.
+        self._unwritten_hard_state: HardState | None = None
         self._stopped = False
         # These were created before this driver, and need to know whom to wake.
         proposer.wake = reads.wake = self.wake
         reads.request_read_index = node.read_index
-        self.inbox = RaftMessageInbox(
+        self.inbox = RaftInbox(
             node,
             proposer,
             wake=self.wake,
@@ -200,7 +196,7 @@ class RaftNode:
             is_connected=self._is_connected,
             validate_entry=applier.validate_entry,
         )
-        self._outbox = RaftMessageOutbox(self._send_to_transport, loop)
+        self._outbox = RaftOutbox(self._send_to_transport, loop)
         self._installing_index: Index | None = None
         self._apply_seconds = apply_seconds
         self._apply_deadline = inf
@@ -271,7 +267,7 @@ class RaftNode:
 
     def advance_ticks(self, ticks: int) -> None:
         """Advance several ticks at once. A starting member does this to shorten its first election
-        timeout (`cluster.election_tick_advance`)."""
+        timeout (`leadership.election_tick_advance`)."""
         if self._stopped:
             return
         for _ in range(ticks):
@@ -353,7 +349,7 @@ class RaftNode:
         if not self._proposer.apply_backlog_full or message.type not in _TYPES_WITH_ENTRIES:
             self.inbox.receive(message)
             if message.type in _FORWARDED_TYPES:
-                # A client of that member is waiting: see `RaftMessageOutbox`.
+                # A client of that member is waiting: see `RaftOutbox`.
                 self._outbox.record_forwarded_request(message.from_)
 
     def report_unreachable(self, member: MemberID) -> None:

@@ -80,14 +80,12 @@ class WALWriter:
         self._disk = disk
         self._aio = aio
         self._loop = loop
-        self._last_times = WriteSyncDurations(
-            0.0, inf
-        )  # of the last write; initially considered slow
+        # Of the last write; initially considered slow.
+        self._last_times = WriteSyncDurations(0.0, inf)
         self._cpu_saturated = False
         self._busy = False  # whether a write, a sync or another job is in progress
-        self._sync_callbacks: list[
-            DoneCallback
-        ] = []  # the callbacks of the batches that the kernel syncs
+        # The callbacks of the batches that the kernel syncs.
+        self._sync_callbacks: list[DoneCallback] = []
         self._sync_started_at = 0.0  # when that sync started (perf_counter)
         self._queue: deque[QueuedDiskJob] = deque()
         """The batches and jobs that arrived while the disk was busy, in order. Always empty when
@@ -195,9 +193,8 @@ class WALWriter:
         """Whether the event loop may write these batches. Usually, this only copies them into the
         page cache. But if that is full of data for a slow disk, a write takes as long as the
         disk. The duration of the last write shows this."""
-        if (
-            self._last_times.write >= MAX_INLINE_SECONDS or failpoint.active
-        ):  # a failpoint may block the writing thread
+        # A failpoint may block the writing thread.
+        if self._last_times.write >= MAX_INLINE_SECONDS or failpoint.active:
             return False
         size, must_sync = 0, False
         for batch in batches:

@@ -1,2 +1,2 @@
 """Implements KV requests: validation, quota costs, execution against the store, and response
-encoding. Nothing here depends on Raft, and only `chunked_reads` uses the event loop."""
+encoding. Nothing here depends on Raft, the event loop or a connection."""

@@ -60,7 +60,7 @@ KEY_MEMORY_BYTES: Final = 64
 _TUPLE_MEMORY_BYTES: Final = 96  # one sort tuple, including its number or the overhead of its value
 
 
-class EvictableResponseChunk:
+class EvictableChunk:
     """A part of a response that consists of ``records``. Its ``data`` can be dropped to save
     memory, and read again when it is sent."""
 
@@ -103,11 +103,11 @@ class EvictableResponseChunk:
         return encode_kvs(list(map(formatter, records)) if formatter else records, self._tag)
 
 
-ResponseParts = list[bytes | EvictableResponseChunk]
-ReadStep = int | EvictableResponseChunk | CorruptRecordError | None
+ResponseParts = list[bytes | EvictableChunk]
+ReadStep = int | EvictableChunk | CorruptRecordError | None
 ReadSteps = Generator[ReadStep, None, ResponseParts]
 """A generator that builds a response in steps, and returns its parts. After each step (a
-``yield``), other requests may read and write. A step yields the `EvictableResponseChunk` that it
+``yield``), other requests may read and write. A step yields the `EvictableChunk` that it
 has read, which the caller may drop, or else the number of bytes by which its memory has grown or
 shrunk. If it yields a `CorruptRecordError`, the next step must wait for the repair."""
 
@@ -354,7 +354,7 @@ def read_records_in_steps(
             partial(store.read_records, last_first, cached=cached)
         )
         count = len(records)
-        part = EvictableResponseChunk(store, revs[-count:], records[::-1], tag, formatter)
+        part = EvictableChunk(store, revs[-count:], records[::-1], tag, formatter)
         del revs[-count:]
         records = []
         yield part

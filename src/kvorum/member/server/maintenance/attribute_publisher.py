@@ -16,7 +16,7 @@ lg = get_logger()
 
 
 @dataclass(eq=False, repr=False, kw_only=True)
-class MemberAttributePublisher:
+class AttributePublisher:
     """Proposes the entry until it has been applied, then calls ``on_ready`` once."""
 
     name: str

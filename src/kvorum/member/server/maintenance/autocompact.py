@@ -60,9 +60,8 @@ class PeriodicCompactionPolicy:
         assert period > 0, period
         self.interval = min(period, HOUR_SECONDS) / _SAMPLES_PER_PERIOD
         self._period = period
-        self._revisions: deque[Revision] = deque(
-            maxlen=int(period / self.interval) + 1
-        )  # oldest first
+        # Oldest first.
+        self._revisions: deque[Revision] = deque(maxlen=int(period / self.interval) + 1)
         self._wait = period  # seconds from the last success to the next compaction
         self._last_success = now
         self._last_compacted: Revision | None = None

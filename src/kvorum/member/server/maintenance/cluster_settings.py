@@ -16,7 +16,7 @@ lg = log.get_logger()
 
 
 @dataclass(eq=False, repr=False)
-class ClusterSettingsFollower:
+class SettingsSubscriber:
     """A subscriber of applied batches. A flag of this member wins over the cluster's value."""
 
     config: ServerConfig

@@ -26,10 +26,6 @@ from kvorum.member.server.task_manager import TaskCoroutine
 lg = get_logger()
 
 
-async def noop(revision: int) -> None:
-    """The default of `CompactionRunner.before_delete`."""
-
-
 @dataclass(eq=False, repr=False)
 class CompactionRunner:
     """Runs the deletions of the store's compactions, one at a time.
@@ -47,10 +43,10 @@ class CompactionRunner:
     """Runs a coroutine until it finishes or the server stops."""
     on_fatal_error: Callable[[BaseException], None]
     metrics: MvccMetrics
+    before_delete: Callable[[int], Awaitable[None]]
+    """Called with the revision of a compaction before anything is deleted."""
     always_hash: bool = False
     """Whether the feature gate CompactHashCheck needs the hashes."""
-    before_delete: Callable[[int], Awaitable[None]] = noop
-    """Called with the revision of a compaction before anything is deleted."""
 
     def __post_init__(self) -> None:
         self.deleted_revision = self.store.compact_rev
@@ -126,7 +122,7 @@ class CompactionRunner:
 
     async def _run_compaction(self, job: Compaction) -> None:
         clock, metrics = self.loop.time, self.metrics
-        # Large responses may still be reading old revisions (`kv.chunked_reads`).
+        # Large responses may still be reading old revisions (`responses.chunked_reads`).
         await job.wait_for_reads()
         await self.before_delete(job.rev)
         self.deleted_revision = max(self.deleted_revision, Revision(job.rev))

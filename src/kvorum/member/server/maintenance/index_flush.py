@@ -19,7 +19,7 @@ IDLE_TIMEOUT_SECONDS: Final = 20.0
 
 
 @dataclass(eq=False, repr=False)
-class KeyIndexFlushScheduler:
+class IndexFlusher:
     """Runs the writes of the index, one at a time.
 
     ``on_flushed`` is called after each write. ``on_fatal_error`` is called with an error after

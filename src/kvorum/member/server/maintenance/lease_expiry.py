@@ -14,6 +14,8 @@ from kvorum.common.types import LeaseID, Principal, Term
 from kvorum.member.lease.lessor import Lessor
 from kvorum.member.server.consensus.applied_feed import AppliedBatch
 from kvorum.member.server.consensus.proposer import CallbackCaller, NullCaller, Proposer
+from kvorum.member.server.leadership.tracker import LeaderTracker
+from kvorum.member.server.task_manager import TaskCoroutine
 from kvorum.pb import etcdserverpb as pb
 
 EXPIRY_INTERVAL_SECONDS: Final = 0.5
@@ -58,7 +60,7 @@ class LeaseExpiryClockStarter:
 class ExpiredLeaseRevoker:
     """Proposes revocations and checkpoints for the leases that the lessor returns.
 
-    The owner calls `revoke_expired` every `EXPIRY_INTERVAL_SECONDS` seconds. ``expired_count``
+    The owner calls `expire_leases` every `EXPIRY_INTERVAL_SECONDS` seconds. ``expired_count``
     counts the revoked leases. ``get_principal`` returns the principal for the revocations, because
     they are authorized like client requests.
     """
@@ -67,6 +69,8 @@ class ExpiredLeaseRevoker:
     proposer: Proposer
     checkpoints_enabled: bool
     get_principal: Callable[[], Principal]
+    leadership: LeaderTracker
+    spawn: Callable[[TaskCoroutine], object]
 
     def __post_init__(self) -> None:
         self.expired_count = 0
@@ -74,6 +78,26 @@ class ExpiredLeaseRevoker:
         self._due: list[LeaseID] = []
         self._in_flight = 0  # revocations in progress, from 0 to MAX_IN_FLIGHT
         self._proposing = False
+        self._is_awaiting_quorum = False
+
+    def expire_leases(self) -> None:
+        """If this member leads, call `revoke_expired`. A quorum must have confirmed the leadership
+        recently, because another leader may have renewed the leases."""
+        if not self.leadership.raft.is_leader:
+            return
+        now = self.leadership.loop.time()
+        if self.leadership.can_skip_quorum_check(now):
+            self.revoke_expired(now)
+        elif not self._is_awaiting_quorum:
+            self._is_awaiting_quorum = True
+            self.spawn(self._confirm_leader_and_revoke())
+
+    async def _confirm_leader_and_revoke(self) -> None:
+        try:
+            if await self.leadership.ensure_leadership():
+                self.revoke_expired(self.leadership.loop.time())
+        finally:
+            self._is_awaiting_quorum = False
 
     def revoke_expired(self, now: float) -> None:
         """Propose to revoke the leases that have expired by ``now``, a time on the lessor's

@@ -8,8 +8,8 @@ from kvorum.common.log import get_logger
 from kvorum.common.metrics.definitions import Histogram, MemberMetricGroups, MemoryBudgetMetrics
 from kvorum.http2.server.memory_budget import MemoryBudget
 from kvorum.member.server.consensus.applied_feed import REJECTED_PREFIX, AppliedBatch
-from kvorum.member.server.kv.latency_metrics import get_operation_metric_label
 from kvorum.member.server.observability.slow_steps import MIN_STEP_SECONDS, SlowStepTracker
+from kvorum.member.server.responses.latency_metrics import get_operation_metric_label
 from kvorum.member.snap.snapshotter import SaveDurations
 
 lg = get_logger(__name__)

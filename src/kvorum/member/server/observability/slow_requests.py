@@ -11,15 +11,15 @@ from math import inf
 from typing import Any, Final, Protocol, runtime_checkable
 
 from kvorum.common.log import get_logger
-from kvorum.member.server.consensus.proposer import Proposal, Proposer, noop
+from kvorum.member.server.consensus.proposer import Proposal, Proposer
 from kvorum.member.server.consensus.request_codec import parse_internal_raft_request
-from kvorum.member.server.kv.latency_metrics import (
+from kvorum.member.server.observability.request_log_format import build_request_stats_fields
+from kvorum.member.server.observability.slow_steps import SlowStepTracker
+from kvorum.member.server.responses.latency_metrics import (
     LatencyRecordingCaller,
     ResponseCallback,
     ResponseOrSize,
 )
-from kvorum.member.server.observability.request_log_format import build_request_stats_fields
-from kvorum.member.server.observability.slow_steps import SlowStepTracker
 
 MAX_MARKED_PROPOSALS: Final = 10
 """Maximum number of proposals that are marked per check. The logger keeps only 100 equal lines per
@@ -113,6 +113,7 @@ class SlowRequestLogger:
     interval: float
     steps: SlowStepTracker
     clock: Callable[[], float]
+    on_slow_request: SlowRequestCallback
 
     def __post_init__(self) -> None:
         # Seconds that a proposal has waited when it is marked.
@@ -122,7 +123,6 @@ class SlowRequestLogger:
         self._last_poll = self.clock()
         self._cpu_time = time.thread_time()
         self._finished: list[SlowRequest] = []  # the calls that the next check will log
-        self.on_slow_request: SlowRequestCallback = noop
 
     def record_slow_request(
         self,

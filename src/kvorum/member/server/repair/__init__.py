@@ -1,5 +1,5 @@
-"""Detects corruption in a member's files, and repairs what it can. docs/damage.md has the fault
-model.
+"""Detects corruption in a member's files, and repairs what it can. docs/operations/damage.md has
+the fault model.
 
 All modules here keep these invariants:
 
@@ -13,13 +13,12 @@ All modules here keep these invariants:
 
 What happens depends on the damaged part:
 
-- Single records: any read or the `scrubber` finds the damage, and `record_repair` fetches the
-  records while the member runs.
-- The rest of a database: `startup_check`, the `scrubber` or `divergence` finds it. The member
-  stops, and the next start fetches another member's database (`replace_db`, `serve_db`).
+- Single records: any read or a scrub finds the damage, and `record_repair` fetches the records
+  while the member runs.
+- The rest of a database: the packages `startup` or `compare` find it. The member stops, and the
+  next start fetches another member's database (`startup.replace_db`, `serve_db`).
 - The log: reading it, `log_loss` or `cluster_lineage` finds it. There is no repair. The member
-  refuses to start, and says how to replace it (`operator_advice`).
+  refuses to start, and says how to replace it (`startup.operator_advice`).
 
-`health` has the states of a member, `startup_repair` handles a start that has failed, and `service`
-connects the components of a running member.
+`health` has the states of a member, and `service` connects the components of a running member.
 """

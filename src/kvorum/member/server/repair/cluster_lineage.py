@@ -96,7 +96,7 @@ def _decode_history_row(stored: bytes | None) -> _ClusterLineageRow:
     return _ClusterLineageRow(*map(int, (stored or b"").split()))
 
 
-class ClusterLineageTracker:
+class LineageTracker:
     """Subscribes to applied batches, and keeps a running member's history row up to date.
     ``get_revision`` returns the store's revision."""
 

@@ -27,7 +27,7 @@ from kvorum.member.server.consensus.awaitable_requests import (
 )
 from kvorum.member.server.consensus.linearizable_reads import LinearizableReadQueue
 from kvorum.member.server.errors import BadDataDirectoryError
-from kvorum.member.server.repair.cluster_lineage import ClusterLineageTracker
+from kvorum.member.server.repair.cluster_lineage import LineageTracker
 from kvorum.member.server.repair.datadir_manifest import DataDirManifest
 from kvorum.member.server.repair.peer_client import ClusterView, PeerClient, fetch_cluster_view
 
@@ -48,7 +48,7 @@ class FormerMemberDetector:
     config: ServerConfig
     cluster: RaftCluster
     manifest: DataDirManifest
-    lineage: ClusterLineageTracker
+    lineage: LineageTracker
     peers: PeerClient
     reads: LinearizableReadQueue
     clock: Callable[[], float]
@@ -123,7 +123,10 @@ class FormerMemberDetector:
     def _make_error(self, view: ClusterView) -> BadDataDirectoryError:
         """It is not a LogLossError, which would let a program replace the member: it may have
         acknowledged writes by now, and only an operator can discard them."""
-        from kvorum.member.server.repair.operator_advice import MOUNT_ADVICE, advise_replacement
+        from kvorum.member.server.repair.startup.operator_advice import (
+            MOUNT_ADVICE,
+            advise_replacement,
+        )
 
         return BadDataDirectoryError(
             f"this member knows no other members, but the one at {view.url} belongs to its cluster,"

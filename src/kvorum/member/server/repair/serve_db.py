@@ -23,7 +23,7 @@ from kvorum.member.peer.handshake import DB_FORMAT_HEADER
 from kvorum.member.peer.transport_interface import OutgoingSnapshot
 from kvorum.member.raft.codec import encode_snapshot
 from kvorum.member.raft.types import Message, MsgType, Snapshot
-from kvorum.member.server.cluster.transport_callbacks import ServerTransportCallbacks
+from kvorum.member.server.cluster.transport_callbacks import TransportCallbacks
 
 DATABASE_PATH: Final = "/kvorum/database"
 LENGTH_BYTES: Final = 8
@@ -39,7 +39,7 @@ class DatabaseSender:
     """Streams the database to peers that request it. ``spawn`` starts a task that is canceled when
     the member stops."""
 
-    host: ServerTransportCallbacks
+    host: TransportCallbacks
     spawn: Callable[[Coroutine[Any, Any, None]], asyncio.Task[None]]
     _receivers: int = 0
 

@@ -17,14 +17,14 @@ from kvorum.member.backend import Backend, BackendError, CorruptDatabaseError, C
 from kvorum.member.membership import RaftCluster
 from kvorum.member.server.consensus.applied_feed import AppliedBatch
 from kvorum.member.server.consensus.raftnode import RaftNode
-from kvorum.member.server.repair.checksum_checkpoints import ChecksumCheckpointTracker
-from kvorum.member.server.repair.divergence import DivergenceMonitor
+from kvorum.member.server.repair.compare.checkpoints import CheckpointTracker
+from kvorum.member.server.repair.compare.divergence import DivergenceMonitor
+from kvorum.member.server.repair.compare.peer_comparison import CHECKPOINTS_PATH
+from kvorum.member.server.repair.compare.scrubber import Scrubber
 from kvorum.member.server.repair.former_members import FormerMemberDetector
 from kvorum.member.server.repair.health import DataHealth, HealthEvent
 from kvorum.member.server.repair.log_loss import ACKNOWLEDGEMENTS_PATH, LogLossDetector
-from kvorum.member.server.repair.peer_comparison import CHECKPOINTS_PATH
 from kvorum.member.server.repair.record_repair import RECORDS_PATH, RecordRepairer
-from kvorum.member.server.repair.scrubber import DatabaseScrubber
 from kvorum.member.server.repair.serve_db import DATABASE_PATH, DatabaseSender
 from kvorum.member.server.task_manager import TaskManager
 
@@ -43,11 +43,11 @@ class RepairService:
     backend: Backend
     cluster: RaftCluster
     raft: RaftNode
-    checkpoints: ChecksumCheckpointTracker
+    checkpoints: CheckpointTracker
     log_loss: LogLossDetector
     former_members: FormerMemberDetector
     divergence: DivergenceMonitor
-    scrubber: DatabaseScrubber
+    scrubber: Scrubber
     record_repairer: RecordRepairer
     database_sender: DatabaseSender
     tasks: TaskManager

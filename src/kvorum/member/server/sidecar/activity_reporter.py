@@ -28,7 +28,7 @@ from kvorum.member.server.consensus.applied_feed import AppliedBatch
 from kvorum.member.server.consensus.proposer import AppliedButOverQuota, Proposal, ProposalOutcome
 from kvorum.member.server.sidecar.author_saver import AuthorSaver
 from kvorum.member.server.sidecar.call_sampler import CallSampler
-from kvorum.member.server.sidecar.revision_authors import RevisionAuthorRecorder
+from kvorum.member.server.sidecar.revision_authors import AuthorRecorder
 
 MAX_REPORT_ITEMS: Final = 10_000
 """Maximum number of events, leases and syncs in a report. Further ones are dropped."""
@@ -61,7 +61,7 @@ class ActivityReporter:
         unix_time: Callable[[], float],
         authors: AuthorSaver | None,
     ) -> None:
-        raft, leadership = components.consensus.raft, components.coordinator.leadership
+        raft, leadership = components.consensus.raft, components.leadership
         self._raft = raft
         self._cluster = components.state.cluster
         self._store = components.state.store
@@ -70,8 +70,7 @@ class ActivityReporter:
         self._unix_time = unix_time
         self._authors = authors
         self.calls = CallSampler(components.maintenance.slow_steps)
-        components.maintenance.slow_requests.on_slow_request = self.calls.record_slow_request
-        self.writes = RevisionAuthorRecorder(
+        self.writes = AuthorRecorder(
             lambda: (components.consensus.applier.index, components.state.store.rev),
             # A member that was paused or cut off receives new entries late, too.
             is_timely=lambda index: index > raft.last_catch_up_index and leadership.is_stable,

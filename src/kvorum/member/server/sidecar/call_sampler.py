@@ -23,7 +23,7 @@ from typing import Any, Final
 
 from kvorum.common.errors import Code
 from kvorum.http2.server.call import MAX_REQUEST_PREFIX_BYTES
-from kvorum.http2.server.grpc_method import ClientVersionCallCounter, GrpcMethod
+from kvorum.http2.server.grpc_method import CallCounter, GrpcMethod
 from kvorum.member.ipc.key_truncation import MAX_LABEL_CHARS, MAX_PREFIX_BYTES
 from kvorum.member.server.observability.slow_requests import SlowRequest
 from kvorum.member.server.observability.slow_steps import MIN_STEP_SECONDS, SlowStepTracker
@@ -50,10 +50,9 @@ class CallSampler:
     def __init__(self, steps: SlowStepTracker) -> None:
         self._steps = steps
         self._methods: Mapping[str, GrpcMethod] = {}
-        self._finished_counts: dict[
-            str, int
-        ] = {}  # finished calls of each method, as last reported
-        self._schedules: dict[ClientVersionCallCounter, CallSamplingSchedule] = {}
+        # Finished calls of each method, as last reported.
+        self._finished_counts: dict[str, int] = {}
+        self._schedules: dict[CallCounter, CallSamplingSchedule] = {}
         self._streams: dict[Any, list[Any]] = {}
         """The path of each stream, and the messages and bytes that were reported."""
         self._unpolled: list[Any] = []
@@ -99,9 +98,7 @@ class CallSampler:
 
     # Calls
 
-    def _on_call_started(
-        self, path: str, call: Any, counter: ClientVersionCallCounter
-    ) -> Callable[[Any], None]:
+    def _on_call_started(self, path: str, call: Any, counter: CallCounter) -> Callable[[Any], None]:
         schedule = self._schedules.get(counter)
         if schedule is None:
             schedule = self._schedules[counter] = CallSamplingSchedule(counter, random)
@@ -154,7 +151,7 @@ class CallSampler:
     # Streams
 
     def _on_stream_opened(
-        self, path: str, call: Any, counter: ClientVersionCallCounter
+        self, path: str, call: Any, counter: CallCounter
     ) -> Callable[[Any], None]:
         counter.next_sample = counter.started + 1  # every stream is sampled
         self._streams[call] = [path, 0, 0]

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import json
-import os
-import sys
 from collections import Counter
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass
@@ -55,10 +53,10 @@ class SidecarIpcHandlers:
     clock: Callable[[], float]
     unix_time: Callable[[], float]
     open_in_sidecar: Callable[[], Awaitable[Any]]
+    encode_autopilot_report: Callable[[], bytes]
 
     def __post_init__(self) -> None:
         self._metrics: BackupMetrics | None = None
-        self.encode_autopilot_report: Callable[[], bytes] = bytes
 
     def get_handlers(self) -> Mapping[str, MessageHandler]:
         """Return the functions that the sidecar may call, by name."""
@@ -67,7 +65,6 @@ class SidecarIpcHandlers:
             "commit": self.components.state.backend.wait_until_committed,
             "index": self.wait_for_index_file,
             "compacted": lambda: int(self.components.maintenance.compactions.deleted_revision),
-            "process": lambda: (os.getpid(), os.getppid(), sys.argv),
             "wait_until_up_to_date": self.wait_until_up_to_date,
             "open files": self.open_database_in_sidecar,
             "http": self.send_peer_request,

@@ -21,8 +21,8 @@ from kvorum.http2.server.http_messages import (
     text_response,
 )
 from kvorum.member.ipc.peer_sidecar_requests import INSIGHT_PATH_PREFIX
-from kvorum.member.server.components import ReplicatedStateComponents
-from kvorum.member.server.job_limiter import FairConcurrencyLimiter
+from kvorum.member.server.components import StateComponents
+from kvorum.member.server.job_limiter import JobLimiter
 from kvorum.member.server.kv.key_access import NO_LEASE
 from kvorum.member.server.sidecar.supervisor import SidecarSupervisor
 
@@ -40,17 +40,15 @@ _REQUIRED_READ_RANGES: Final[Mapping[str, Callable[[Any], KeyRange]]] = {
 """The range of keys that a user must be allowed to read, for the methods that return keys."""
 
 
-class SidecarRequestForwarder:
+class SidecarForwarder:
     """Queues requests for the sidecar, and forwards them round robin by client."""
 
-    def __init__(self, sidecar: SidecarSupervisor, state: ReplicatedStateComponents) -> None:
+    def __init__(self, sidecar: SidecarSupervisor, state: StateComponents) -> None:
         self._sidecar = sidecar
         self._state = state
-        self._limiter = FairConcurrencyLimiter(MAX_CONCURRENT_REQUESTS, MAX_QUEUED_REQUESTS)
+        self._limiter = JobLimiter(MAX_CONCURRENT_REQUESTS, MAX_QUEUED_REQUESTS)
         # Separate, because a client's request holds its slot while it waits for other members.
-        self._peer_limiter = FairConcurrencyLimiter(
-            4 * MAX_CONCURRENT_REQUESTS, MAX_QUEUED_REQUESTS
-        )
+        self._peer_limiter = JobLimiter(4 * MAX_CONCURRENT_REQUESTS, MAX_QUEUED_REQUESTS)
 
     async def forward_rpc(
         self, method: str, request: Message, principal: Principal, client: object

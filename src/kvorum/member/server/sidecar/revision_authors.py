@@ -22,7 +22,7 @@ _UNKNOWN_WRITER: Final = 0
 _LEASE_REVOKE: Final = "lease_revoke"
 
 
-class RevisionAuthorRecorder:
+class AuthorRecorder:
     """A subscriber of applied batches. ``get_position`` returns the last applied entry and the
     newest revision. ``is_timely`` returns whether this member received an entry without delay.
     ``unix_time`` returns seconds since 1970."""

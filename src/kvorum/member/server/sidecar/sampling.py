@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
-from kvorum.http2.server.grpc_method import ClientVersionCallCounter
+from kvorum.http2.server.grpc_method import CallCounter
 from kvorum.member.ipc.key_truncation import MAX_PREFIX_BYTES
 from kvorum.pb.varint import read_varint
 
@@ -14,11 +14,11 @@ SAMPLES_PER_SECOND: Final = 64
 
 
 class CallSamplingSchedule:
-    """Chooses which calls of a `ClientVersionCallCounter` to sample. Calls are divided into blocks,
+    """Chooses which calls of a `CallCounter` to sample. Calls are divided into blocks,
     and one random call represents its whole block. This avoids bias if the clients' calls have a
     regular pattern. ``random`` returns random numbers from 0 up to, but not including, 1."""
 
-    def __init__(self, counter: ClientVersionCallCounter, random: Callable[[], float]) -> None:
+    def __init__(self, counter: CallCounter, random: Callable[[], float]) -> None:
         self._counter = counter
         self._random = random
         self._base_block_size = 1

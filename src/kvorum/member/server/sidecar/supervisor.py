@@ -15,6 +15,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from typing import Any, Final, Protocol
 
 from kvorum.common import worker_processes
+from kvorum.common.backoff import Backoff
 from kvorum.common.close_on_fork import CLOSE_ON_FORK, FORK_LOCK
 from kvorum.common.errors import EtcdError
 from kvorum.common.log import get_logger
@@ -98,10 +99,11 @@ class SidecarSupervisor:
         init_args: tuple[Any, ...],
         handlers: Mapping[str, MessageHandler],
         on_exit: Callable[[], None],
+        takes_backups: bool,
     ) -> None:
         self.launch: SidecarLauncher = start_sidecar_process
         """Starts the sidecar. Simulations and tests replace this."""
-        self._reporter = reporter
+        self.reporter = reporter
         self._init_args = init_args
         self._handlers: dict[str, MessageHandler] = {
             **handlers,
@@ -109,6 +111,7 @@ class SidecarSupervisor:
             "report": self.send_report,
         }
         self._on_exit = on_exit
+        self._takes_backups = takes_backups
         self._loop = asyncio.get_running_loop()
         self._reports: deque[bytes] = deque()
         self._retained_bytes = 0
@@ -118,10 +121,6 @@ class SidecarSupervisor:
         self._keep_running = self._stopped = False
         self._waiting = 0  # callers that wait for the start
         self._unacked = self._dropped = self._last_acked = 0
-
-    def add_handlers(self, handlers: Mapping[str, MessageHandler]) -> None:
-        """Let the sidecar call more functions."""
-        self._handlers.update(handlers)
 
     def keep_running(self) -> None:
         """Start the sidecar, and keep it running even when there are no requests for it."""
@@ -150,7 +149,7 @@ class SidecarSupervisor:
     async def wait_for_backups_before_compaction(self, revision: int) -> None:
         """Let the backups save everything that a compaction is about to delete, if that is
         quick."""
-        if self._connection is not None:
+        if self._takes_backups and self._connection is not None:
             try:
                 async with asyncio.timeout(COMPACTION_WAIT_SECONDS):
                     await self._connection.request("compacting", revision)
@@ -162,7 +161,7 @@ class SidecarSupervisor:
     def tick(self) -> None:
         """Send a report, and check whether the sidecar responds. Call this every
         `REPORT_INTERVAL_SECONDS` seconds."""
-        self._reporter.calls.tick()
+        self.reporter.calls.tick()
         self.send_report()
         if self._connection is not None:
             self._unacked += 1
@@ -172,7 +171,7 @@ class SidecarSupervisor:
 
     def send_report(self) -> None:
         """Send the sidecar everything that has happened since the last report."""
-        report = marshal.dumps(self._reporter.take_report())
+        report = marshal.dumps(self.reporter.take_report())
         self._reports.append(report)
         self._retained_bytes += len(report)
         while self._retained_bytes > MAX_RETAINED_BYTES and len(self._reports) > 1:
@@ -199,7 +198,7 @@ class SidecarSupervisor:
 
     async def _supervise(self) -> None:
         """Run the sidecar, and start it again when it has ended, as long as it is needed."""
-        backoff = 0.0
+        backoff = Backoff(1.0, MAX_BACKOFF_SECONDS)
         while True:
             started_at = self._loop.time()
             try:
@@ -208,13 +207,13 @@ class SidecarSupervisor:
                 exit_reason = format_truncated_error(error)
             if self._stopped:
                 return
-            backoff = (
-                0.0
-                if self._loop.time() - started_at >= STABLE_UPTIME_SECONDS
-                else min(2 * backoff + 1, MAX_BACKOFF_SECONDS)
-            )
-            lg.warn("the sidecar process has ended", reason=exit_reason, restart_after=backoff)
-            await asyncio.sleep(backoff)
+            if self._loop.time() - started_at >= STABLE_UPTIME_SECONDS:
+                backoff.reset()
+                delay = 0.0
+            else:
+                delay = backoff.next_delay()
+            lg.warn("the sidecar process has ended", reason=exit_reason, restart_after=delay)
+            await asyncio.sleep(delay)
             if not (self._keep_running or self._waiting):
                 self._supervisor_task = None
                 return

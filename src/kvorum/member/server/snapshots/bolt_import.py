@@ -58,9 +58,7 @@ def import_bolt_database(
     remove_partial_database(temp_path)
     lg.info("converting etcd's database", source=str(source), target=str(target))
     try:
-        entries = convert_bolt_to_backend(
-            source, temp_path, _BoltImportProgressLogger(source, should_stop)
-        )
+        entries = convert_bolt_to_backend(source, temp_path, _ProgressLogger(source, should_stop))
     except BoltError as error:
         raise BadDataDirectoryError(f"cannot convert etcd's database: {error}") from error
     durable_rename(temp_path, target)
@@ -106,7 +104,7 @@ def convert_if_bolt(
     return converted
 
 
-class _BoltImportProgressLogger:
+class _ProgressLogger:
     """Logs the progress of converting a large file, and aborts the conversion when the member
     stops."""
 

@@ -17,7 +17,7 @@ from kvorum.common.log import get_logger
 from kvorum.common.thread_pool import run_in_thread_to_completion
 from kvorum.common.worker_processes import Worker
 from kvorum.member.backend import Backend, BackendError, ReadView, ViewClosedError
-from kvorum.member.backend.raw_file_copy import RAW_COPY_SUPPORTED, LmdbFileSnapshotReader
+from kvorum.member.backend.raw_file_copy import RAW_COPY_SUPPORTED, RawFileCopy
 from kvorum.member.snap.bolt_export import BoltExporter
 from kvorum.member.snap.export_subprocess import (
     BucketContents,
@@ -95,9 +95,7 @@ async def open_image_source(backend: Backend) -> DatabaseChunkSource | None:
 class LmdbImageSource:
     """A Kvorum LMDB file, for another member that runs Kvorum."""
 
-    def __init__(
-        self, backend: Backend, image: LmdbFileSnapshotReader[Any], metadata: BucketContents
-    ) -> None:
+    def __init__(self, backend: Backend, image: RawFileCopy[Any], metadata: BucketContents) -> None:
         self.size = image.size
         self.metadata = metadata
         self._backend = backend

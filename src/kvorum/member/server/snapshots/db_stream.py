@@ -108,7 +108,7 @@ async def open_database_stream(
             is_image = image_source is not None
             yield DatabaseStream(source.size, index, term, metadata, chunks, is_image)
     finally:
-        backend.observe_duration("snapshot", loop.time() - started_at)
+        backend.observer.record_backend_latency("snapshot", loop.time() - started_at)
 
 
 @asynccontextmanager

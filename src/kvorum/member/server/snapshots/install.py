@@ -63,9 +63,8 @@ class SnapshotInstaller:
     in_progress: Gauge
 
     def __post_init__(self) -> None:
-        self._pending: Snapshot | None = (
-            None  # the latest snapshot that is waiting for installation
-        )
+        # The latest snapshot that is waiting for installation.
+        self._pending: Snapshot | None = None
         self._rename_lock = threading.Lock()  # held while a received file gets its final name
         self._task: asyncio.Task[None] | None = None
         self._stopping = False
@@ -145,9 +144,7 @@ class SnapshotInstaller:
         await failpoint.hit_async("applyAfterOpenSnapshot")
         if self._pending is not None:
             return  # a newer snapshot has arrived and replaces this one
-        # Called in the same step in which reads start to see the new content.
-        self.backend.on_replace = lambda: self._on_backend_replaced(snapshot)
-        await self.backend.replace(usable)
+        await self.backend.replace(usable, lambda: self._on_backend_replaced(snapshot))
         # The received files can only be deleted now, because until here a restart would have needed
         # one.
         await self.backend.run_in_thread(lambda: self.files.delete_dbs_before(meta.index + 1))

@@ -40,7 +40,7 @@ lg = get_logger()
 
 
 @dataclass(eq=False, repr=False)
-class OutgoingSnapshotSource:
+class SnapshotSource:
     """Provides databases to other members, and determines when the log in memory must be kept for
     them.
 

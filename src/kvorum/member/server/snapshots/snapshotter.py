@@ -48,7 +48,7 @@ lg = get_logger()
 
 
 @dataclass(eq=False, repr=False, kw_only=True)
-class RaftSnapshotter:
+class Snapshotter:
     """Takes snapshots, and deletes the files and entries that are then no longer needed.
 
     ``snapshot_count`` is ``--snapshot-count``. ``catchup_entries`` is

@@ -57,8 +57,8 @@ class DiagnoseHandler(InsightHandler):
         self._cache_key: tuple[object, ...] = ()
         self._statistics_task: asyncio.Task[None] | None = None
         self._statistics: dict[str, tuple[float, Any]] = {}
-        self._history = DiagnosticFindingTracker()
-        self._public_history = DiagnosticFindingTracker()
+        self._history = FindingTracker()
+        self._public_history = FindingTracker()
 
     async def handle_local(self, request: pb.DiagnoseRequest) -> pb.DiagnoseResponse:
         # Invalidate the cache when a suggested command has taken effect, so that the next one is
@@ -161,9 +161,7 @@ def redact_cluster_state(cluster: ClusterState) -> ClusterState:
     return ClusterState(members.members, cluster.now, cluster.revision, space=space)
 
 
-def _diagnose_with_history(
-    cluster: ClusterState, history: DiagnosticFindingTracker
-) -> pb.DiagnoseResponse:
+def _diagnose_with_history(cluster: ClusterState, history: FindingTracker) -> pb.DiagnoseResponse:
     response = diagnose_with_evidence(cluster)
     findings = history.update(list(response.findings), cluster.now)
     del response.findings[:]
@@ -171,7 +169,7 @@ def _diagnose_with_history(
     return response
 
 
-class DiagnosticFindingTracker:
+class FindingTracker:
     """Tracks when findings started, and which have just been resolved. There are at most a few for
     each member."""
 

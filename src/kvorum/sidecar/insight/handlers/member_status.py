@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import os
 from collections.abc import Sequence
 from datetime import datetime
 from typing import TYPE_CHECKING, Any, Final
 
 from kvorum.common.gocompat.json import parse_json
+from kvorum.common.member_env_file import has_join_tokens
 from kvorum.common.types import MemberID
 from kvorum.config.cluster_settings import find_overrides
 from kvorum.member.alarm import get_alarm_name
@@ -106,9 +108,8 @@ class MemberStatusHandler(InsightHandler):
         report.name = local_member.name or self.context.config.name
         report.client_urls.extend(local_member.client_urls)
         report.peer_urls.extend(local_member.peer_urls)
-        if self.insight.launches.local is not None:
-            report.launch.CopyFrom(self.insight.launches.local)
-            report.launch.ClearField("command")
+        report.data_dir = os.path.abspath(self.context.config.data_dir)
+        report.has_tokens = has_join_tokens(os.path.dirname(report.data_dir))
         report.integrity.MergeFromString(status.integrity)
         if status.autopilot:
             report.autopilot.MergeFromString(status.autopilot)
@@ -201,7 +202,6 @@ class MemberStatusHandler(InsightHandler):
         probe_result = probe.result()
         if result.response is not None and result.response.members:
             report = _sanitize_peer_report(peer, result.response.members[0])
-            self.insight.launches.record(peer, report.launch)
             report.clock_offset = _compute_min_clock_offset(report.clock_offset, result.duration)
         else:
             report = self._build_fallback_report(peer)
@@ -232,7 +232,6 @@ class MemberStatusHandler(InsightHandler):
             name=member.name or f"{member.id:x}",
             client_urls=member.client_urls,
             peer_urls=member.peer_urls,
-            launch=self.insight.launches.get(member),
             learner=member.is_learner,
             last_heard=None if last_seen is None else round(last_seen * 1000),
         )

@@ -6,7 +6,6 @@ from collections.abc import Iterator
 from typing import Final, NamedTuple
 
 from kvorum.pb import insightpb as pb
-from kvorum.sidecar.insight.rules import remediation
 from kvorum.sidecar.insight.rules.cluster_state import ClusterState
 from kvorum.sidecar.insight.rules.formatting import format_age, join_names
 
@@ -53,13 +52,11 @@ def check_certificates_expiring_soon(cluster: ClusterState) -> Iterator[pb.Findi
         member = next(
             report for report in cluster.responsive_members if report.name == expiry.member
         )
-        command = (
-            ""
-            if any(use.endswith("CA") for use in expiry.uses)
-            else remediation.build_cert_renewal_command(member)
-        )
-        manual_step = "Replace the file. No restart is needed."
-        step = "A restart renews it." if command or expiry.auto_renews else manual_step
+        # A member that `kvorum up` has created renews its own certificate whenever it starts.
+        is_own = not any(use.endswith("CA") for use in expiry.uses)
+        step = "Replace the file. No restart is needed."
+        if expiry.auto_renews or (is_own and member.has_tokens):
+            step = "A restart renews it."
         yield pb.Finding(
             severity=pb.WARNING if remaining > 0 else pb.FAILING,
             fault=f"{name} expires in {format_age(remaining)}."
@@ -67,9 +64,7 @@ def check_certificates_expiring_soon(cluster: ClusterState) -> Iterator[pb.Findi
             else f"{name} has expired.",
             figures=f"It is the {join_names(expiry.uses)} certificate"
             f"{f': {expiry.file}' if expiry.file else ''}. {step}",
-            command=command,
             link=f"#/members/{expiry.member}",
-            on=expiry.member,
             member=expiry.member,
             column="certificates",
         )

@@ -8,12 +8,10 @@ from typing import Final
 
 from kvorum.pb import insightpb as pb
 from kvorum.sidecar.insight.rules.remediation import (
+    START_ADVICE,
     build_disk_usage_command,
     build_replace_command,
-    build_start_command,
-    explain_resume_command,
     find_join_token_issuer,
-    get_command_host,
 )
 
 _CAUSE_TEXTS: Final = {
@@ -47,23 +45,17 @@ def add_exit_reasons_to_findings(
         if finding.rule == "silent":
             finding.fault = f"{member.name} stopped because {describe_exit_cause(exit_report)}."
             finding.figures = f"Error: {exit_report.error.rstrip('.')}."
-            if exit_report.cause == pb.LastWords.DAMAGED:
-                finding.figures += f" {suggest_fix_for_exit(exit_report)}"
+            finding.figures += f" {suggest_fix_for_exit(exit_report)}"
+            usage_command = build_disk_usage_command(exit_report.place)
+            if exit_report.cause == pb.LastWords.DISK_FULL and usage_command:
+                finding.figures += f" To find the largest files, run `{usage_command}`."
             finding.since = exit_report.time
-        # A start alone would fail in the same way again.
-        finding.first = (
-            "" if exit_report.cause == pb.LastWords.DAMAGED else suggest_fix_for_exit(exit_report)
-        )
-        if exit_report.cause == pb.LastWords.DISK_FULL and (
-            usage_command := build_disk_usage_command(member)
-        ):
-            finding.first += f" To find the largest files, run `{usage_command}`."
-        _suggest_start_command(finding, member)
         if exit_report.cause == pb.LastWords.DAMAGED:
             if has_majority:
                 finding.command = build_replace_command(member)
                 finding.on = find_join_token_issuer(members)
             else:
+                finding.on = member.name
                 finding.command = (
                     f"kvorumutl verify {quote(exit_report.place)}" if exit_report.place else ""
                 )
@@ -77,18 +69,10 @@ def update_findings_for_stopped_member(
     for finding in findings:
         if finding.member != member.name or finding.HasField("ended"):
             continue
-        if finding.rule in ("silent", "no-majority"):
-            _suggest_start_command(finding, member)
         if finding.rule == "silent":
             finding.fault = f"{member.name} is not running."
             finding.figures = f"No process on this machine uses its data directory.{extra_details}"
-            if not finding.command:
-                finding.figures += " Start it in the same way as before."
-
-
-def _suggest_start_command(finding: pb.Finding, member: pb.MemberReport) -> None:
-    finding.figures = finding.figures.replace(explain_resume_command(finding.command), "")
-    finding.command, finding.on = build_start_command(member.launch), get_command_host(member)
+            finding.figures += START_ADVICE
 
 
 def describe_exit_cause(exit_report: pb.LastWords) -> str:

@@ -15,12 +15,8 @@ from kvorum.sidecar.insight.rules.formatting import (
     spell_number,
 )
 from kvorum.sidecar.insight.rules.remediation import (
-    NEVER_STARTED,
-    build_recovery_command,
-    explain_recovery_command,
-    explain_resume_command,
+    explain_recovery,
     find_join_token_issuer,
-    get_command_host,
     suggest_add_voter_step,
 )
 
@@ -55,16 +51,11 @@ def check_quorum_lost(cluster: ClusterState) -> Iterator[pb.Finding]:
     elif not is_confirmed:
         fault = "No member can be reached from this machine."
         details = "Either the members are down, or this machine is cut off from them."
-    command = build_recovery_command(last)
-    if not is_confirmed:  # otherwise, `check_unresponsive_members` explains the command
-        details += explain_resume_command(command)
     yield pb.Finding(
         severity=pb.FAILING,
         fault=fault,
         figures=details,
         since=get_quorum_loss_time(cluster) or None,
-        command=command,
-        on=get_command_host(last),
         member=last.name,
         column="state",
     )
@@ -83,7 +74,7 @@ def _make_force_new_cluster_finding(
     reason = ", which has the most recent log" if len(survivors) > 1 else ""
     subject = "that machine is" if len(lost) == 1 else "those machines are"
     steps = f"run `kvorumctl recover` on {best.name}, which shows what may be lost."
-    if not best.launch.has_tokens:
+    if not best.has_tokens:
         steps = (
             f"stop all members, start {best.name} once with --force-new-cluster, and add new"
             " members. The latest writes may be lost. With embed.join, run `kvorumctl recover`"
@@ -141,9 +132,7 @@ def check_unresponsive_members(cluster: ClusterState) -> Iterator[pb.Finding]:
         warning = " If another member fails, writes will stop." if is_quorum_at_risk else ""
         fault, caveat = f"{member.name} is not responding.", ""
         # If nobody responds, the endpoints may not even belong to members.
-        advice = (
-            explain_recovery_command(member, cluster.members) if cluster.responsive_members else ""
-        )
+        advice = explain_recovery(member, cluster.members) if cluster.responsive_members else ""
         reporters = [
             peer.name
             for peer in cluster.reporting_members
@@ -156,17 +145,11 @@ def check_unresponsive_members(cluster: ClusterState) -> Iterator[pb.Finding]:
             fault = f"{member.name} is not responding to {reporters[0]}."
             caveat = " No other member could confirm this, so the network may be at fault."
         reason = format_as_sentence(member.silence)
-        # Until it starts, the cluster knows a member that rejoins only by its new ID.
-        if member.silence == NEVER_STARTED and member.launch.member:
-            fault, caveat = f"{member.launch.member} has not rejoined the cluster yet.", ""
-            reason = "It was removed and added again, but has not been started since."
         yield pb.Finding(
             severity=pb.WARNING,
             fault=fault,
             figures=f"{reason}{caveat}{warning}{advice}",
             since=member.last_heard or None,
-            command=build_recovery_command(member),
-            on=get_command_host(member),
             member=member.name,
             column="state",
         )

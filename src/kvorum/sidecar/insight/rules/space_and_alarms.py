@@ -247,7 +247,7 @@ def check_low_disk_space(cluster: ClusterState) -> Iterator[pb.Finding]:
             fault=f"{member.name}'s disk is nearly full.",
             figures=f"{format_size(member.disk_free)} of {format_size(member.disk_size)} is free."
             " If the disk fills up, the member stops. Delete other files on it, or enlarge it.",
-            command=remediation.build_disk_usage_command(member),
+            command=remediation.build_disk_usage_command(member.data_dir),
             on=member.name,
             link=f"#/members/{member.name}",
             member=member.name,
@@ -323,10 +323,6 @@ def check_corrupt_alarm(cluster: ClusterState) -> Iterator[pb.Finding]:
         elif down and len(cluster.voters) - len(down) - 1 <= (len(cluster.voters) - 1) // 2:
             step = (
                 f"{member.name} cannot be removed while {down[0].name} is down, so start it first."
-            )
-            finding.command, finding.on = (
-                remediation.build_recovery_command(down[0]),
-                remediation.get_command_host(down[0]),
             )
         else:
             step = (

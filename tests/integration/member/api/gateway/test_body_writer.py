@@ -11,7 +11,7 @@ import pytest
 from kvorum.common import scheduler as scheduler_module
 from kvorum.common.scheduler import FairScheduler
 from kvorum.http2.server import HttpRequest
-from kvorum.http2.server.memory_budget import ConnectionMemoryAccount, MemoryBudget
+from kvorum.http2.server.memory_budget import MemoryAccount, MemoryBudget
 from kvorum.member.api.gateway.body_writer import MAX_BACKLOG_BYTES, ResponseBodyWriter
 from kvorum.member.api.gateway.responses import JsonLinesSink
 from kvorum.pb import etcdserverpb as pb
@@ -60,7 +60,7 @@ class BodyWriterHarness:
         self.writer = self.create_writer("a")
 
     def create_writer(self, client: str) -> ResponseBodyWriter:
-        account = ConnectionMemoryAccount(MemoryBudget())
+        account = MemoryAccount(MemoryBudget())
         return ResponseBodyWriter(
             self.scheduler, client, account, lambda _, error: self.failures.append(error)
         )
@@ -137,7 +137,7 @@ async def test_response_is_aborted_if_encoding_fails(monkeypatch: pytest.MonkeyP
 async def test_encoding_stops_when_client_disconnects(monkeypatch: pytest.MonkeyPatch) -> None:
     harness = BodyWriterHarness(monkeypatch)
     request = HttpRequest("POST", "/v3/watch", "", [], b"", "1.1")
-    request.account = ConnectionMemoryAccount(MemoryBudget())
+    request.account = MemoryAccount(MemoryBudget())
     lines = JsonLinesSink(pb.SnapshotResponse, harness.scheduler, request, lambda *_: None)
     lines.call = Mock()
     lines.send(pb.SnapshotResponse(blob=b"x" * 1_000_000).SerializeToString())

@@ -24,12 +24,12 @@ from kvorum.member.raft.step import step
 from kvorum.member.raft.storage import MemoryStorage
 from kvorum.member.raft.types import Entry, HardState, Message, MsgType
 from kvorum.member.server.errors import BadDataDirectoryError, LogLossError
-from kvorum.member.server.repair import peer_comparison
-from kvorum.member.server.repair.checksum_checkpoints import ChecksumCheckpointTracker
+from kvorum.member.server.repair.compare import peer_comparison
+from kvorum.member.server.repair.compare.checkpoints import CheckpointTracker
+from kvorum.member.server.repair.compare.digest import TableDigest
+from kvorum.member.server.repair.compare.majority_vote import ComparisonOutcome
 from kvorum.member.server.repair.datadir_manifest import ManifestData
-from kvorum.member.server.repair.divergence_majority_vote import DivergenceCheckOutcome
 from kvorum.member.server.repair.log_loss import AckTracker, LogLossDetector
-from kvorum.member.server.repair.metadata_bucket_digest import BackendTableDigestTracker
 from tests.harness.fake_backend import InMemoryBackend
 
 # Compiled classes check argument types at run time, and would reject the fake network.
@@ -77,14 +77,14 @@ class FakeMember:
             cluster.add(ClusterMember(member_id, (str(member_id),)))
         state: Any = SimpleNamespace(essential=data, details=0, index=len(terms))
         self.backend = InMemoryBackend()
-        self.checkpoints = ChecksumCheckpointTracker(
+        self.checkpoints = CheckpointTracker(
             state, state, self.backend, get_revision=lambda: Revision(9), new_epoch=count().__next__
         )
         self.history = ClusterLineageID()
         self.former_members: list[str] = []
         lineage: Any = SimpleNamespace(get_history_id=lambda: self.history)
         manifest: Any = SimpleNamespace(data=ManifestData())
-        self.comparison = peer_comparison.PeerStateComparator(
+        self.comparison = peer_comparison.PeerComparator(
             checkpoints=self.checkpoints,
             raft=raft,
             cluster=cluster,
@@ -113,9 +113,9 @@ async def test_resolved_divergence_does_not_become_dispute(was_decided: bool, ou
     network = FakePeerClient()
     local, *_ = [FakeMember(network, id, [1], term=1, data=id == 3) for id in MEMBER_IDS]
     if was_decided:
-        assert (await local.comparison.compare())[:2] == (DivergenceCheckOutcome.AGREED, {3})
+        assert (await local.comparison.compare())[:2] == (ComparisonOutcome.AGREED, {3})
     del network.running["2"]
-    assert (await local.comparison.compare()).outcome is DivergenceCheckOutcome[outcome]
+    assert (await local.comparison.compare()).outcome is ComparisonOutcome[outcome]
 
 
 @pytest.mark.asyncio
@@ -126,7 +126,7 @@ async def test_member_that_considers_itself_standalone_is_not_a_fork() -> None:
     ]
     for id in MEMBER_IDS[:2]:
         standalone.log_loss.cluster.remove(id)
-    assert (await local.comparison.compare()).outcome is DivergenceCheckOutcome.AGREED
+    assert (await local.comparison.compare()).outcome is ComparisonOutcome.AGREED
 
 
 def make_nodes_with_checksums(*checksums: tuple[int, int]) -> list[FakeMember]:
@@ -192,7 +192,7 @@ async def test_conflicting_committed_entry_is_fork_not_log_loss() -> None:
     starting = FakeMember(network, 2, [1, 2, 2], term=3)
     starting.log_loss.raft.log.committed = Index(3)
     await starting.log_loss.check_with_peers(["1"])
-    assert (await starting.comparison.compare()).outcome is DivergenceCheckOutcome.DISPUTED
+    assert (await starting.comparison.compare()).outcome is ComparisonOutcome.DISPUTED
 
 
 @pytest.mark.asyncio
@@ -250,7 +250,7 @@ def test_peer_urls_do_not_affect_essential_digest(tmp_path: Path) -> None:
     """A database migrated from etcd 3.5 can contain stale peer URLs. Such a difference between
     members must not bring the cluster to a halt."""
     with closing(Backend(tmp_path / "kvorum.mdb")) as backend:
-        digest, cluster = BackendTableDigestTracker(backend), RaftCluster(7, MEMBER_IDS[0], backend)
+        digest, cluster = TableDigest(backend), RaftCluster(7, MEMBER_IDS[0], backend)
         cluster.add(ClusterMember(MEMBER_IDS[0], ("http://old:2380",)))
         essential, details = digest.essential, digest.details
         cluster.set_peer_urls(MEMBER_IDS[0], ["http://new:2380"])
@@ -270,7 +270,7 @@ async def test_member_is_not_outvoted_by_members_with_different_log(
     for node, data in zip(nodes, (entry, b"same", b"same"), strict=True):
         node.log_loss.raft.log.slice(Index(3), Index(4), 0)[0].data = data
     await nodes[0].comparison.compare()  # A member acts only after it gets the same result twice.
-    assert (await nodes[0].comparison.compare()).outcome is DivergenceCheckOutcome[outcome]
+    assert (await nodes[0].comparison.compare()).outcome is ComparisonOutcome[outcome]
 
 
 @pytest.mark.asyncio
@@ -278,15 +278,15 @@ async def test_fork_is_reported_until_member_is_removed() -> None:
     network = FakePeerClient()
     nodes = [FakeMember(network, id, [1, 2, 3 if id == 1 else 2], term=3) for id in MEMBER_IDS]
     for is_confirmed in (False, True):
-        assert (await nodes[0].comparison.compare()).outcome is DivergenceCheckOutcome.DISPUTED
+        assert (await nodes[0].comparison.compare()).outcome is ComparisonOutcome.DISPUTED
         assert bool(nodes[0].comparison.forked) is is_confirmed
     # Make the logs end with the same entry. The other members, which have not run a comparison yet,
     # must still report that the logs have diverged.
     nodes[0].log_loss.raft.log.slice(Index(3), Index(4), 0)[0].term = Term(2)
     for node in nodes * 2:
-        assert (await node.comparison.compare()).outcome is DivergenceCheckOutcome.DISPUTED
+        assert (await node.comparison.compare()).outcome is ComparisonOutcome.DISPUTED
     nodes[1].log_loss.cluster.remove(MEMBER_IDS[0])
-    assert (await nodes[1].comparison.compare()).outcome is DivergenceCheckOutcome.AGREED
+    assert (await nodes[1].comparison.compare()).outcome is ComparisonOutcome.AGREED
 
 
 @pytest.mark.asyncio
@@ -295,7 +295,7 @@ async def test_member_with_another_history_is_not_a_fork() -> None:
     nodes = [FakeMember(network, id, [1, 3 if id == 3 else 2], term=3) for id in MEMBER_IDS]
     for node, origin in zip(nodes, (7, 7, 8), strict=True):
         node.history = ClusterLineageID(origin, 1)
-    assert (await nodes[0].comparison.compare())[:2] == (DivergenceCheckOutcome.AGREED, set())
+    assert (await nodes[0].comparison.compare())[:2] == (ComparisonOutcome.AGREED, set())
     assert nodes[0].former_members == ["3"]
 
 

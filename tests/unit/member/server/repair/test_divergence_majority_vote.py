@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from kvorum.common.types import MemberID
-from kvorum.member.server.repair.divergence_majority_vote import (
-    DivergenceCheckOutcome,
+from kvorum.member.server.repair.compare.majority_vote import (
+    ComparisonOutcome,
     compare_with_majority,
 )
 
@@ -14,28 +14,28 @@ from kvorum.member.server.repair.divergence_majority_vote import (
 @pytest.mark.parametrize(
     ("voters", "learners", "local", "outcome"),
     [
-        ("a", "", 0, DivergenceCheckOutcome.AGREED),
-        ("aab", "", 0, DivergenceCheckOutcome.AGREED),
-        ("aab", "", 2, DivergenceCheckOutcome.OUTVOTED),
-        ("abc", "", 0, DivergenceCheckOutcome.DISPUTED),
-        ("ab", "", 0, DivergenceCheckOutcome.DISPUTED),
-        ("ab?", "", 0, DivergenceCheckOutcome.DISPUTED),
-        ("a??", "", 0, DivergenceCheckOutcome.UNKNOWN),
+        ("a", "", 0, ComparisonOutcome.AGREED),
+        ("aab", "", 0, ComparisonOutcome.AGREED),
+        ("aab", "", 2, ComparisonOutcome.OUTVOTED),
+        ("abc", "", 0, ComparisonOutcome.DISPUTED),
+        ("ab", "", 0, ComparisonOutcome.DISPUTED),
+        ("ab?", "", 0, ComparisonOutcome.DISPUTED),
+        ("a??", "", 0, ComparisonOutcome.UNKNOWN),
         # Two members agree. They are a majority of the three that respond, but not of all five
         # voters.
-        ("abb??", "", 0, DivergenceCheckOutcome.DISPUTED),
-        ("aabb", "", 0, DivergenceCheckOutcome.DISPUTED),
-        ("a", "bb", 0, DivergenceCheckOutcome.AGREED),
-        ("a", "bb", 1, DivergenceCheckOutcome.OUTVOTED),
-        ("ab?", "b", 0, DivergenceCheckOutcome.DISPUTED),
-        ("a??", "b", 0, DivergenceCheckOutcome.UNKNOWN),
-        ("abB", "", 0, DivergenceCheckOutcome.DISPUTED),
-        ("abB", "", 1, DivergenceCheckOutcome.AGREED),
-        ("abbbB", "", 0, DivergenceCheckOutcome.OUTVOTED),
+        ("abb??", "", 0, ComparisonOutcome.DISPUTED),
+        ("aabb", "", 0, ComparisonOutcome.DISPUTED),
+        ("a", "bb", 0, ComparisonOutcome.AGREED),
+        ("a", "bb", 1, ComparisonOutcome.OUTVOTED),
+        ("ab?", "b", 0, ComparisonOutcome.DISPUTED),
+        ("a??", "b", 0, ComparisonOutcome.UNKNOWN),
+        ("abB", "", 0, ComparisonOutcome.DISPUTED),
+        ("abB", "", 1, ComparisonOutcome.AGREED),
+        ("abbbB", "", 0, ComparisonOutcome.OUTVOTED),
     ],
 )
 def test_outcome_follows_majority_of_voters(
-    voters: str, learners: str, local: int, outcome: DivergenceCheckOutcome
+    voters: str, learners: str, local: int, outcome: ComparisonOutcome
 ) -> None:
     """Each letter stands for one member's data.
 
