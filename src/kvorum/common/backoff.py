@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import random
+
 
 class Backoff:
     """Delays in seconds that grow by ``factor`` from ``initial`` up to ``maximum``. Each one varies
@@ -22,10 +24,6 @@ class Backoff:
         delay = min(self._delay, self.maximum)
         self._delay = delay * self._factor
         self.failures += 1
-        if not self._jitter:
-            return delay
-        import random  # slow to import, and most commands never fail
-
         return delay * random.uniform(1 - self._jitter, 1 + self._jitter)
 
     def reset(self) -> None:

@@ -90,6 +90,7 @@ class Worker:
         self._niceness = niceness
         self._stall_timeout = stall_timeout or STALL_TIMEOUT_SECONDS
         self._pass_fds = pass_fds
+        self._pipes: tuple[IO[bytes], ...] = ()  # for requests, and for responses
         self._module = ""
         self._is_killed = False
         self._pipe_lock = Lock()  # keeps `close` away from pipes that another thread is using
@@ -131,7 +132,7 @@ class Worker:
         self.kill()
         with self._pipe_lock:
             if self.process is not None:
-                for pipe in self._get_pipes():
+                for pipe in self._pipes:
                     pipe.close()
                 reap_process(self.process)
 
@@ -141,37 +142,44 @@ class Worker:
     def __exit__(self, *_: object) -> None:
         self.close()
 
-    def _get_pipes(self) -> tuple[IO[bytes], IO[bytes]]:
-        assert self.process is not None
-        assert self.process.stdin is not None
-        assert self.process.stdout is not None
-        return self.process.stdin, self.process.stdout
-
     def _submit(self, job: Callable[..., Any], args: object, kwargs: object) -> None:
         remaining = memoryview(_encode_message((job, args, kwargs, self._raises)))
         with self._pipe_lock:
             if self.process is None and not self._is_killed:
                 self._start(job.__module__)
             self._raise_if_stopped()
-            requests, _ = self._get_pipes()
+            requests, _ = self._pipes
             while remaining:
                 self._wait_for_pipe(requests, select.POLLOUT)
                 remaining = remaining[os.write(requests.fileno(), remaining) :]
 
     def _start(self, module: str) -> None:
         self._module = module
-        self.process = start_worker_process(
-            __name__,
-            str(self._niceness),
-            module,  # only for `ps`
-            stdin=subprocess.PIPE,
-            stdout=subprocess.PIPE,
-            stderr=subprocess.DEVNULL,
-            bufsize=0,
-            pass_fds=self._pass_fds,
-        )
-        requests, responses = self._get_pipes()
-        os.set_blocking(requests.fileno(), False)
+        # Not standard output, to which a library or a site's customization may print.
+        with FORK_LOCK:
+            read_fd, write_fd = os.pipe()
+            responses = open(read_fd, "rb", buffering=0)  # noqa: SIM115 - closed by `close`
+            CLOSE_ON_FORK.add(responses)
+            try:
+                self.process = start_worker_process(
+                    __name__,
+                    str(write_fd),
+                    str(self._niceness),
+                    module,  # only for `ps`
+                    stdin=subprocess.PIPE,
+                    stdout=subprocess.DEVNULL,
+                    stderr=subprocess.DEVNULL,
+                    bufsize=0,
+                    pass_fds=(write_fd, *self._pass_fds),
+                )
+            except OSError:
+                responses.close()
+                raise
+            finally:
+                os.close(write_fd)
+        assert self.process.stdin is not None
+        self._pipes = self.process.stdin, responses
+        os.set_blocking(self.process.stdin.fileno(), False)
         _enlarge_pipe(responses)
 
     def _receive(self) -> tuple[str, Any]:
@@ -187,7 +195,7 @@ class Worker:
         return kind, value
 
     def _read(self, size: int) -> bytes:
-        _, responses = self._get_pipes()
+        _, responses = self._pipes
         parts: list[bytes] = []
         while size:
             self._wait_for_pipe(responses, select.POLLIN)
@@ -306,12 +314,11 @@ def _run_job(request: bytes) -> Iterator[tuple[str, Any]]:
         yield "fail", f"{type(error).__name__}: {error}"
 
 
-def main(niceness: int) -> None:
+def main(response_fd: int, niceness: int) -> None:
     """Run jobs until the parent closes its pipes, or exits."""
     os.nice(niceness)
     requests = sys.stdin.buffer
-    with open(os.dup(1), "wb") as responses:
-        os.dup2(2, 1)  # what a library prints must not get between the messages
+    with open(response_fd, "wb") as responses:
         while size := int.from_bytes(requests.read(_LENGTH_BYTES), "little"):
             for message in _run_job(requests.read(size)):
                 responses.write(_encode_message(message))
@@ -319,4 +326,4 @@ def main(niceness: int) -> None:
 
 
 if __name__ == "__main__":
-    main(int(sys.argv[1]))
+    main(int(sys.argv[1]), int(sys.argv[2]))

@@ -184,7 +184,7 @@ class KvorumJobStore(BaseJobStore):  # type: ignore[misc]
                 and last
                 and _get_due_timestamp(job) <= last.timestamp()
             ):
-                # Claimed meanwhile.
+                # The job was claimed meanwhile.
                 new[_NEXT_RUN_TIME] = job.trigger.get_next_fire_time(last, last)
         tx.put(entry.key, _to_json(new))
 

@@ -71,8 +71,7 @@ def test_should_stop_kills_worker() -> None:
 def test_generator_ends_without_its_reader(worker: Worker) -> None:
     assert next(worker.iterate(itertools.count)) == 0
     assert worker.process is not None
-    assert worker.process.stdout is not None
-    worker.process.stdout.close()  # as if this process had exited
+    worker._pipes[1].close()  # as if this process had exited
     assert worker.process.wait(60) == 1
 
 

@@ -416,7 +416,7 @@ def _describe_last_log_error(path: str, offset: int) -> str:
     """Return a sentence with the last error in a log, ignoring its first ``offset`` bytes."""
     size = _get_file_size(path)
     with suppress(OSError), open(path, "rb") as file:
-        # It may have been rotated.
+        # The file may have been rotated.
         file.seek(max(offset if offset <= size else 0, size - _LOG_TAIL_BYTES))
         for line in reversed(file.read().splitlines()):
             with suppress(ValueError):

@@ -114,7 +114,7 @@ class WatchPositionTracker:
             return NextWatchAction.RECONNECT
         if response.events:
             self._progress_unconfirmed = False
-            # All of them had arrived before.
+            # Without new events, all of them had arrived before.
             return self._decode_events(response) or NextWatchAction.READ
         if response.created:
             return NextWatchAction.READ

@@ -75,6 +75,8 @@ class BaseHttp2Connection(ConnectionTimeouts):
     def __init__(self, limits: Limits, wake: Callable[[], None], now: float) -> None:
         super().__init__(limits, now)
         self.wake: Callable[[], None] = self._wake_once
+        """Asks for the output to be sent. On a server, this ends in `GrpcServer.mark_for_flush`,
+        and `ServerSocketProtocol.flush` then writes to the socket."""
         self._on_wake = wake
         # When the current input was read. Some of it may have waited for a later iteration. The
         # deadlines of calls are measured from this time.

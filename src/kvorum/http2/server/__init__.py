@@ -1,7 +1,7 @@
 """The server side: gRPC methods, and non-gRPC HTTP on the same ports.
 
 A gRPC request passes through these modules: ``server`` reads the socket, ``connection`` parses the
-frames, ``build_request_headers`` and ``server_context`` find the requested method, and ``call``
+frames, ``request_headers`` and ``server_context`` find the requested method, and ``call``
 handles the request and its response. Other HTTP requests go through ``http_stream`` (HTTP/2) or
 ``http1``, and ``http_dispatcher`` runs their handlers.
 """

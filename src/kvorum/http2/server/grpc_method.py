@@ -33,10 +33,13 @@ class GrpcMethod:
     the headers have arrived, and sets the call's callbacks. Neither is called for a call that has
     already ended.
 
+    In a member, `service_registry.build_method_table` creates the methods. `InterceptorChain`, the
+    call metrics and tracing then wrap their ``handler``.
+
     The counters are plain ints, and are read by /metrics: ``started`` calls, ``handled[code]``
     completed calls by status, and ``received`` and ``sent`` messages. ``versions`` contains the
-    started calls by client version. Cached request headers contain their
-    ``CallCounter``, so that calls do not need a lookup.
+    started calls by client version. Cached request headers contain their ``CallCounter``, so that
+    calls do not need a lookup.
 
     ``observer`` is optional. It is called for each call that starts, and returns a function that is
     called when the call has ended.

@@ -257,7 +257,7 @@ class Http1Connection:
             if self._rejection is None:
                 request, _ = self._waiting.pop()
                 self._waiting.append((request, False))
-                # Anything that follows.
+                # This rejects anything that follows.
                 self._reject_request(_RequestRejectedError(400, "Bad Request"))
         return raw_headers is not None
 

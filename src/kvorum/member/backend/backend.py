@@ -334,7 +334,7 @@ class Backend(BackendReader):
         if failpoint.active:
             delay += failpoint.evaluate("commitAfterPreCommitHook").delay
             delay += failpoint.evaluate("beforeWritebackBuf").delay
-        # Else MAX_UNCOMMITTED_BYTES has no effect.
+        # Otherwise, MAX_UNCOMMITTED_BYTES would have no effect.
         assert self.uncommitted_bytes >= 0, self.uncommitted_bytes
         changed = [buffer for buffer in self._buffers.values() if buffer.overlay]
         batches: CommitBatches = [

@@ -66,11 +66,11 @@ class Committer:
         self._interval = interval
         self._worker = None if loop is None else DiskThread("kvorum-commit", loop)
         self._timer: asyncio.TimerHandle | None = None
-        # `_on_commit_soon` will be called in the next iteration of the event loop.
+        # Whether `_on_commit_soon` will be called in the next iteration of the event loop.
         self._scheduled = False
         self._committing = False  # a commit is running: `_batches` are being written
         self._paused = False  # between `pause` and `resume`, when no commit can start
-        # A commit was requested while none could start, so it comes next.
+        # Whether a commit was requested while none could start, so that it comes next.
         self._commit_requested = False
         self._idle: asyncio.Future[None] | None = None  # `pause` waits for the running commit
         self._batches: CommitBatches = []

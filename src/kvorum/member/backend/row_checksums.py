@@ -31,7 +31,7 @@ def append_checksums(rows: Mapping[bytes, bytes]) -> Iterator[KeyValuePair]:
     # Every write passes through here, so each step is a loop in C.
     data = rows.values()
     checksums = map(_pack_checksum, map(extend, map(value, rows), data))
-    # Mypyc would unpack a typed one.
+    # mypyc would unpack a typed iterator.
     stored: Any = zip(rows, map(add, data, checksums), strict=True)
     return stored  # type: ignore[no-any-return]
 

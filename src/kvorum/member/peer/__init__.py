@@ -2,5 +2,5 @@
 
 Read ``transport_interface`` first, the contract between a member and its transport. Then read
 ``rafthttp``, the transport; ``peers``, its connections to another member; ``handshake`` and the
-codecs, the wire format; and ``create_http_handler``, which serves requests on the peer port.
+codecs, the wire format; and ``http_handler``, which serves requests on the peer port.
 """

@@ -57,7 +57,8 @@ class Transport(Protocol):
 
 
 class TransportMemberCallbacks(Protocol):
-    """The member, as seen by its transport."""
+    """The member, as seen by its transport, which calls it the host. The server's
+    `TransportCallbacks` implements this."""
 
     def receive(self, message: Message) -> None:
         """Process a raft message from a peer. The host passes it to its state machine in this or

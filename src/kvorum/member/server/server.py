@@ -121,7 +121,7 @@ class Server:
             scheduler=self.scheduler,
             boot_state=boot_state,
             events=self.events,
-            on_ready=self._published.set,
+            on_published=self._published.set,
             make_transport=make_transport,
             http=http,
             # Members with the same sequence of timeouts would keep campaigning at the same time.
@@ -182,7 +182,8 @@ class Server:
 
     def start(self) -> None:
         """Apply the log entries that the backend lacks, join consensus, and start the periodic
-        work."""
+        work. Once there is a leader, `EventDispatcher` lets `AttributePublisher` publish this
+        member, and `RepairService` then sets ``ready``."""
         config, cluster, raft = self.config, self.state.cluster, self.consensus.raft
         # A member that joins has no member list yet. It gets the other members from
         # `bootstrap.join`.

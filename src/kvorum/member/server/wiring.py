@@ -2,7 +2,8 @@
 
 Each function creates one group of components and receives the groups created before it, so no
 component can be used before it exists. Components that must call later ones receive methods of
-`EventDispatcher`. That object is created first, and connected to the components last.
+`EventDispatcher`. That object is created first, and connected to the components last. Where two
+components need each other, a comment says how the cycle is closed.
 """
 
 from __future__ import annotations
@@ -149,7 +150,7 @@ class ServerDependencies(NamedTuple):
     """The inputs for every group of components: the server's external dependencies, and its
     `EventDispatcher`. Simulations and tests substitute their own clocks and networks.
 
-    ``on_ready`` is called once the cluster knows this member's name and client URLs.
+    ``on_published`` is called once the cluster knows this member's name and client URLs.
     ``make_transport`` creates the connection to the other members. ``http`` sends HTTP requests to
     them, ``rng`` randomizes election timeouts, and ``unix_time`` returns the seconds since 1970.
     """
@@ -160,7 +161,7 @@ class ServerDependencies(NamedTuple):
     scheduler: FairScheduler
     boot_state: BootState
     events: EventDispatcher
-    on_ready: Callable[[], None]
+    on_published: Callable[[], None]
     make_transport: TransportFactory
     http: HttpClient
     rng: Random
@@ -497,7 +498,7 @@ def make_maintenance_components(
             client_urls=tuple(str(url) for url in config.advertise_client_urls),
             cluster=state.cluster,
             proposer=proposer,
-            on_ready=deps.on_ready,
+            on_ready=deps.on_published,
         ),
         settings=_make_settings_follower(deps, state, consensus),
     )
@@ -581,7 +582,8 @@ def make_version_manager(
 def subscribe_to_applied_batches(
     deps: ServerDependencies, components: ServerComponents, reporter: ActivityReporter
 ) -> None:
-    """Subscribe every component that reacts to applied batches.
+    """Subscribe the components that react to applied batches. `ApplyWaiter` and the API's
+    `InterceptorChain` subscribe themselves.
 
     The order matters. `Responder` comes first, so that a client receives the response
     to its write before watchers see the change. `Responder` also pins the revisions

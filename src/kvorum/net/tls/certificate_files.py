@@ -70,7 +70,7 @@ def _load_reencoded_key_pair(context: ssl.SSLContext, cert_file: str, key_file: 
         with _expose_as_pipe_path(cert) as cert_path, _expose_as_pipe_path(key) as key_path:
             _load_cert_chain(context, cert_path, key_path)
     except (OSError, ValueError) as error:
-        # Is one of the certificates malformed?.
+        # This fails if one of the certificates is malformed.
         _trust_certificates(ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT), cert_file, chain)
         text = _KEY_PAIR_ERRORS.get(_get_error_reason(error), "tls: failed to parse private key")
         raise TlsConfigError(f"{key_file}: {text}") from error

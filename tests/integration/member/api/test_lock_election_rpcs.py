@@ -132,7 +132,9 @@ async def test_call_canceled_during_key_creation_leaves_no_key(tmp_path: Path) -
         await grant_lease(client, 1)
         lock = await client.call(LOCK, name=b"l", lease=1)
         rng = random.Random(1)
-        tasks = [start_call(client, LOCK, name=b"l") for _ in range(100)]
+        # With the default leases, the keys would also disappear after a minute.
+        await asyncio.gather(*(client.call(LEASE_GRANT, ID=id, TTL=3600) for id in range(3, 103)))
+        tasks = [start_call(client, LOCK, name=b"l", lease=id) for id in range(3, 103)]
         for task in rng.sample(tasks, len(tasks)):
             await asyncio.sleep(rng.choice((0, 0, 0.0003)))
             task.cancel()

@@ -70,7 +70,7 @@ class KVService:
         self._quota = server.state.quota
         self._no_space = server.maintenance.no_space
         self._proposer = server.consensus.proposer
-        self._reads = server.consensus.reads
+        self._linearizable_reads = server.consensus.reads
         self._read_latency = server.consensus.read_latency
         self._chunked_reads = server.state.chunked_reads
         self._auth = server.state.auth
@@ -86,15 +86,15 @@ class KVService:
         if request.serializable:
             self._authorize_and_serve_range(request, call)
         else:
-            self._reads.read(self._authorize_and_serve_range, request, call)
+            self._linearizable_reads.read(self._authorize_and_serve_range, request, call)
 
     def _authorize_and_serve_range(self, request: pb.RangeRequest, call: ServerCall) -> None:
         if call.done:  # the client has given up while its read was waiting
             return
         if self._authorize_read("range", request, call):
-            self.serve_range(request, call, self._reads.wait_seconds)
+            self.serve_range(request, call, self._linearizable_reads.wait_seconds)
         else:
-            self._read_latency.record_rejection(self._reads.wait_seconds)
+            self._read_latency.record_rejection(self._linearizable_reads.wait_seconds)
 
     def serve_range(self, request: pb.RangeRequest, call: Caller, waited: float) -> None:
         """Respond to a range that has waited ``waited`` seconds. The caller's permission has
@@ -139,29 +139,56 @@ class KVService:
     # Put, DeleteRange and Txn
 
     def put(self, call: ServerCall, request: KvRequest, message: bytes) -> None:
-        if not self._admit(call, request, "/etcdserverpb.KV/Put"):
+        if not self._check_quota(call, request, "/etcdserverpb.KV/Put"):
             return
         validate_request(request, self._max_txn_ops)
         if request.is_simple_put():
-            self._proposer.propose("put", request, call)
+            self._proposer.propose("put", request, call)  # its permission is checked when applied
         else:
-            self._authorize_and_execute("put", request, call)
+            self._authorize_and_serve("put", request, call)
 
     def delete_range(self, call: ServerCall, request: KvRequest, message: bytes) -> None:
         # The quota is not checked, because clients free space with deletes.
         validate_request(request, self._max_txn_ops)
-        self._authorize_and_execute("delete_range", request, call)
+        self._authorize_and_serve("delete_range", request, call)
 
     def txn(self, call: ServerCall, request: KvRequest | None, message: bytes) -> None:
-        if request is None:  # it is too large to be parsed at once
+        """`StateMachine` executes a transaction that writes. ``request`` is None if it is too large
+        to be parsed at once."""
+        if request is None:
             self._start_large_txn(call, message)
-        elif self._admit(call, request, "/etcdserverpb.KV/Txn"):
+        elif self._check_quota(call, request, "/etcdserverpb.KV/Txn"):
             validate_request(request, self._max_txn_ops)
-            self._authorize_and_execute("txn", request, call)
+            self._authorize_and_serve("txn", request, call)
 
-    def _admit(self, call: ServerCall, request: KvRequest, path: str) -> bool:
-        """Return whether a request fits into the quota. As in etcd, this is checked before the
-        request is validated."""
+    def _authorize_and_serve(self, kind: str, request: KvRequest, call: ServerCall) -> None:
+        """Call `_read_or_propose` if the caller has permission. Its errors and delays depend on the
+        stored keys, so an unauthorized caller could discover key names by bisection."""
+        try:
+            self._authenticator.check_permission(kind, request, call)
+        except EtcdError:
+            if request.is_read_only() and request.is_serializable():
+                raise
+            # Another member may have just granted the permission.
+            self._linearizable_reads.read(partial(self._retry_authorization, kind), request, call)
+        else:
+            self._read_or_propose(kind, request, call)
+
+    def _read_or_propose(self, kind: str, request: KvRequest, call: ServerCall) -> None:
+        if request.is_read_only():
+            if request.is_serializable():
+                self._run_read_only_txn(request, call)
+            else:
+                self._linearizable_reads.read(self._run_read_only_txn, request, call)
+        elif self._max_txn_read_bytes and has_stored_input(request):
+            # It has a compare of values, leases or a range, or it keeps a value.
+            self._check_cost_and_propose(kind, request, call)
+        else:
+            self._proposer.propose(kind, request, call)
+
+    def _check_quota(self, call: ServerCall, request: KvRequest, path: str) -> bool:
+        """Return whether a request fits into the quota. If not, the call fails. As in etcd, this
+        comes before the validation, except for large transactions."""
         if not (
             self._quota.has_headroom
             or self._no_space.admit_if_within_quota(call, compute_quota_cost(request))
@@ -170,39 +197,45 @@ class KVService:
         self._observer.on_write_admitted(call, path, request)
         return True
 
-    def _authorize_and_execute(self, kind: str, request: KvRequest, call: ServerCall) -> None:
-        """Call `_execute` if the caller has permission. Its errors and delays depend on the stored
-        keys, so an unauthorized caller could discover key names by bisection."""
-        try:
-            self._authenticator.check_permission(kind, request, call)
-        except EtcdError:
-            if request.is_read_only() and request.is_serializable():
-                raise
-            # Another member may have just granted the permission.
-            self._reads.read(partial(self._retry_authorization, kind), request, call)
-        else:
-            self._execute(kind, request, call)
-
     def _retry_authorization(self, kind: str, request: KvRequest, call: ServerCall) -> None:
         if call.done:
             return
         try:
             self._authenticator.check_permission(kind, request, call)
             call.principal = self._authenticator.identify_caller(call)
-            self._execute(kind, request, call)
+            self._read_or_propose(kind, request, call)
         except EtcdError as error:
             send_error(call, error)
 
-    def _execute(self, kind: str, request: KvRequest, call: ServerCall) -> None:
-        if request.is_read_only():
-            if request.is_serializable():
-                self._run_read_only_txn(request, call)
-            else:
-                self._reads.read(self._run_read_only_txn, request, call)
-        elif self._max_txn_read_bytes and has_stored_input(request):
-            self._check_cost_and_propose(kind, request, call)
-        else:
-            self._proposer.propose(kind, request, call)
+    def _check_cost_and_propose(self, kind: str, request: KvRequest, call: ServerCall) -> None:
+        """Read what a write will read when it is applied, and propose it if that is within
+        ``--max-txn-read-bytes``. Once it is in the log, every member must do that work while all
+        later writes wait."""
+
+        def read_input(snapshot: StoreSnapshot) -> ReadSteps:
+            reader = MeteredReader(snapshot, self._max_txn_read_bytes)
+            yield from reader.read_all_input(request)
+            # So that one connection cannot put many such writes ahead of everybody else's.
+            call.memory.charge(reader.read_bytes)
+            return []
+
+        # This runs when `read_input` has finished, which is usually at once.
+        propose = partial(self._proposer.propose, kind, request, call)
+        self._chunked_reads.submit_read(InternalRead(call, propose), read_input)
+
+    def _run_read_only_txn(self, request: KvRequest, call: ServerCall) -> None:
+        if call.done:
+            return
+        on_done = partial(self._read_latency.record_read_txn, perf_counter())
+        if not self._authorize_read("txn", request, call):
+            on_done(b"")
+            return
+        store, max_bytes = self._store, self._max_txn_read_bytes
+        self._chunked_reads.submit_read(
+            call,
+            lambda snapshot: execute_read_txn(store, snapshot, request, max_bytes),
+            on_done=on_done,
+        )
 
     def _start_large_txn(self, call: ServerCall, message: bytes) -> None:
         steps = self._serve_large_txn(call, message)
@@ -221,38 +254,9 @@ class KVService:
             request: KvRequest = stop.value
         for _ in validate_in_steps(request, self._max_txn_ops):
             yield True
-        if self._admit(call, request, "/etcdserverpb.KV/Txn"):
-            self._authorize_and_execute("txn", request, call)
+        if self._check_quota(call, request, "/etcdserverpb.KV/Txn"):
+            self._authorize_and_serve("txn", request, call)
         yield False
-
-    def _check_cost_and_propose(self, kind: str, request: KvRequest, call: ServerCall) -> None:
-        """Read what a write will read when it is applied, and propose it if that is within
-        ``--max-txn-read-bytes``. Once it is in the log, every member must do that work while all
-        later writes wait."""
-
-        def read_input(snapshot: StoreSnapshot) -> ReadSteps:
-            reader = MeteredReader(snapshot, self._max_txn_read_bytes)
-            yield from reader.read_all_input(request)
-            # So that one connection cannot put many such writes ahead of everybody else's.
-            call.memory.charge(reader.read_bytes)
-            return []
-
-        propose = partial(self._proposer.propose, kind, request, call)
-        self._chunked_reads.submit_read(InternalRead(call, propose), read_input)
-
-    def _run_read_only_txn(self, request: KvRequest, call: ServerCall) -> None:
-        if call.done:
-            return
-        on_done = partial(self._read_latency.record_read_txn, perf_counter())
-        if not self._authorize_read("txn", request, call):
-            on_done(b"")
-            return
-        store, max_bytes = self._store, self._max_txn_read_bytes
-        self._chunked_reads.submit_read(
-            call,
-            lambda snapshot: execute_read_txn(store, snapshot, request, max_bytes),
-            on_done=on_done,
-        )
 
     # Compact
 

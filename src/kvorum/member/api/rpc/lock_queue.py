@@ -11,7 +11,6 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable
-from functools import partial
 from typing import Final, NamedTuple, Self
 
 from kvorum.common.errors import Code, ContextDeadlineExceeded, EtcdError
@@ -162,7 +161,9 @@ class LockQueueManager:
         """Read a range with a linearizable read and the caller's permissions."""
         pending = _UndoablePendingResponse(call.principal, peer=call.peer)
         # This shares the time budget for reads in each event loop iteration.
-        self._server.consensus.reads.read(partial(self._authorize_and_read, call), request, pending)
+        self._server.consensus.reads.read(
+            lambda *_: self._authorize_and_read(call, request, pending), None, pending
+        )
         return pb.RangeResponse.FromString(await pending)
 
     def _authorize_and_read(
@@ -300,8 +301,8 @@ class _UndoablePendingResponse(AwaitableCaller):
 
     @property
     def done(self) -> bool:
-        """Whether nothing waits for the response any more, so that a read can be skipped."""
-        return self.abandoned
+        """Whether nothing needs the response any more, so that it need not be read."""
+        return self.abandoned and self._undo is None
 
     def reply(self, message: bytes) -> None:
         if self.abandoned and self._undo is not None:

@@ -81,7 +81,7 @@ class WatchHub:
         store: provides the history.
         encode_header: encodes the header field for a given revision.
         wake: called when there is work for `sync_step`, which must then be called until it returns
-        False.
+            False. In a member, this is `Server._schedule_watch_sync`.
         now: the initial time, on the same clock as for `send_due_progress`, in seconds.
         seed: for distributing the progress notifications randomly.
     """

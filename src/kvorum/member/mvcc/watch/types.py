@@ -1,6 +1,7 @@
 """The types that all modules in this package share.
 
-They include changes, limits, watchers, and the interfaces of the store and the transport.
+They include limits, watchers, and the interfaces of the store and the transport. A change is a
+`store_reader.KeyChange`.
 """
 
 from __future__ import annotations
@@ -46,7 +47,8 @@ WATCHER_OVERHEAD_BYTES: Final = 768
 
 
 class WatchSink(Protocol):
-    """The part of the transport that accepts the responses of one Watch call.
+    """The part of the transport that accepts the responses of one Watch call. `_GrpcWatchSink` in
+    `api.rpc.watch` implements it with a `ServerCall`.
 
     ``send`` never blocks, refuses a message or raises an exception. ``writable`` says whether to
     send a message of this size now. Once false, it stays false for all sizes until the
@@ -68,7 +70,7 @@ class WatchSink(Protocol):
 
 
 class WatchStore(Protocol):
-    """The part of the store that the hub needs. `kvorum.member.mvcc.store.Store` implements it."""
+    """The part of the store that the hub needs. `Store` implements it, mostly in `StoreReader`."""
 
     @property
     def rev(self) -> Revision:

@@ -27,7 +27,10 @@ from kvorum.member.server.errors import ApplyError, LogLossError
 
 EntryValidator = Callable[[Entry], Proposal | None]
 """Return the decoded request of an entry, which is then kept with the entry, or None if the entry
-contains no request. Raise ApplyError if the entry cannot be applied."""
+contains no request. Raise ApplyError if the entry cannot be applied.
+
+In a member, this is `Applier.validate_entry`. Through `Proposer.decode_and_match_entry`, it also
+finds the waiting caller of an entry that this member has forwarded."""
 
 MAX_DECODED_ENTRIES: Final = 10_000
 """If the log is ahead of the last applied entry by more entries than this, decoded requests are no

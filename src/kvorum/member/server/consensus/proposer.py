@@ -120,7 +120,7 @@ class Proposal:
         self.kind = kind
         self.request = request
         self.caller = caller
-        # separate, because ``caller`` is wrapped if it waits long.
+        # Kept separately, because `SlowRequestLogger` wraps ``caller`` if it waits long.
         self.pinned_call: ServerCall | None = None
         self.data = data
         self.started_at = started_at

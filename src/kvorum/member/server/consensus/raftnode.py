@@ -74,7 +74,7 @@ lg = get_logger(__name__)
 
 
 class RaftObserver(Protocol):
-    """Receives consensus events from `RaftNode`."""
+    """Receives consensus events from `RaftNode`. In a member, this is `EventDispatcher`."""
 
     def on_leader_changed(self, leader: MemberID, *, is_leader: bool, term: Term) -> None: ...
     def on_applied(self, batch: AppliedBatch) -> None: ...
@@ -100,7 +100,7 @@ ApplyConfChange = Callable[[ConfChange], ConfState]
 
 
 class LogApplier(Protocol):
-    """Applies committed entries. ``index`` is that of the last applied one."""
+    """Applies committed entries: see `Applier`. ``index`` is that of the last applied one."""
 
     @property
     def index(self) -> Index: ...
@@ -123,7 +123,10 @@ class LogApplier(Protocol):
 
 
 class RaftNode:
-    """Drives one member's Raft state machine. All methods run on the event loop."""
+    """Drives one member's Raft state machine. All methods run on the event loop.
+
+    Messages arrive through `receive`. ``on_message`` only observes them, for `AckTracker`.
+    """
 
     def __init__(
         self,
@@ -161,8 +164,8 @@ class RaftNode:
         applied until a commit has freed memory, so clients have to wait."""
         self.transport = transport
         self.wake_listeners: list[Callable[[], None]] = []
-        """Called when `wake` schedules processing. A listener then schedules itself right after it,
-        so that responses are sent in the same event loop iteration."""
+        """Called when `wake` schedules processing. Each listener is a `GrpcServer.schedule_flush`,
+        whose callback then runs right after the processing, and sends the responses."""
         self._node = node
         self._storage = storage
         self._wal = wal
@@ -176,7 +179,7 @@ class RaftNode:
         self._writes_in_flight = 0
         self._wal_wait_ticks = 0  # since a write of the log finished, or the first one started
         self._role = StateType.FOLLOWER
-        # Complete with the newest batch for the log.
+        # These writes are complete once the newest batch for the log is.
         self._last_writes: list[PendingStorageWrite] = []
         # Several batches may be synced together, but are reported one by one. Their messages and
         # their size in bytes are collected until the last one.

@@ -80,7 +80,7 @@ class WALWriter:
         self._disk = disk
         self._aio = aio
         self._loop = loop
-        # Of the last write; initially considered slow.
+        # Until the first write, the disk counts as slow.
         self._last_times = WriteSyncDurations(0.0, inf)
         self._cpu_saturated = False
         self._busy = False  # whether a write, a sync or another job is in progress

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from shlex import quote
 from typing import Final
 
@@ -25,7 +25,7 @@ _CAUSE_TEXTS: Final = {
 
 
 def add_exit_reasons_to_findings(
-    findings: Iterable[pb.Finding], members: Sequence[pb.MemberReport]
+    findings: Collection[pb.Finding], members: Sequence[pb.MemberReport]
 ) -> None:
     """Rewrite the findings about members that are not responding, if they left an exit report."""
     stopped = {
@@ -35,6 +35,7 @@ def add_exit_reasons_to_findings(
     }
     voters = [member for member in members if not member.learner]
     has_majority = 2 * sum(not member.silence for member in voters) > len(voters)
+    reported = {finding.member for finding in findings if finding.rule == "silent"}
     for finding in findings:
         member = stopped.get(finding.member)
         if member is None or finding.HasField("ended"):
@@ -50,6 +51,11 @@ def add_exit_reasons_to_findings(
             if exit_report.cause == pb.LastWords.DISK_FULL and usage_command:
                 finding.figures += f" To find the largest files, run `{usage_command}`."
             finding.since = exit_report.time
+        elif member.name not in reported and "stopped because" not in finding.figures:
+            finding.figures += (
+                f" {member.name} stopped because {describe_exit_cause(exit_report)}."
+                f" {suggest_fix_for_exit(exit_report)}"
+            )
         if exit_report.cause == pb.LastWords.DAMAGED:
             if has_majority:
                 finding.command = build_replace_command(member)
