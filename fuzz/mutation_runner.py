@@ -101,7 +101,7 @@ def _start_mutated_forkserver(mutation: InjectableBug) -> ForkServerClient:
     paths = (str(REPO_ROOT), os.environ.get("PYTHONPATH", ""))
     os.environ.update(PYTHONPATH=os.pathsep.join(filter(None, paths)), KVORUM_NO_EXTENSIONS="1")
     try:
-        return ForkServerClient(("fuzz.mutation_launcher", mutation.name))
+        return ForkServerClient(("-m", "fuzz.mutation_launcher", mutation.name))
     finally:
         os.environ.clear()
         os.environ.update(saved_environ)

@@ -30,12 +30,12 @@ jobs:
       - uses: actions/setup-python@v6
         with:
           python-version: ${{ matrix.python }}
-      - run: make test test-portable
+      - run: make test
 
   all:
-    name: All checks and tests
+    name: Checks and slow tests
     runs-on: ubuntu-24.04
-    timeout-minutes: 45
+    timeout-minutes: 30
     # The tests need Debian's packages, and root to create namespaces.
     container:
       image: python:3.11-trixie

@@ -10,6 +10,25 @@ permissions:
   contents: read
 
 jobs:
+  all:
+    name: All tests, including those in tests/scheduled.txt
+    runs-on: ubuntu-24.04
+    timeout-minutes: 60
+    # The tests need Debian's packages, and root to create namespaces.
+    container:
+      image: python:3.11-trixie
+      options: --privileged --init
+    steps:
+      - uses: actions/checkout@v6
+        with:
+          persist-credentials: false
+      - uses: actions/setup-go@v6
+        with:
+          go-version-file: tests/interop/etcd37/go.mod
+          cache-dependency-path: tests/interop/etcd37/go.sum
+      - run: git config --global --add safe.directory "$PWD" # it belongs to the runner's user
+      - run: PYTHON=python3 .ci/run --all
+
   test:
     name: ${{ matrix.name }}
     runs-on: ubuntu-24.04

@@ -3,7 +3,7 @@
 Starting a member takes 0.45 s of CPU time, or only 0.07 s if its modules are already imported. The
 fork server imports everything once, and then forks a child for each member and each kvorumctl or
 kvorumutl command. The child handles flags, environment variables and signals just like a normally
-started process.
+started process. This builds on `kvorum.testing.fork_server`, whose own members are embedded ones.
 """
 
 from __future__ import annotations
@@ -11,7 +11,6 @@ from __future__ import annotations
 import atexit
 import ctypes
 import functools
-import gc
 import json
 import os
 import select
@@ -29,6 +28,8 @@ from importlib import import_module
 from pathlib import Path
 from pkgutil import walk_packages
 from typing import IO, Any, Final, NamedTuple, NoReturn
+
+from kvorum.testing.fork_server_client import ForkServerClient
 
 TIMEOUT_SECONDS: Final = 60.0
 _TOOL_PACKAGES: Final = {
@@ -106,21 +107,12 @@ class ForkedProcess:
         self.send_signal(signal.SIGKILL)
 
 
-class ForkServer:
+class ForkServer(ForkServerClient):
     """A process that preloads Kvorum and forks on request. It exits when the test process does."""
 
     def __init__(self) -> None:
+        super().__init__([__file__])
         self._lock = threading.Lock()
-        self._control, child_end = socket.socketpair()
-        self._control.settimeout(TIMEOUT_SECONDS)
-        with child_end:
-            self._process = subprocess.Popen(
-                [sys.executable, "-P", __file__, str(child_end.fileno())],
-                stdin=subprocess.DEVNULL,
-                pass_fds=[child_end.fileno()],
-                # Use a new session, so that Ctrl-C does not kill the members before test teardown.
-                start_new_session=True,
-            )
 
     def spawn(
         self,
@@ -133,19 +125,10 @@ class ForkServer:
         cwd: Path | None = None,
     ) -> ForkedProcess:
         """Start a Kvorum command or ``python -c``. ``stderr`` defaults to ``stdout``."""
-        request = json.dumps([command, dict(env), str(cwd or Path.cwd())]).encode()
+        fds = [stdout.fileno(), (stderr or stdout).fileno(), *([] if stdin is None else [stdin])]
         with self._lock, _adopt_orphans():
-            fds = [stdout.fileno(), (stderr or stdout).fileno()]
-            if stdin is not None:
-                fds.append(stdin)
-            socket.send_fds(self._control, [request], fds)
-            response = self._control.recv(100)
-        assert response, "the fork server has exited"
-        return ForkedProcess(int(response), command)
-
-    def close(self) -> None:
-        self._control.close()
-        self._process.wait(TIMEOUT_SECONDS)
+            pid = self.send_command("spawn", command, dict(env), cwd or Path.cwd(), pass_fds=fds)
+        return ForkedProcess(pid, command)
 
 
 @functools.cache
@@ -197,33 +180,44 @@ def _adopt_orphans() -> Iterator[None]:
         prctl(_PR_SET_CHILD_SUBREAPER, 0, 0, 0, 0)
 
 
-def _serve_fork_requests(control: socket.socket) -> None:
-    """Run the fork server: preload modules, then fork a child for each request."""
-    _use_min_bcrypt_cost()
-    _warm_up_member()
-    assert threading.active_count() == 1, "cannot fork while other threads are running"
-    while True:
-        request, fds, _, _ = socket.recv_fds(control, 1 << 20, 3)
-        if not request:  # The test process has exited, so kill any members that it left running.
-            os.killpg(0, signal.SIGKILL)
-        command, env, cwd = json.loads(request)
+class _CommandForker:
+    """Handles the requests in the fork server."""
+
+    def __init__(self, control: socket.socket) -> None:
+        self._control = control
+
+    def spawn(self, command: list[str], env: dict[str, str], cwd: str, *fds: int) -> int:
+        """Fork twice, so that the test process becomes the command's parent. Return its ID."""
         main = load_entry_point(Path(command[0]).name)
         read_fd, write_fd = os.pipe()
         intermediate_pid = os.fork()
         if not intermediate_pid:
             pid = os.fork()
             if not pid:
-                control.close()
-                os.closerange(read_fd, write_fd + 1)
+                self._control.close()
+                os.close(read_fd)
+                os.close(write_fd)
                 os.chdir(cwd)
                 _run_forked_child(main, fds, command, env)
             os.write(write_fd, b"%d" % pid)
             os._exit(0)
-        # Once the intermediate process exits, the test process becomes the member's parent.
         os.waitpid(intermediate_pid, 0)
-        control.send(os.read(read_fd, 100))
+        pid = int(os.read(read_fd, 100))
         for fd in (*fds, read_fd, write_fd):
             os.close(fd)
+        return pid
+
+
+def _run_fork_server(control: socket.socket) -> None:
+    from kvorum.testing import fork_server
+
+    _use_min_bcrypt_cost()
+    for name in _LAZY_MODULES:
+        import_module(name)
+    with tempfile.TemporaryDirectory() as directory:
+        fork_server.warm_up(directory)
+    fork_server.serve_requests(control, _CommandForker(control), "")
+    os.killpg(0, signal.SIGKILL)  # the members that the tests have left running
 
 
 def _use_min_bcrypt_cost() -> None:
@@ -235,25 +229,6 @@ def _use_min_bcrypt_cost() -> None:
 
     gensalt = bcrypt.gensalt
     bcrypt.gensalt = lambda cost, prefix: gensalt(4, prefix)
-
-
-def _warm_up_member() -> None:
-    """Run a member briefly to trigger lazy imports and fill caches.
-
-    This cuts the startup time of each forked member by a further 25%.
-    """
-    for name in _LAZY_MODULES:
-        import_module(name)
-    from kvorum import embed
-
-    any_port_url = "http://127.0.0.1:0"
-    with (
-        tempfile.TemporaryDirectory() as directory,
-        embed.run(data_dir=directory, listen_client_urls=any_port_url, log_level="error"),
-    ):
-        pass
-    gc.collect()
-    gc.freeze()
 
 
 @functools.cache
@@ -323,7 +298,7 @@ def _exec_code_from_argv() -> int:
 
 
 def _run_forked_child(
-    main: Callable[[], int], fds: list[int], command: list[str], env: dict[str, str]
+    main: Callable[[], int], fds: Sequence[int], command: list[str], env: dict[str, str]
 ) -> NoReturn:
     """Run the program in the forked child, and exit without returning to the fork server's loop."""
     code = 1
@@ -349,4 +324,4 @@ def _run_forked_child(
 
 if __name__ == "__main__":
     os.set_blocking(int(sys.argv[1]), True)  # gevent creates non-blocking sockets
-    _serve_fork_requests(socket.socket(fileno=int(sys.argv[1])))
+    _run_fork_server(socket.socket(fileno=int(sys.argv[1])))

@@ -9,6 +9,7 @@ from __future__ import annotations
 import gc
 import os
 import random
+import re
 import signal
 import sys
 from collections import deque
@@ -33,6 +34,7 @@ COMPILED_PACKAGE_TESTS: Final = tuple(
     for kind in ("unit", "integration")
     for name in ("common", "config", "http2", "member", "net", "pb")
 )
+SCHEDULED_FILE: Final = Path(__file__).parents[1] / "scheduled.txt"
 MAX_WORKERS: Final = 12
 MAX_LOG_FILES: Final = 10
 MAX_LOG_LINES: Final = 30
@@ -66,7 +68,7 @@ def pytest_xdist_auto_num_workers(config: pytest.Config) -> int:
     is_single_file = len(config.args) == 1 and not Path(config.args[0]).is_dir()
     if is_single_file or config.getoption("capture") == "no":
         return 0
-    per_core = 3 if config.option.file_or_dir and not os.environ["KVORUM_NO_EXTENSIONS"] else 2
+    per_core = 4 if config.option.file_or_dir and not os.environ["KVORUM_NO_EXTENSIONS"] else 2
     cores = len(os.sched_getaffinity(0)) if sys.platform == "linux" else os.cpu_count() or 1
     return min(MAX_WORKERS, per_core * cores)
 
@@ -163,6 +165,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     """
     only_quick = _is_quick_run(config)
     quick_paths = tuple(config.getini("testpaths"))
+    scheduled = re.compile("|".join(read_scheduled_patterns()))
     selected: list[pytest.Item] = []
     deselected: list[pytest.Item] = []
     for item in items:
@@ -174,6 +177,8 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         is_quick = item.nodeid.startswith(quick_paths) and not marks & NON_QUICK_MARKERS
         if is_quick:
             item.add_marker("quick")
+        elif scheduled.match(item.nodeid):
+            item.add_marker("scheduled")
         if item.nodeid.startswith(COMPILED_PACKAGE_TESTS):
             item.add_marker("compiled_package")
         lacks_sources = "interpreted_only" in marks and not os.environ["KVORUM_NO_EXTENSIONS"]
@@ -181,6 +186,12 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         (deselected if is_excluded else selected).append(item)
     config.hook.pytest_deselected(items=deselected)
     items[:] = selected
+
+
+def read_scheduled_patterns() -> list[str]:
+    """Return the lines of `SCHEDULED_FILE` as regular expressions for test IDs."""
+    lines = (line for line in SCHEDULED_FILE.read_text().splitlines() if line and line[0] != "#")
+    return [re.escape(f"tests/{line}").replace(r"\*", ".*") for line in lines]
 
 
 def _get_fixture_names(item: pytest.Item) -> list[str]:

@@ -16,7 +16,7 @@ import socket
 import sys
 import threading
 import traceback
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any, Final, NoReturn
@@ -35,29 +35,44 @@ def main(control: socket.socket) -> None:
     with TemporaryDirectory(prefix="kvorum-") as directory:
         _preload_and_warm_up(directory)
         manager = _ForkedMemberManager(control)
-        _send_response(control, 0, directory)
         try:
-            for (number, command, *arguments), fds in _iter_requests(control):
-                try:
-                    _send_response(control, number, getattr(manager, command)(*arguments, *fds))
-                except OSError as error:
-                    _send_response(control, number, None, str(error))
-                manager.delete_pending_directories()
+            serve_requests(control, manager, directory, manager.delete_pending_directories)
         finally:
             manager.kill_all()
 
 
+def serve_requests(
+    control: socket.socket,
+    handler: object,
+    directory: str,
+    after_response: Callable[[], None] = lambda: None,
+) -> None:
+    """Call the methods of ``handler`` for a `ForkServerClient`, until its process has ended."""
+    _send_response(control, 0, directory)
+    for (number, command, *arguments), fds in _iter_requests(control):
+        try:
+            _send_response(control, number, getattr(handler, command)(*arguments, *fds))
+        except OSError as error:
+            _send_response(control, number, None, str(error))
+        after_response()
+
+
 def _preload_and_warm_up(directory: str) -> None:
-    """Do everything that is the same for all members. This includes running one once, which imports
-    and computes what each of them would otherwise repeat."""
+    """Do everything that is the same for all members."""
     if hasattr(os, "posix_fallocate"):
         # Without this function, a log only takes the space that it fills, instead of 128 MB.
         del os.posix_fallocate
     with pause_gc_then_freeze():
-        from kvorum import embed
         from kvorum.daemon import process_setup
         from kvorum.testing import forked_member_main  # noqa: F401 - for the forks
     process_setup.prepare_process()
+    warm_up(directory)
+
+
+def warm_up(directory: str) -> None:
+    """Run a member once, which imports and computes what each fork would otherwise repeat."""
+    from kvorum import embed
+
     warmup_dir = Path(directory, "trial")
     ephemeral_url = "http://127.0.0.1:0"
     with embed.run(data_dir=warmup_dir, listen_client_urls=ephemeral_url, log_level="error"):
@@ -77,7 +92,7 @@ def _iter_requests(control: socket.socket) -> Iterator[tuple[list[Any], list[int
     control.settimeout(PARENT_POLL_SECONDS)
     while os.getppid() == parent:
         try:
-            line, fds, _, _ = socket.recv_fds(control, 1 << 16, 1)
+            line, fds, _, _ = socket.recv_fds(control, 1 << 20, 3)
         except TimeoutError:
             continue
         except ConnectionError:

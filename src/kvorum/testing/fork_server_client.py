@@ -49,8 +49,8 @@ class ProcessControlChannel:
         with self._lock:
             return self._read_response(0)
 
-    def send_command(self, *command: object, pass_socket: socket.socket | None = None) -> Any:
-        """Send a request and return the result. The socket ``pass_socket`` is sent along with it.
+    def send_command(self, *command: object, pass_fds: Sequence[int] = ()) -> Any:
+        """Send a request and return the result. ``pass_fds`` are sent along with it.
 
         Raises EOFError if the process has stopped, and MemberError if it cannot carry out the
         request.
@@ -59,10 +59,10 @@ class ProcessControlChannel:
             self._last_request_id += 1
             line = json.dumps((self._last_request_id, *command), default=str).encode() + b"\n"
             try:
-                if pass_socket is None:
+                if not pass_fds:
                     self._socket.sendall(line)
                 else:
-                    socket.send_fds(self._socket, [line], [pass_socket.fileno()])
+                    socket.send_fds(self._socket, [line], pass_fds)
             except OSError as error:
                 raise EOFError from error
             return self._read_response(self._last_request_id)
@@ -108,8 +108,8 @@ class ForkServerClient:
     """Starts and controls the fork server (see the `fork_server` module). However the test process
     exits, the fork server then stops too, and removes all members and their data."""
 
-    def __init__(self, module_args: Sequence[str] = ("kvorum.testing.fork_server",)) -> None:
-        """``module_args`` is the module to run, followed by its first arguments.
+    def __init__(self, python_args: Sequence[str] = ("-m", "kvorum.testing.fork_server")) -> None:
+        """``python_args`` tell Python what to run.
 
         Raises MemberError if the process cannot start.
         """
@@ -119,7 +119,7 @@ class ForkServerClient:
         # pipe would block the process.
         self._output_file = TemporaryFile()  # noqa: SIM115 - closed by `close`
         # With -P, Python does not mistake a module in the tests' directory for one of its own.
-        command = [sys.executable, "-P", "-m", *module_args, str(child_sock.fileno())]
+        command = [sys.executable, "-P", *python_args, str(child_sock.fileno())]
         with child_sock:
             self._process = subprocess.Popen(
                 command,
@@ -141,10 +141,10 @@ class ForkServerClient:
                 raise MemberError(f"cannot start the process that runs members:\n{text}") from None
             raise
 
-    def send_command(self, *command: object, pass_socket: socket.socket | None = None) -> Any:
+    def send_command(self, *command: object, pass_fds: Sequence[int] = ()) -> Any:
         """Send a request to the process from which members are forked. Raises MemberError."""
         try:
-            return self._channel.send_command(*command, pass_socket=pass_socket)
+            return self._channel.send_command(*command, pass_fds=pass_fds)
         except EOFError:
             raise MemberError("the process that starts members was killed") from None
 
@@ -183,7 +183,7 @@ class ForkedMemberProcess(ProcessControlChannel):
         super().__init__(sock)
         with child_sock:
             self.pid = fork_server.send_command(
-                "start", directory, settings, pass_socket=child_sock
+                "start", directory, settings, pass_fds=[child_sock.fileno()]
             )
 
     def wait_ready(self) -> None:

@@ -22,9 +22,9 @@ from tests.harness.user_project import ROOT, TempUserProject, parse_pytest_summa
 
 DOC_PAGES: Final = (ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md")))
 TESTED_ELSEWHERE: Final = {
-    "operations/backups.md": "covered by tests/integration/sidecar/backup and tests/e2e/backup",
+    "backups.md": "covered by tests/integration/sidecar/backup and tests/e2e/backup",
     "README.md": "only `make run` and build commands",
-    "operations/kvorumctl.md": "tests/integration/cli/ctl covers it",
+    "kvorumctl.md": "tests/integration/cli/ctl covers it",
     "members.md": "covered by tests/e2e/docs/test_operating_guide.py",
     "monitoring.md": "covered by tests/e2e/docs/test_operating_guide.py",
     "setup.md": "covered by tests/e2e/docs/test_operating_guide.py",
@@ -57,9 +57,7 @@ def test_docs_include_every_example_script() -> None:
 
 # The PyTorch page is tested by `make torch`.
 RUNNABLE_PAGES: Final = [
-    page
-    for page in DOC_PAGES
-    if extract_doc_examples(page) and page.name != "integrations/pytorch.md"
+    page for page in DOC_PAGES if extract_doc_examples(page) and page.name != "pytorch.md"
 ]
 
 

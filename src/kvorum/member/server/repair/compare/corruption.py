@@ -19,7 +19,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter, defaultdict
-from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import timedelta
 from typing import Any, Final
@@ -54,6 +54,12 @@ _PEER_ERROR_LOG_MESSAGES: Final[Sequence[tuple[type[Exception], str]]] = (
 other failures."""
 
 lg = get_logger()
+
+
+def _find_majority_hash(counts: Mapping[int, int], member_count: int) -> int | None:
+    """Return the hash that most of all members have, not only of those that have responded. As in
+    etcd, and unlike in `compare_with_majority`, learners count."""
+    return next((value for value, count in counts.items() if count > member_count // 2), None)
 
 
 @dataclass(eq=False, repr=False, kw_only=True)
@@ -242,11 +248,9 @@ class CorruptionChecker:
     ) -> bool:
         """Whether a majority of the ``member_count`` have the same hash, and this leader has a
         different one. (etcd always trusts the leader, and reports one of the others.)"""
-        comparable = Counter(
-            other.hash for other in others if other.compact_rev == local_hash.compact_rev
-        )
-        [(hash_value, count)] = comparable.most_common(1) or [(local_hash.hash, 0)]
-        if hash_value == local_hash.hash or count <= member_count // 2:
+        comparable = (other.hash for other in others if other.compact_rev == local_hash.compact_rev)
+        majority = _find_majority_hash(Counter(comparable), member_count)
+        if majority is None or majority == local_hash.hash:
             return False
         lg.warn(
             "the leader's hash differs from that of the majority",
@@ -254,7 +258,7 @@ class CorruptionChecker:
             compact_revision=local_hash.compact_rev,
             leader_id=self._local_id_hex,
             leader_hash=local_hash.hash,
-            majority_hash=hash_value,
+            majority_hash=majority,
         )
         return True
 
@@ -412,8 +416,7 @@ class CorruptionChecker:
             "leader_compact_revision": local_hash.compact_rev,
             "leader_hash": local_hash.hash,
         }
-        # A majority of all members, not only of those that responded.
-        majority = next((h for h, ids in groups.items() if len(ids) > member_count // 2), None)
+        majority = _find_majority_hash({h: len(ids) for h, ids in groups.items()}, member_count)
         if majority is None:
             lg.error(
                 "Detected compaction hash mismatch but cannot identify the corrupted members,"
