@@ -97,7 +97,7 @@ def test_failover_section_needs_a_successful_run() -> None:
 
 def test_failed_and_missing_runs_are_shown() -> None:
     text = render_comparison({"conformance-kvorum": FAILED_RUN}, "conformance")
-    assert "| [**failed**](results/conformance-kvorum.json) | not run |" in text
+    assert "| [**failed**](../results/conformance-kvorum.json) | not run |" in text
     assert "| e2e | 2 passed, 1 failed, 3 failed as expected | not run |" in text
     assert "- `e2e/TestPut failed`" in text
 

@@ -15,7 +15,9 @@ parametrize_servers = pytest.mark.parametrize("server", ["kvorum", "etcd"])
 
 
 def list_anchors(page: str) -> list[str]:
-    headings = re.findall(r"^#+ (.+)", (ROOT / "docs" / page).read_text(), re.MULTILINE)
+    headings = re.findall(
+        r"^#+ (.+)", (ROOT / "docs" / "evaluate" / page).read_text(), re.MULTILINE
+    )
     return [re.sub(r"[ -]+", "-", re.sub(r"[^\w -]", "", text.lower())) for text in headings]
 
 

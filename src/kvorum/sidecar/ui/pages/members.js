@@ -98,9 +98,9 @@ function MemberComparison({ members, chosen, findings, now }) {
 }
 
 /** @param {{ finding: pb.Finding }} props */
-function Advice({ finding: { severity, fault, figures, first, command, on } }) {
+function Advice({ finding: { severity, fault, figures, command, on } }) {
   return html`<li>
-    <span><${SeverityIcon} severity=${severity ?? "SOUND"} /> <b>${fault}</b> ${figures}${first && html`<br /><b>First:</b> ${first}`}</span>
+    <span><${SeverityIcon} severity=${severity ?? "SOUND"} /> <b>${fault}</b> ${figures}</span>
     ${command && html`<${Command} text=${command} on=${on} />`}
   </li>`;
 }

@@ -101,14 +101,14 @@ const LINK_LABELS = {
 
 /** @param {{ finding: pb.Finding }} props */
 function FindingRow({ finding }) {
-  const { severity = "SOUND", fault, figures, since, ended, first, command, on, link = "", column } = finding;
+  const { severity = "SOUND", fault, figures, since, ended, command, on, link = "", column } = finding;
   const displaySeverity = ended ? "SOUND" : severity;
   const page = /^#\/(\w+)/.exec(link)?.[1] ?? "";
   const label = column === "certificates" ? "Show certificates" : (LINK_LABELS[page] ?? "Show details");
   return html`<li class="three ${ended ? "quiet" : ""}">
     <p class="both">
       <${SeverityIcon} severity=${displaySeverity} />
-      <span><b>${fault}</b> ${figures}${first && html`<br /><b>First:</b> ${first}`}${ended && " This message will disappear in a minute."}</span>
+      <span><b>${fault}</b> ${figures}${ended && " This message will disappear in a minute."}</span>
       ${since && html`<span class="quiet when"><${FindingTime} at=${toNumber(ended ?? since)} hasEnded=${Boolean(ended)} /></span>`}
     </p>
     ${!ended && html`<p>${command ? html`<${Command} text=${command} on=${on} />` : link.startsWith("#/") && html`<a href=${link}>${label}</a>`}</p>`}
