@@ -27,10 +27,10 @@ test-conformance: setup ## Run a sample of etcd's own tests
 	$(BIN)/python -m tests.conformance --jobs=1 @tests/conformance/ci_sample.txt
 test-compiled: setup etcd37 ## Run the slow tests with the compiled modules, and the quick tests of those modules
 	$(PYTEST_COMPILED) tests $(if $(INSTALLED),,-m "compiled_package or not quick")
-test-slow: setup etcd37 ## Run the slow tests with the compiled modules, except those in tests/scheduled.txt
-	$(PYTEST_COMPILED) tests -m "not quick and not scheduled" --durations=50
-test-patched: etcd37 ## Run the tests that patch compiled modules, and therefore need the sources
-	$(PYTEST) -n 2 -m interpreted_only $$(grep -rl interpreted_only tests --include='test_*.py')
+test-ci: setup etcd37 ## Run the tests of `make test` and the slow ones, compiled, except those in tests/scheduled.txt
+	$(PYTEST_COMPILED) tests -m "not scheduled" --durations=50
+test-patched: etcd37 ## Run the slow tests that patch compiled modules, and therefore need the sources
+	$(PYTEST) -n 2 -m "interpreted_only and not quick" $$(grep -rl interpreted_only tests --include='test_*.py')
 test-portable: $(VENV)/.ready ## Test the client with Linux and the server's packages hidden from it
 	KVORUM_PORTABLE=1 $(PYTEST) -m "not (etcd or slow)" $(CLIENT_TESTS)
 test-gevent: $(VENV)/.ready ## Test the client under gevent (GEVENT_TESTS=, and TLS= to disable TLS)

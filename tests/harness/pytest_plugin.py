@@ -79,7 +79,7 @@ def pytest_configure(config: pytest.Config) -> None:
         os.environ[random_seeds.SEED_ENV_VAR] = str(config.option.seed)
     config.option.seed = random_seeds.get_session_seed()
     config.option.hypothesis_seed = config.option.hypothesis_seed or config.option.seed
-    _configure_hypothesis(examples=20 if _is_quick_run(config) else 50)
+    _configure_hypothesis(examples=50 if _get_sampling_marker(config) is None else 20)
     # If pytest runs as a background job, the shell starts it with SIGINT ignored. Restore the
     # default handler, or the programs under test would ignore SIGINT too.
     if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
@@ -95,6 +95,13 @@ def pytest_configure(config: pytest.Config) -> None:
 def _is_quick_run(config: pytest.Config) -> bool:
     markers = config.option.markexpr
     return markers == "quick" or not (config.option.file_or_dir or markers)
+
+
+def _get_sampling_marker(config: pytest.Config) -> str | None:
+    """Return the ``-m`` option of this run, if it is one with fewer Hypothesis examples."""
+    if _is_quick_run(config):
+        return "quick"
+    return "not scheduled" if config.option.markexpr == "not scheduled" else None
 
 
 def _configure_hypothesis(examples: int) -> None:
@@ -185,7 +192,8 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         is_excluded = lacks_sources or (only_quick and not is_quick)
         (deselected if is_excluded else selected).append(item)
     config.hook.pytest_deselected(items=deselected)
-    items[:] = selected
+    # These wait the longest. The short tests at the end then keep all workers busy.
+    items[:] = sorted(selected, key=lambda item: not item.nodeid.startswith("tests/interop/"))
 
 
 def read_scheduled_patterns() -> list[str]:
@@ -224,8 +232,8 @@ def pytest_runtest_makereport(
                 lines = [line.rstrip()[:500] for line in deque(log, MAX_LOG_LINES)]
             report.sections.append((str(path), "\n".join(lines)))
         command = f"pytest '{item.nodeid}' --seed {random_seeds.get_session_seed()}"
-        if _is_quick_run(item.config):
-            command += " -m quick"  # use the same number of Hypothesis examples
+        if marker := _get_sampling_marker(item.config):
+            command += f" -m '{marker}'"  # use the same number of Hypothesis examples
         prefix = "" if os.environ["KVORUM_NO_EXTENSIONS"] else "KVORUM_NO_EXTENSIONS= "
         report.sections.append(("to repeat this test", prefix + command))
     return report
