@@ -27,6 +27,7 @@ from kvorum.member.server.server import Server
 from kvorum.member.wal.errors import WALWriteError
 from kvorum.pb import etcdserverpb as pb
 from tests.harness.async_grpc_client import GrpcChannel
+from tests.harness.async_runner import poll_until
 from tests.harness.embedded_member import (
     MemberClient,
     async_test,
@@ -100,6 +101,8 @@ async def test_corrupt_index_stops_member_and_is_rebuilt(tmp_path: Path) -> None
             revision = await client.put(b"last")
             await client.call(COMPACT, revision=revision, physical=True)  # flushes the index
         async with run_member_with_config(config) as (member, client):
+            # Each start writes to the index. Overwriting the file meanwhile would undo that.
+            await poll_until(lambda: member.server.state.store.index_manager._id_committed)
             data = index.read_bytes()
             assert b"key" + bytes(6) in data
             # An index this small is verified at startup, which would detect the corruption too
