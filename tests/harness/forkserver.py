@@ -48,6 +48,16 @@ _LAZY_MODULES: Final = (
     "kvorum.member.bootstrap.restart",
     "kvorum.bolt.layout",
     "kvorum.sidecar.__main__",
+    "kvorum.daemon.startup",
+    "kvorum.daemon.member_runner",
+    "kvorum.member.server.repair.startup.failed_start",
+    "kvorum.member.server.snapshots.db_stream",
+    "kvorum.provisioning.maintenance",
+    "kvorum.provisioning.member_certificate",
+    "kvorum.client.blocking.client",
+    "encodings.idna",
+    "http",
+    "lmdb.verify",
     "yaml",
 )
 """Modules that a member imports lazily."""
