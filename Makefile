@@ -27,7 +27,7 @@ test-conformance: setup ## Run a sample of etcd's own tests
 	$(BIN)/python -m tests.conformance --jobs=1 @tests/conformance/ci_sample.txt
 test-compiled: setup etcd37 ## Run the slow tests with the compiled modules, and the quick tests of those modules
 	$(PYTEST_COMPILED) tests $(if $(INSTALLED),,-m "compiled_package or not quick")
-test-ci: setup etcd37 ## Run the tests of `make test` and the slow ones, compiled, except those in tests/scheduled.txt
+test-ci: setup etcd37 ## Run the quick and slow tests that work with the compiled modules, except tests/scheduled.txt
 	$(PYTEST_COMPILED) tests -m "not scheduled" --durations=50
 test-patched: etcd37 ## Run the slow tests that patch compiled modules, and therefore need the sources
 	$(PYTEST) -n 2 -m "interpreted_only and not quick" $$(grep -rl interpreted_only tests --include='test_*.py')

@@ -1,9 +1,9 @@
 """Dispatches events from one server component to the others.
 
-A component calls those that were created before it directly. Other events go to `EventDispatcher`,
-and this module alone decides which components are notified of a new leader, a backend commit, a
-database received from the leader, or a failure. Applied entries are different: they have
-subscribers (`AppliedFeed`).
+A component can directly call any that was created before it. Other events go to
+`EventDispatcher`, and this module alone decides which components are notified of a new leader, a
+backend commit, a database received from the leader, or a failure. Applied entries are different:
+they have subscribers (`AppliedFeed`).
 """
 
 from __future__ import annotations

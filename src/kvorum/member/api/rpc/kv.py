@@ -17,10 +17,7 @@ from kvorum.member.api.rpc.range_stream import start_range_stream
 from kvorum.member.api.rpc.unary import expect_single_request, fail_call
 from kvorum.member.backend import CorruptRecordError
 from kvorum.member.mvcc.store_reader import StoreSnapshot
-from kvorum.member.server.consensus.proposer import (
-    Caller,
-    send_error,
-)
+from kvorum.member.server.consensus.proposer import Caller, send_error
 from kvorum.member.server.kv.quota import compute_quota_cost
 from kvorum.member.server.kv.range_requests import (
     ReadSteps,

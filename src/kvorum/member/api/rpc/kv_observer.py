@@ -6,13 +6,9 @@ from time import perf_counter
 
 from kvorum.http2.server import ServerCall
 from kvorum.member.ipc.sidecar_messages import LARGE_MESSAGE_BYTES
-from kvorum.member.server.consensus.proposer import (
-    Caller,
-)
+from kvorum.member.server.consensus.proposer import Caller
 from kvorum.member.server.kv.request_types import DeleteOp, KvRequest, PutOp, RangeOp
-from kvorum.member.server.responses.latency_metrics import (
-    ResponseOrSize,
-)
+from kvorum.member.server.responses.latency_metrics import ResponseOrSize
 from kvorum.member.server.server import Server
 from kvorum.pb import etcdserverpb as pb
 

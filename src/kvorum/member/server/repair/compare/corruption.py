@@ -57,8 +57,8 @@ lg = get_logger()
 
 
 def _find_majority_hash(counts: Mapping[int, int], member_count: int) -> int | None:
-    """Return the hash that most of all members have, not only of those that have responded. As in
-    etcd, and unlike in `compare_with_majority`, learners count."""
+    """Return the hash that a majority of all members has, counting those that did not respond. As
+    in etcd, and unlike in `compare_with_majority`, learners count."""
     return next((value for value, count in counts.items() if count > member_count // 2), None)
 
 

@@ -141,9 +141,8 @@ class Scrubber:
     async def _check_files(self, is_urgent: bool) -> list[bytes]:
         """Return the revisions of corrupt records. Raises `CorruptDatabaseError` for any other
         corruption that a second look confirms."""
-        from kvorum.member.server.repair.compare.scrub_subprocess import (
-            FINDINGS,  # not needed at startup
-        )
+        # Not needed at startup.
+        from kvorum.member.server.repair.compare.scrub_subprocess import FINDINGS
 
         if not can_spawn_python():
             with suppress(IndexMismatchError):
