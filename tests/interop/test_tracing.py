@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import signal
+import subprocess
 import sys
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -200,7 +201,10 @@ def test_startup_error_names_missing_tracing_extra(
 
 
 def test_client_propagates_trace_context(
-    members: MemberFactory, kvorum: Path, collectors: tuple[FakeOtlpCollector, FakeOtlpCollector]
+    members: MemberFactory,
+    kvorum: Path,
+    collectors: tuple[FakeOtlpCollector, FakeOtlpCollector],
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """The span of each client call is a child of the application's span, and the parent of the
     server's span.
@@ -208,14 +212,14 @@ def test_client_propagates_trace_context(
     Background work, such as lease renewal, is not traced.
     """
     sdk = pytest.importorskip("opentelemetry.sdk.trace")
-    from opentelemetry import trace
     from opentelemetry.sdk.trace.export import SimpleSpanProcessor
     from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 
     exporter = InMemorySpanExporter()
     provider = sdk.TracerProvider()
     provider.add_span_processor(SimpleSpanProcessor(exporter))
-    trace.set_tracer_provider(provider)
+    # A global provider cannot be removed again, so it would trace all later tests in this process.
+    monkeypatch.setattr("kvorum.client.tracing._TRACER", provider.get_tracer("kvorum.client"))
     collector = collectors[0]
     member = start_traced_member(members, kvorum, collector.port)
 
@@ -249,3 +253,28 @@ def test_client_propagates_trace_context(
         for span in client_spans
         if not span.status.is_ok
     ]
+
+
+TRACED_APPLICATION = """
+import sys
+from opentelemetry import trace
+from opentelemetry.sdk.trace import TracerProvider
+from opentelemetry.sdk.trace.export import ConsoleSpanExporter, SimpleSpanProcessor
+from kvorum import Client
+
+with Client(sys.argv[1]) as db:
+    db.put("a", "")
+    provider = TracerProvider()
+    provider.add_span_processor(SimpleSpanProcessor(ConsoleSpanExporter()))
+    trace.set_tracer_provider(provider)
+    db.get("a")
+"""
+
+
+def test_client_uses_global_provider_that_is_set_later(
+    members: MemberFactory, kvorum: Path
+) -> None:
+    command = [sys.executable, "-c", TRACED_APPLICATION, members(kvorum).start().endpoint]
+    spans = subprocess.check_output(command, text=True)
+    assert "etcdserverpb.KV/Range" in spans
+    assert "etcdserverpb.KV/Put" not in spans
