@@ -8,6 +8,8 @@ import struct
 from pathlib import Path
 from typing import Any
 
+import pytest
+
 from kvorum.cli.ctl.doctor.command import format_diagnosis
 from kvorum.cli.ctl.doctor.local_member_files import add_local_exit_reports
 from kvorum.common.member_env_file import DIR_ENV_VAR
@@ -21,9 +23,11 @@ from kvorum.member.ipc.exit_report import (
 from kvorum.pb import insightpb as pb
 from kvorum.provisioning.member_dir import MemberDir
 from kvorum.sidecar.insight.exit_reports import attach_exit_reports
+from kvorum.sidecar.insight.rules.member_exit_reasons import add_exit_reasons_to_findings
 from tests.integration.sidecar.insight.cluster_state_builders import (
     NOW_MS,
     diagnose_members,
+    format_finding,
     get_findings,
     make_report,
     make_unresponsive_report,
@@ -118,3 +122,19 @@ def test_doctor_detects_that_local_member_is_not_running(tmp_path: Path) -> None
         assert get_first_finding().fault == "n3 is not responding."
     assert get_first_finding().fault == "n3 is not running."
     assert "no longer has the address 192.0.2.77" in get_first_finding().figures
+
+
+@pytest.mark.parametrize("silence", ["connection refused", "no response within 1 s"])
+def test_exit_reason_is_given_once_without_majority(silence: str) -> None:
+    """A member that may only be cut off has no finding of its own to carry the reason."""
+    full = make_exit_report(cause=pb.LastWords.DISK_FULL)
+    diagnosis = diagnose_members(
+        make_report("n1", state=pb.MemberReport.FOLLOWER, leader=0),
+        make_unresponsive_report("n2", silence),
+        make_unresponsive_report("n3", silence, last_heard=NOW_MS, last_words=full),
+    )
+    # On n3's machine, `doctor` finds the same report in the data directory.
+    add_exit_reasons_to_findings(diagnosis.findings, diagnosis.members)
+    text = " ".join(map(format_finding, diagnosis.findings))
+    assert text.count("n3 stopped because its disk is full.") == 1
+    assert text.count("Free space on the disk") == 1
