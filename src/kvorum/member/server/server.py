@@ -24,7 +24,6 @@ from kvorum.member.backend import BackendError, CorruptRecordError, large_record
 from kvorum.member.ipc.exit_report import EXIT_REPORT_PATH
 from kvorum.member.peer.http_client import HttpClient
 from kvorum.member.peer.transport_interface import TransportFactory
-from kvorum.member.server import wiring
 from kvorum.member.server.authn.authenticator import AUTH_TICK_SECONDS
 from kvorum.member.server.authn.token_provider import KEY_RELOAD_INTERVAL_SECONDS
 from kvorum.member.server.bootstrap_result import BootState
@@ -43,7 +42,26 @@ from kvorum.member.server.sidecar.supervisor import REPORT_INTERVAL_SECONDS
 from kvorum.member.server.snapshots.snapshotter import PURGE_DELAY_SECONDS, PURGE_INTERVAL_SECONDS
 from kvorum.member.server.task_manager import TaskManager
 from kvorum.member.server.versions.cluster_version import VERSION_CHECK_INTERVAL_SECONDS
-from kvorum.member.server.wiring import ServerDependencies
+from kvorum.member.server.wiring.consensus import (
+    make_consensus_components,
+    make_leadership,
+    make_peer_components,
+)
+from kvorum.member.server.wiring.dependencies import ServerDependencies
+from kvorum.member.server.wiring.observers import make_sidecar, subscribe_to_applied_batches
+from kvorum.member.server.wiring.repair import make_corruption_checker, make_repair_service
+from kvorum.member.server.wiring.services import (
+    make_auth_components,
+    make_forwarded_services,
+    make_maintenance_components,
+    make_version_manager,
+)
+from kvorum.member.server.wiring.storage import (
+    close_files_on_error,
+    make_file_cleanup_stack,
+    make_member_state,
+    open_wal_writer,
+)
 from kvorum.member.wal.errors import WALError, WALWriteError
 
 SWEEP_INTERVAL_SECONDS: Final = 0.5
@@ -132,22 +150,22 @@ class Server:
         self._create_components(deps)
 
     def _create_components(self, deps: ServerDependencies) -> None:
-        events, writer = deps.events, wiring.open_wal_writer(deps)
-        with wiring.close_files_on_error(deps.boot_state, writer):
-            self.state = state = wiring.make_member_state(deps, self._schedule_watch_sync)
-            self.consensus = consensus = wiring.make_consensus_components(deps, state, writer)
-            self.peers = wiring.make_peer_components(deps, state, consensus)
-            self.leadership, self.leader_transfer = wiring.make_leadership(deps, state, consensus)
-            self.maintenance = wiring.make_maintenance_components(
+        events, writer = deps.events, open_wal_writer(deps)
+        with close_files_on_error(deps.boot_state, writer):
+            self.state = state = make_member_state(deps, self._schedule_watch_sync)
+            self.consensus = consensus = make_consensus_components(deps, state, writer)
+            self.peers = make_peer_components(deps, state, consensus)
+            self.leadership, self.leader_transfer = make_leadership(deps, state, consensus)
+            self.maintenance = make_maintenance_components(
                 deps, state, consensus, self.peers, self.leadership
             )
-            self.members, self.leases = wiring.make_forwarded_services(
+            self.members, self.leases = make_forwarded_services(
                 deps, state, consensus, self.leadership
             )
-            self.versions = wiring.make_version_manager(deps, state, consensus, self.maintenance)
-            self.authn = wiring.make_auth_components(deps, state, consensus)
-            self.corruption = wiring.make_corruption_checker(deps, state, consensus)
-            self.repair = wiring.make_repair_service(
+            self.versions = make_version_manager(deps, state, consensus, self.maintenance)
+            self.authn = make_auth_components(deps, state, consensus)
+            self.corruption = make_corruption_checker(deps, state, consensus)
+            self.repair = make_repair_service(
                 deps, state, consensus, self.peers.host, self.corruption
             )
             components = ServerComponents(
@@ -163,11 +181,11 @@ class Server:
                 authn=self.authn,
                 repair=self.repair,
             )
-            self.sidecar, self.autopilot = wiring.make_sidecar(deps, components)
+            self.sidecar, self.autopilot = make_sidecar(deps, components)
             self.reporter = self.sidecar.reporter
             self.insight = SidecarForwarder(self.sidecar, state)
             self.disk = DiskAndCertStatus(deps.config)
-            wiring.subscribe_to_applied_batches(deps, components, self.reporter)
+            subscribe_to_applied_batches(deps, components, self.reporter)
             events.attach_components(components, self.sidecar, self.autopilot)
 
     async def check_log_with_peers(self) -> None:
@@ -282,7 +300,7 @@ class Server:
 
     async def _close_files(self) -> None:
         consensus = self.consensus
-        files = wiring.make_file_cleanup_stack(self._boot_state, consensus.writer)
+        files = make_file_cleanup_stack(self._boot_state, consensus.writer)
         if self.failure.done():
             # After a failure, nothing more is committed, because a change may be half done in
             # memory. The log contains every acknowledged write.

@@ -9,8 +9,9 @@ import pytest
 
 from kvorum.common import errors
 from kvorum.member.backend.backend import RECORD_OVERHEAD_BYTES
-from kvorum.member.server import event_dispatcher, wiring
+from kvorum.member.server import event_dispatcher
 from kvorum.member.server.consensus import raftnode
+from kvorum.member.server.wiring import consensus
 from tests.harness.embedded_member import async_test
 from tests.harness.inprocess_cluster import InProcessNode, RequestFailedError, run_inprocess_cluster
 from tests.harness.stalled_backend_commits import stall_commits
@@ -30,7 +31,7 @@ def small_limits(monkeypatch: pytest.MonkeyPatch) -> None:
     """Lower the limit on uncommitted bytes, and make the member check the limit after every
     entry."""
     monkeypatch.setattr(event_dispatcher, "MAX_UNCOMMITTED_BYTES", LIMIT_BYTES)
-    monkeypatch.setattr(wiring, "MAX_APPLY_BATCH_BYTES", 1)
+    monkeypatch.setattr(consensus, "MAX_APPLY_BATCH_BYTES", 1)
 
 
 async def write_past_limit(node: InProcessNode) -> None:
