@@ -55,7 +55,7 @@ conformance: setup ## Run etcd's own test suites against Kvorum (needs Go; ARGS=
 	$(BIN)/python -m tests.conformance $(ARGS)
 kubernetes: setup ## Run a Kubernetes control plane on Kvorum while leaders are killed (ARGS=--help)
 	$(BIN)/python -m tests.kubernetes $(ARGS)
-crash: setup ## Kill a member at random moments and at failpoints (CYCLES=)
+crash: setup ## Kill a member at random moments and at failpoints (CYCLES=; needs Go)
 	$(PYTEST_COMPILED) tests/e2e/crash --long --crash-cycles $(or $(CYCLES),50)
 corruption: setup etcd37 ## Corrupt members' files in about 160 ways, and check each repair (ARGS="--seed n RUN")
 	$(BIN)/python -m tests.e2e.corruption.matrix $(ARGS)

@@ -5,6 +5,7 @@ from __future__ import annotations
 
 import asyncio
 import pickle
+import time
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
@@ -12,13 +13,13 @@ from random import Random
 
 from kvorum.testing.history import Get, Operation
 from kvorum.testing.kv_model import KeyspaceState
-from sim import history_proto_conversion
 from tests.e2e.chaos.chaos_cluster import ELECTION_TIMEOUT_SECONDS, ChaosCluster
 from tests.e2e.chaos.history_checks import find_history_violations, remove_tolerated_duplicates
 from tests.e2e.chaos.nemesis import Nemesis
 from tests.e2e.chaos.resuming_watcher import ResumingWatcher
 from tests.e2e.chaos.workload_clients import CompactionClient, OperationHistory, WorkloadClient
 from tests.harness.grpc_client import RANGE
+from tests.harness.history import convert_state
 from tests.harness.porcupine import require_porcupine
 
 KEY_COUNT = 12
@@ -90,7 +91,7 @@ class ChaosRunner:
         members' data and check the history."""
         initial = await self.fetch_kv_state()
         self._rounds += 1
-        history = OperationHistory()
+        history = OperationHistory(initial)
         history.operations += self._unresolved_ops
         clients = [self._make_client(number, history) for number in range(self._client_count)]
         watchers = [self._make_watcher(number, initial) for number in range(self._watcher_count)]
@@ -102,18 +103,14 @@ class ChaosRunner:
             for worker in workers:
                 worker.stopped = True
             await asyncio.wait_for(asyncio.gather(*tasks[: len(workers)]), 20.0)
-            await self._check_round(report, watchers, history, initial)
+            await self._check_round(report, watchers, history)
         finally:
             for task in tasks:
                 task.cancel()
             await asyncio.gather(*tasks, return_exceptions=True)
 
     async def _check_round(
-        self,
-        report: RoundReport,
-        watchers: list[ResumingWatcher],
-        history: OperationHistory,
-        initial: KeyspaceState,
+        self, report: RoundReport, watchers: list[ResumingWatcher], history: OperationHistory
     ) -> None:
         revision = await self.cluster.fetch_revision()
         await asyncio.gather(*(watcher.wait_for_revision(revision, 20.0) for watcher in watchers))
@@ -122,11 +119,11 @@ class ChaosRunner:
         report.violations += await self._compare_member_hashes(revision)
         await self._record_final_reads(history)
         report.violations += await asyncio.to_thread(
-            find_history_violations, history, watchers, initial, revision, compacted=self._compacts
+            find_history_violations, history, watchers, revision, compacted=self._compacts
         )
         if report.violations:  # save the history next to the members' logs for debugging
             watches = [watch for watcher in watchers for watch in watcher.watches]
-            dump = pickle.dumps((history.operations, watches, initial))
+            dump = pickle.dumps((history.operations, watches, history.initial))
             (self.cluster.directory / "history.pickle").write_bytes(dump)
         self._unresolved_ops = [op for op in history.operations if op.result is None]
         report.operations = len(history.operations)
@@ -144,19 +141,15 @@ class ChaosRunner:
 
     async def _record_final_reads(self, history: OperationHistory) -> None:
         """Read all keys from each member, and add these reads to the history."""
-        loop = asyncio.get_running_loop()
         for member in self.cluster.all_members:
             for serializable in (False, True):
                 request = Get(b"\0", b"\0", serializable=serializable)
-                start = loop.time()
+                start = time.monotonic()
                 reply = await member.try_call(
                     RANGE, timeout=10.0, key=b"\0", range_end=b"\0", serializable=serializable
                 )
                 assert reply is not None, f"{member.name} did not respond"
-                result = history_proto_conversion.decode_response(
-                    request, reply.SerializeToString()
-                )
-                history.add(Operation(member.name, request, start, loop.time(), result))
+                history.record(member.name, request, start, reply.SerializeToString())
 
     async def _compare_member_hashes(self, revision: int) -> list[str]:
         hashes = await self.cluster.fetch_kv_hashes(revision, 30.0)
@@ -197,10 +190,7 @@ class ChaosRunner:
             for member in self.cluster.serving_members:
                 reply = await member.try_call(RANGE, timeout=5.0, key=b"\0", range_end=b"\0")
                 if reply is not None:
-                    pairs = {
-                        kv.key: history_proto_conversion.convert_key_value(kv) for kv in reply.kvs
-                    }
-                    return KeyspaceState(reply.header.revision, pairs)
+                    return convert_state(reply)
         raise AssertionError(f"no member responded: {await self.cluster.describe_members()}")
 
     async def run_round_with_faults(self, nemesis: Nemesis, seconds: float) -> RoundReport:

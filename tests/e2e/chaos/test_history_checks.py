@@ -20,22 +20,21 @@ from kvorum.testing.history import (
     Put,
     PutResult,
 )
-from kvorum.testing.kv_model import KeyspaceState
 from kvorum.testing.watch_guarantees import Response, Watch
-from tests.e2e.chaos.history_checks import find_history_violations, group_events_by_revision
+from tests.e2e.chaos.history_checks import find_history_violations
 from tests.e2e.chaos.resuming_watcher import BROADCAST_WATCH_ID, ResumingWatcher
 from tests.e2e.chaos.watch_attribution import EtcdVersion, WatchServingMember
-from tests.e2e.chaos.workload_clients import OperationHistory
+from tests.harness.history import History, group_events_by_revision
 
 
 def make_key_value(number: int) -> KeyValue:
     return KeyValue(b"k", b"%d" % number, 2, number + 1, number, 0)
 
 
-def make_history(count: int) -> OperationHistory:
+def make_history(count: int) -> History:
     """Return a history in which one key is written ``count`` times and read after each write. The
     first write has revision 2."""
-    history = OperationHistory()
+    history = History()
     for number in range(1, count + 1):
         revision, start = number + 1, float(2 * number)
         put = Operation("a", Put(b"k", b"%d" % number), start, start + 0.5, PutResult(revision))
@@ -53,12 +52,8 @@ def make_watcher(numbers: list[int]) -> ResumingWatcher:
     return watcher
 
 
-def report_violations(history: OperationHistory, numbers: list[int]) -> str:
-    return "\n".join(
-        find_history_violations(
-            history, [make_watcher(numbers)], KeyspaceState(), 6, compacted=False
-        )
-    )
+def report_violations(history: History, numbers: list[int]) -> str:
+    return "\n".join(find_history_violations(history, [make_watcher(numbers)], 6, compacted=False))
 
 
 def test_events_from_several_watches_are_merged() -> None:
@@ -114,9 +109,7 @@ def check_attributed_watch(attribution: WatchServingMember, numbers: list[int]) 
     async def run_checks() -> str:
         watcher = make_watcher(numbers)
         watcher.attributions[watcher.current_watch.name] = attribution
-        return "\n".join(
-            find_history_violations(make_history(5), [watcher], KeyspaceState(), 6, compacted=False)
-        )
+        return "\n".join(find_history_violations(make_history(5), [watcher], 6, compacted=False))
 
     return asyncio.run(run_checks())
 
@@ -176,8 +169,6 @@ def test_requested_progress_notification_from_old_etcd_is_ignored(tmp_path: Path
             )
             watcher.current_watch.responses += make_watcher([4, 5]).current_watch.responses
             report = "\n".join(
-                find_history_violations(
-                    make_history(5), [watcher], KeyspaceState(), 6, compacted=False
-                )
+                find_history_violations(make_history(5), [watcher], 6, compacted=False)
             )
             assert ("is not bookmarkable" in report) == is_checked, (release, is_kvorum, watch_id)

@@ -4,6 +4,7 @@ operation."""
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import Sequence
 from random import Random
 from typing import Final
@@ -12,6 +13,7 @@ from kvorum.common.errors import Code
 from kvorum.http2.core import RpcError
 from kvorum.pb import etcdserverpb as pb
 from kvorum.testing.history import Get, Operation, Request
+from kvorum.testing.kv_model import KeyspaceState
 from sim import history_proto_conversion
 from sim.request_generator import (
     NO_EFFECT_ERRORS,
@@ -19,17 +21,18 @@ from sim.request_generator import (
 )
 from tests.e2e.chaos.chaos_member import ChaosMember
 from tests.harness.async_grpc_client import GrpcChannel
+from tests.harness.history import History
 
 REQUEST_TIMEOUT_SECONDS: Final = 3.0
 RETRY_DELAY_SECONDS: Final = 0.05
 """How long a client waits after an error before it tries another member."""
 
 
-class OperationHistory:
-    """The requests and responses of all clients."""
+class OperationHistory(History):
+    """A history that also tracks the clients' progress, for use on an event loop."""
 
-    def __init__(self) -> None:
-        self.operations: list[Operation] = []
+    def __init__(self, initial: KeyspaceState) -> None:
+        super().__init__(initial)
         self.revision = 1
         """The highest revision in any response."""
         self.acknowledged = 0
@@ -38,7 +41,7 @@ class OperationHistory:
         self._changed = asyncio.Event()
 
     def add(self, operation: Operation) -> None:
-        self.operations.append(operation)
+        super().add(operation)
         if operation.result is None:
             return
         self.revision = max(self.revision, operation.result.revision)
@@ -130,26 +133,18 @@ class WorkloadClient:
 
     async def _send_request(self, request: Request) -> None:
         path, message = history_proto_conversion.encode_request(request)
-        loop = asyncio.get_running_loop()
-        start = loop.time()
+        start = time.monotonic()
         try:
             channel = self._pool.get_channel()
             response = await channel.unary(path, message, timeout=REQUEST_TIMEOUT_SECONDS)
         except RpcError as error:
             self._history.record_failure(error)
-            if not isinstance(request, Get) and not _was_not_applied(error):
-                self._history.add(Operation(self.name, request, start, loop.time()))
+            if not _was_not_applied(error):
+                self._history.record_unknown(self.name, request, start)
             self._pool.switch_member()
             await asyncio.sleep(RETRY_DELAY_SECONDS)
             return
-        operation = Operation(
-            self.name,
-            request,
-            start,
-            loop.time(),
-            history_proto_conversion.decode_response(request, response),
-        )
-        self._history.add(operation)
+        operation = self._history.record(self.name, request, start, response)
         self._requests.record_mod_revisions(operation)
 
     def _make_unique_value(self) -> bytes:

@@ -6,37 +6,33 @@ from __future__ import annotations
 import contextlib
 import random
 import subprocess
-from collections import defaultdict
+import time
 from collections.abc import Callable
 from typing import Any
 
-from tests.e2e.crash import history_checks
-from tests.e2e.crash.client_history import (
-    HistoryRecorder,
-    KeyState,
-    RequestOutcome,
-    StoreEvent,
-    WatchHistory,
+from kvorum.testing.history import Event, Get
+from kvorum.testing.kv_model import KeyspaceState
+from kvorum.testing.watch_guarantees import Watch
+from sim.request_generator import make_resumed_watch
+from tests.e2e.crash.history_checks import (
+    ExpectedLeases,
+    LeaseStatus,
+    check_events_unchanged,
+    check_leases,
 )
-from tests.e2e.crash.history_checks import LeaseStatus, StoreModel
-from tests.e2e.crash.workload import (
-    ClientState,
-    WatchRecorder,
-    WorkloadBetweenCrashes,
-    convert_key_value,
-    make_client_states,
-    make_watch_histories,
-)
+from tests.e2e.crash.workload import ClientState, Epoch, make_client_states
 from tests.harness.grpc_client import HASH_KV, LEASE_LEASES, LEASE_TTL, RANGE, GrpcClient
+from tests.harness.history import History, convert_state
 from tests.harness.member_process import MemberProcess
+from tests.harness.porcupine import require_porcupine
+from tests.harness.watch_recorder import WatchRecorder, read_watch
 
-WATCH_TIMEOUT_SECONDS = 60.0
 ACK_TIMEOUT_SECONDS = 20.0
 MAX_ACKS_BEFORE_KILL = 250
 """The maximum number of acknowledged writes to wait for before killing the server. The tests lower
 ``--snapshot-count`` so that this many writes can trigger a snapshot."""
 
-CrashFunction = Callable[[WorkloadBetweenCrashes], None]
+CrashFunction = Callable[[Epoch], None]
 
 
 class CrashRunner:
@@ -46,112 +42,100 @@ class CrashRunner:
     """
 
     def __init__(
-        self, member: MemberProcess, seed: int, client_states: dict[str, ClientState] | None = None
+        self, member: MemberProcess, seed: int, client_states: list[ClientState] | None = None
     ) -> None:
+        require_porcupine()
         self.member = member
         self.rng = random.Random(seed)
         self.client_states = make_client_states(seed) if client_states is None else client_states
-        self.watches = make_watch_histories()
-        self.model = StoreModel()
-        self.previous_events: dict[int, list[StoreEvent]] = {}
-        self.compacted = 0
-        self.compact_requested = 0
-        self.last_hash: tuple[int, int, int] | None = None
         self.acked = 0
+        # What the member had at the last check:
+        self.state = KeyspaceState()
+        self.events: list[Event] = []
+        self.leases: set[int] = set()
+        self.compacted = 0
+        self.last_hash: tuple[int, int, int] | None = None
 
     def run_crash_cycle(self, crash: CrashFunction) -> None:
         """Run the workload until ``crash`` kills the member, then restart it and run all checks."""
         if not self.member.running:
             self.member.start()
-        recorder = HistoryRecorder()
-        recorder.compact_requested = self.compact_requested
-        epoch = WorkloadBetweenCrashes(self.member.endpoint, recorder, self.model.revision)
-        epoch.start(self.client_states, self.watches)
-        try:
+        epoch, start = self._make_epoch(), self.state.revision + 1
+        watches = [
+            Watch(b"\0", b"\0", start, name="of all keys"),
+            Watch(b"k20", b"k40", start, prev=True, name="of a range"),
+            Watch(b"k07", b"", start, name="of one key"),
+        ]
+        with GrpcClient(self.member.endpoint) as client, contextlib.ExitStack() as stack:
+            for watch in watches:
+                stack.callback(WatchRecorder(client, watch).close)
+            stack.callback(epoch.stop_clients)
+            for state in self.client_states:
+                epoch.start_client(state)
             crash(epoch)
-        finally:
-            epoch.join()
-        self.acked += recorder.ack_count
+        self.acked += epoch.ack_count
         self.member.start()
-        self.verify_history(recorder)
+        self._verify(epoch, watches)
 
-    def verify_history(self, recorder: HistoryRecorder) -> None:
-        """Check the member's data against the recorded history, and raise AssertionError if they do
-        not match. The member must be running and idle."""
+    def verify_unchanged(self) -> None:
+        """Check that the running member has the same data as at the last check."""
+        self._verify(self._make_epoch(), [])
+
+    def _make_epoch(self) -> Epoch:
+        leases = ExpectedLeases(set(self.leases), set(self.leases))
+        return Epoch(
+            self.member.endpoint, History(self.state), leases, self.compacted, self.compacted
+        )
+
+    def _verify(self, epoch: Epoch, watches: list[Watch]) -> None:
         with GrpcClient(self.member.endpoint) as client:
-            violations = self._check_compact_revision(client, recorder)
-            violations += self._run_history_checks(client, recorder)
+            violations = self._check_compact_revision(client, epoch)
+            violations += self._check_keys(client, epoch.history, watches)
+            leases = fetch_lease_statuses(client)
+            violations += check_leases(epoch.leases, leases, self.state)
+            self.leases = set(leases)
             violations += self._check_hash(client)
         if violations:
-            summary = "\n".join(str(line)[:600] for line in violations[:15])
+            summary = "\n".join(line[:600] for one in violations[:15] for line in one.splitlines())
             raise AssertionError(
                 f"{len(violations)} violations:\n{summary}\n{self.member.log_tail()}"
             )
 
-    def _check_compact_revision(self, client: GrpcClient, recorder: HistoryRecorder) -> list[str]:
-        """Check that the member's compact revision matches either the last acknowledged compaction
-        or the last requested one. Save the revision for later checks."""
-        acked = max(self.compacted, recorder.compacted)
-        self.compact_requested = max(self.compact_requested, recorder.compact_requested)
-        actual = max(client.call(HASH_KV).compact_revision, 0)
-        self.compacted = actual
-        if actual in (acked, self.compact_requested):
+    def _check_compact_revision(self, client: GrpcClient, epoch: Epoch) -> list[str]:
+        """Check that the member has either the last acknowledged or the last requested one."""
+        self.compacted = max(client.call(HASH_KV).compact_revision, 0)
+        allowed = {epoch.compacted, epoch.compact_requested}
+        if self.compacted in allowed:
             return []
-        return [
-            f"compact revision {actual}; acknowledged {acked}, requested {self.compact_requested}"
-        ]
+        return [f"the compact revision is {self.compacted} instead of one of {allowed}"]
 
-    def _run_history_checks(self, client: GrpcClient, recorder: HistoryRecorder) -> list[str]:
+    def _check_keys(self, client: GrpcClient, history: History, watches: list[Watch]) -> list[str]:
+        """Read all keys and events, resume the watches, and check these with the history."""
+        start = time.monotonic()
         response = client.call(RANGE, key=b"\0", range_end=b"\0")
-        revision = response.header.revision
-        events = self.read_event_log(revision)
-        new_events = [event for event in events if event.revision > self.model.revision]
-        violations = history_checks.check_history_unchanged(
-            self.previous_events, events, self.compacted
+        history.record("after restart", Get(b"\0", b"\0"), start, response.SerializeToString())
+        self.state, checked = convert_state(response), history.initial.revision
+        events = read_event_log(client, self.compacted + 1, self.state.revision)
+        violations = check_events_unchanged(
+            (event for event in self.events if event.kv.mod > self.compacted),
+            (event for event in events if event.kv.mod <= checked),
         )
-        violations += history_checks.replay_events(self.model, new_events)
-        violations += history_checks.check_writes(self.model, recorder.ops, new_events)
-        violations += history_checks.check_real_time_order(recorder.ops)
-        violations += history_checks.check_reads(self.model, recorder.reads, recorder.ops)
-        live: dict[bytes, KeyState] = {kv.key: convert_key_value(kv) for kv in response.kvs}
-        violations += history_checks.check_final_state(self.model, live, revision)
-        revokes = [op for op in recorder.ops if op.revokes]
-        statuses = fetch_lease_statuses(client)
-        violations += history_checks.check_leases(self.model, recorder.grants, revokes, statuses)
-        violations += self._check_watches(new_events, revision)
-        self._remember_events(events)
-        return violations
+        self.events = events
+        replay = Watch(b"\0", b"\0", checked + 1, prev=True, name="after restart")
+        watchers = [[self._catch_up(client, replay)]]
+        for watch in watches:
+            watchers.append([watch, self._catch_up(client, make_resumed_watch(watch))])
+        violations += [
+            f"watch {watch.name} was canceled"
+            for series in watchers
+            for watch in series
+            if any(response.canceled for response in watch.responses)
+        ]
+        return violations + history.find_violations(watchers, self.state.revision)
 
-    def read_event_log(self, revision: int) -> list[StoreEvent]:
-        """Return all uncompacted events up to ``revision``."""
-        history = WatchHistory("log", b"\0", b"\xff" * 4, self.compacted + 1)
-        if revision <= max(1, self.compacted):
-            return []
-        watcher = WatchRecorder(self.member.endpoint, history)
-        watcher.wait_for_revision(revision, WATCH_TIMEOUT_SECONDS)
-        watcher.close()
-        return history.events
-
-    def _check_watches(self, new_events: list[StoreEvent], revision: int) -> list[str]:
-        """Resume each watch, wait until it catches up, and check its events."""
-        violations = []
-        for history in self.watches:
-            expected_count = sum(history.covers_key(event.key) for event in new_events)
-            watcher = WatchRecorder(self.member.endpoint, history)
-            watcher.wait_for_event_count(expected_count, WATCH_TIMEOUT_SECONDS)
-            watcher.close()
-            violations += (
-                [f"watch {history.name}: {watcher.cancel_reason}"] if watcher.cancel_reason else []
-            )
-            violations += history_checks.check_watch_events(history, new_events)
-            history.events = []
-            history.next_revision = revision + 1
-        return violations
-
-    def _remember_events(self, events: list[StoreEvent]) -> None:
-        self.previous_events = defaultdict(list)
-        for event in events:
-            self.previous_events[event.revision].append(event)
+    def _catch_up(self, client: GrpcClient, watch: Watch) -> Watch:
+        revisions = (event.kv.mod for event in self.events if watch.matches_event(event))
+        return read_watch(client, watch, max(revisions, default=0))
 
     def _check_hash(self, client: GrpcClient) -> list[str]:
         """Check that the hash for a previously checked revision has not changed. Skip the
@@ -167,7 +151,7 @@ class CrashRunner:
         self.last_hash = (reply.hash, self.compacted, reply.header.revision)
         return violations
 
-    def kill_at_random_time(self, epoch: WorkloadBetweenCrashes) -> None:
+    def kill_at_random_time(self, epoch: Epoch) -> None:
         """Wait for a random number of acknowledged writes, and then send SIGKILL after a short
         random delay.
 
@@ -175,7 +159,7 @@ class CrashRunner:
         has just finished an fsync.
         """
         count = self.rng.randint(1, MAX_ACKS_BEFORE_KILL)
-        assert epoch.recorder.wait_for_acks(count, ACK_TIMEOUT_SECONDS), self.member.log_tail()
+        assert epoch.wait_for_acks(count, ACK_TIMEOUT_SECONDS), self.member.log_tail()
         epoch.stop_event.wait(self.rng.uniform(0.0, 0.01))
         self.member.kill()
 
@@ -189,7 +173,7 @@ class CrashRunner:
             self.member.process.wait(self.rng.uniform(0.0, 0.6))
         self.member.kill()
         self.member.start()
-        self.verify_history(HistoryRecorder())
+        self.verify_unchanged()
 
 
 def fetch_lease_statuses(client: GrpcClient) -> dict[int, LeaseStatus]:
@@ -200,5 +184,7 @@ def fetch_lease_statuses(client: GrpcClient) -> dict[int, LeaseStatus]:
     return statuses
 
 
-def count_unknown_outcomes(recorder: HistoryRecorder) -> int:
-    return sum(op.outcome is RequestOutcome.UNKNOWN for op in recorder.ops)
+def read_event_log(client: GrpcClient, start: int, until: int) -> list[Event]:
+    """Return the events of all keys in the revisions ``start`` to ``until``."""
+    watch = Watch(b"\0", b"\0", max(start, 2))  # revision 1 is the empty store
+    return list(read_watch(client, watch, until).events())

@@ -3,23 +3,20 @@ partially applied."""
 
 from __future__ import annotations
 
-import random
 import subprocess
 from pathlib import Path
 
 import pytest
 
-from tests.e2e.crash.client_history import HistoryRecorder
 from tests.e2e.crash.crash_runner import CrashRunner
 from tests.e2e.crash.workload import (
     ClientState,
-    ClientWorker,
-    WorkloadBetweenCrashes,
+    Epoch,
     compact_old_revisions,
     make_client_states,
 )
 from tests.harness.failpoint_client import FailpointClient
-from tests.harness.grpc_client import LEASE_TTL, GrpcClient
+from tests.harness.grpc_client import DEFRAGMENT, LEASE_TTL, GrpcClient
 from tests.harness.member_process import MemberFactory
 from tests.harness.prerequisites import require_prerequisite, skip_unless
 
@@ -105,32 +102,23 @@ def test_panic_under_load_loses_no_data(
     failpoints = FailpointClient(member)
     member.start()
     skip_unless(name in failpoints.fetch_names(), f"the server has no failpoint {name}")
-    runner = CrashRunner(member, seed, make_clients_for_failpoint(name, seed))
+    runner = CrashRunner(member, seed, make_client_states(seed, compacting=False))
     if name in COMPACTION_FAILPOINTS:
         # Run one cycle first, so that there are old revisions to compact.
         runner.run_crash_cycle(runner.kill_at_random_time)
-    # Start the compactor only after setting the failpoint, or there may be nothing left to compact.
-    compactor = runner.client_states.pop("compact1", None)
 
-    def panic_at_failpoint(epoch: WorkloadBetweenCrashes) -> None:
-        assert epoch.recorder.wait_for_acks(runner.rng.randint(20, 120), FAILPOINT_TIMEOUT_SECONDS)
+    def panic_at_failpoint(epoch: Epoch) -> None:
+        trigger_failpoint(name, member.endpoint)  # once without the panic
+        assert epoch.wait_for_acks(runner.rng.randint(20, 120), FAILPOINT_TIMEOUT_SECONDS)
         failpoints.set(name, "panic")
-        if compactor is not None:
-            worker = ClientWorker(epoch, compactor, compact_old_revisions)
-            epoch.workers.append(worker)
-            worker.thread.start()
+        # Only now, or there may be nothing left to compact.
+        if name in COMPACTION_FAILPOINTS:
+            epoch.start_client(ClientState("compact", compact_old_revisions, seed))
         trigger_failpoint(name, member.endpoint)
         assert member.wait_exit(timeout=FAILPOINT_TIMEOUT_SECONDS) != 0
         assert "panic" in member.log_text(), "the log does not mention the panic"
 
     runner.run_crash_cycle(panic_at_failpoint)
-
-
-def make_clients_for_failpoint(name: str, seed: int) -> dict[str, ClientState]:
-    client_states = make_client_states(seed, compacting=name in COMPACTION_FAILPOINTS)
-    if name in DEFRAG_FAILPOINTS:
-        client_states["defrag1"] = ClientState("defrag1", random.Random(seed))
-    return client_states
 
 
 def trigger_failpoint(name: str, endpoint: str) -> None:
@@ -140,6 +128,8 @@ def trigger_failpoint(name: str, endpoint: str) -> None:
             client.call_raw(
                 LEASE_TTL.path, LEASE_TTL.request(ID=1).SerializeToString(), timeout=5.0
             )
+        elif name in DEFRAG_FAILPOINTS:
+            client.call_raw(DEFRAGMENT.path, b"")
         elif name == "beforeRangeStreamChunk":
             client.call_raw("/etcdserverpb.KV/RangeStream", b"\x0a\x01\0\x12\x01\0", timeout=5.0)
 
@@ -161,7 +151,7 @@ def test_panic_during_first_start_leaves_usable_data_dir(
     except subprocess.TimeoutExpired:
         pytest.fail(f"{name} never fired")
     runner = CrashRunner(fresh.start(), seed)
-    runner.verify_history(HistoryRecorder())
+    runner.verify_unchanged()
     runner.run_crash_cycle(runner.kill_at_random_time)
 
 

@@ -6,89 +6,111 @@ from __future__ import annotations
 import shutil
 from collections.abc import Callable
 from dataclasses import dataclass, replace
+from itertools import groupby
 from pathlib import Path
+from typing import Any
 
 import pytest
 
-from tests.e2e.crash import history_checks
-from tests.e2e.crash.client_history import (
-    KeyState,
-    LeaseGrantOp,
-    ReadOp,
-    RequestOutcome,
-    StoreEvent,
-    WatchHistory,
-    WriteOp,
+from kvorum.testing.history import (
+    Delete,
+    DeleteResult,
+    Event,
+    Get,
+    GetResult,
+    KeyValue,
+    Operation,
+    Put,
+    PutResult,
+    Revoke,
+    RevokeResult,
+    Txn,
+    TxnResult,
 )
-from tests.e2e.crash.crash_runner import CrashRunner
-from tests.e2e.crash.history_checks import LeaseStatus, StoreModel
+from kvorum.testing.kv_model import KeyspaceState
+from kvorum.testing.watch_guarantees import Response, Watch
+from tests.e2e.crash.crash_runner import ACK_TIMEOUT_SECONDS, CrashRunner
+from tests.e2e.crash.history_checks import (
+    LEASE_TTL_SECONDS,
+    ExpectedLeases,
+    LeaseStatus,
+    check_events_unchanged,
+    check_leases,
+)
+from tests.e2e.crash.workload import Epoch
+from tests.harness.history import History
 from tests.harness.member_process import MemberFactory
-
-pytestmark = pytest.mark.interpreted_only
 
 
 @dataclass
 class SyntheticHistory:
-    """A short history of client operations, along with the event log and server state that they
-    produce."""
+    """A short history of client operations, and what the server reports after a restart."""
 
-    events: list[StoreEvent]
-    ops: list[WriteOp]
-    reads: list[ReadOp]
-    watch: WatchHistory
-    live: dict[bytes, KeyState]
-    grants: list[LeaseGrantOp]
+    events: list[Event]
+    ops: list[Operation]
+    read: GetResult
+    watched: list[Event]
+    live: dict[bytes, KeyValue]
     leases: dict[int, LeaseStatus]
 
     def find_violations(self) -> list[str]:
-        model = StoreModel()
-        violations = history_checks.replay_events(model, self.events)
-        violations += history_checks.check_writes(model, self.ops, self.events)
-        violations += history_checks.check_real_time_order(self.ops)
-        violations += history_checks.check_reads(model, self.reads, self.ops)
-        violations += history_checks.check_watch_events(self.watch, self.events)
-        violations += history_checks.check_final_state(model, self.live, 7)
-        revokes = [op for op in self.ops if op.revokes]
-        return violations + history_checks.check_leases(model, self.grants, revokes, self.leases)
+        final = GetResult(7, tuple(self.live.values()), len(self.live))
+        reads = [
+            Operation("reader", Get(b"b"), 7, 9, self.read),
+            Operation("after restart", Get(b"\0", b"\0"), 20, 21, final),
+        ]
+        watchers = [[make_watch(b"\0", b"\0", self.events)], [make_watch(b"b", b"d", self.watched)]]
+        return [
+            *History(operations=[*self.ops, *reads]).find_violations(watchers, 7),
+            *check_leases(ExpectedLeases({88}, {88}), self.leases, KeyspaceState(7, self.live)),
+        ]
 
 
-def make_acked_write(client: str, ticks: tuple[int, int], revision: int, **puts: bytes) -> WriteOp:
-    keys = {key.encode(): value for key, value in puts.items()}
-    return WriteOp(client, keys, (), ticks[0], 0, 0, ticks[1], RequestOutcome.ACKED, revision)
+def make_watch(key: bytes, end: bytes, events: list[Event]) -> Watch:
+    revisions = groupby(events, lambda event: event.kv.mod)
+    return Watch(key, end, 2, responses=[Response(mod, tuple(group)) for mod, group in revisions])
+
+
+def put(key: bytes, value: bytes, *numbers: int) -> Event:
+    return Event("put", KeyValue(key, value, *numbers))
+
+
+def change_event(history: SyntheticHistory, index: int, **fields: Any) -> None:
+    event = history.events[index]
+    history.events[index] = event._replace(kv=event.kv._replace(**fields))
 
 
 def make_valid_history() -> SyntheticHistory:
     """Return a valid history that includes ordinary puts, a transaction, a put with a lease,
     unacknowledged puts and a lease revocation."""
     events = [
-        StoreEvent(2, b"a", b"a1", 2, 1),
-        StoreEvent(3, b"b", b"b1", 3, 1),
-        StoreEvent(4, b"a", None),
-        StoreEvent(4, b"b", b"b2", 3, 2),
-        StoreEvent(4, b"c", b"c1", 4, 1),
-        StoreEvent(5, b"l", b"l1", 5, 1, 77),
-        StoreEvent(6, b"d", b"d1", 6, 1),
-        StoreEvent(7, b"l", None),
+        put(b"a", b"a1", 2, 2, 1),
+        put(b"b", b"b1", 3, 3, 1),
+        Event("delete", KeyValue(b"a", b"", mod=4)),
+        put(b"b", b"b2", 3, 4, 2),
+        put(b"c", b"c1", 4, 4, 1),
+        put(b"l", b"l1", 5, 5, 1, 77),
+        put(b"d", b"d1", 6, 6, 1),
+        Event("delete", KeyValue(b"l", b"", mod=7)),
     ]
+    txn = Txn((), (Delete(b"a"), Put(b"b", b"b2"), Put(b"c", b"c1")))
+    txn_result = TxnResult(4, True, (DeleteResult(4, 1), PutResult(4), PutResult(4)))
     ops = [
-        make_acked_write("one", (1, 2), 2, a=b"a1"),
-        make_acked_write("one", (3, 4), 3, b=b"b1"),
-        replace(make_acked_write("one", (5, 6), 4, b=b"b2", c=b"c1"), deletes=(b"a",)),
-        replace(make_acked_write("two", (5, 8), 5, l=b"l1"), lease=77),
-        replace(make_acked_write("three", (7, 12), 0, d=b"d1"), outcome=RequestOutcome.UNKNOWN),
-        replace(make_acked_write("four", (7, 12), 0, x=b"x1"), outcome=RequestOutcome.UNKNOWN),
-        replace(make_acked_write("two", (9, 10), 7), revokes=77),
+        Operation("one", Put(b"a", b"a1"), 1, 2, PutResult(2)),
+        Operation("one", Put(b"b", b"b1"), 3, 4, PutResult(3)),
+        Operation("one", txn, 5, 6, txn_result),
+        Operation("two", Put(b"l", b"l1", 77), 5, 8, PutResult(5)),
+        Operation("three", Put(b"d", b"d1"), 7, 12),
+        Operation("four", Put(b"x", b"x1"), 7, 12),
+        Operation("two", Revoke(77), 9, 10, RevokeResult(7)),
     ]
-    pair = KeyState(b"b2", 3, 4, 2, 0)
-    live = {b"b": pair, b"c": KeyState(b"c1", 4, 4, 1, 0), b"d": KeyState(b"d1", 6, 6, 1, 0)}
     return SyntheticHistory(
         events,
         ops,
-        [ReadOp(b"b", 7, 9, 5, pair), ReadOp(b"a", 7, 9, 4, None)],
-        WatchHistory("w", b"b", b"c\0", 8, [events[1], events[3], events[4]]),
-        live,
-        [LeaseGrantOp(77, 100, RequestOutcome.ACKED), LeaseGrantOp(88, 100, RequestOutcome.ACKED)],
-        {88: LeaseStatus(100, 99, set())},
+        GetResult(5, (events[3].kv,), 1),
+        [events[1], events[3], events[4]],
+        {b"b": events[3].kv, b"c": events[4].kv, b"d": events[6].kv},
+        {88: LeaseStatus(LEASE_TTL_SECONDS, 99, set())},
     )
 
 
@@ -101,83 +123,82 @@ def lose_acknowledged_put(history: SyntheticHistory) -> None:
 
 
 def lose_put_from_txn(history: SyntheticHistory) -> None:
-    history.events.remove(StoreEvent(4, b"c", b"c1", 4, 1))
+    del history.events[4]
 
 
 def lose_deletion_from_txn(history: SyntheticHistory) -> None:
-    history.events.remove(StoreEvent(4, b"a", None))
+    del history.events[2]
 
 
 def partially_apply_unacknowledged_txn(history: SyntheticHistory) -> None:
-    history.ops[4].puts = {b"d": b"d1", b"e": b"e1"}
+    txn = Txn((), (Put(b"d", b"d1"), Put(b"e", b"e1")))
+    history.ops[4] = replace(history.ops[4], request=txn)
 
 
 def write_wrong_value(history: SyntheticHistory) -> None:
-    history.events[1] = StoreEvent(3, b"b", b"other", 3, 1)
+    change_event(history, 1, value=b"other")
 
 
 def skip_revision(history: SyntheticHistory) -> None:
-    history.events[6:] = [
-        event._replace(revision=event.revision + 1) for event in history.events[6:]
-    ]
+    change_event(history, 6, mod=7)
+    change_event(history, 7, mod=8)
 
 
 def add_phantom_event(history: SyntheticHistory) -> None:
-    history.events.append(StoreEvent(8, b"ghost", b"boo", 8, 1))
+    history.events.append(put(b"ghost", b"boo", 8, 8, 1))
 
 
 def apply_write_twice(history: SyntheticHistory) -> None:
-    history.events.append(StoreEvent(8, b"d", b"d1", 6, 2))
+    history.events.append(put(b"d", b"d1", 6, 8, 2))
 
 
 def apply_rejected_write(history: SyntheticHistory) -> None:
-    history.ops[4].outcome = RequestOutcome.REJECTED
+    del history.ops[4]
 
 
 def swap_write_order(history: SyntheticHistory) -> None:
-    first, second = history.ops[0], history.ops[1]
-    first.invoked, first.returned, second.invoked, second.returned = 3, 4, 1, 2
+    first, second = history.ops[:2]
+    history.ops[:2] = replace(first, start=3, end=4), replace(second, start=1, end=2)
 
 
 def set_wrong_version(history: SyntheticHistory) -> None:
-    history.events[3] = StoreEvent(4, b"b", b"b2", 3, 3)
+    change_event(history, 3, version=3)
 
 
 def reset_create_revision(history: SyntheticHistory) -> None:
-    history.events[3] = StoreEvent(4, b"b", b"b2", 4, 1)
+    change_event(history, 3, create=4, version=1)
 
 
 def detach_key_from_lease(history: SyntheticHistory) -> None:
-    history.events[5] = StoreEvent(5, b"l", b"l1", 5, 1, 0)
+    change_event(history, 5, lease=0)
 
 
 def inject_stale_read(history: SyntheticHistory) -> None:
-    history.reads[0] = ReadOp(b"b", 9, 10, 3, KeyState(b"b1", 3, 3, 1, 0))
+    history.read = GetResult(3, (history.events[1].kv,), 1)
 
 
 def inject_dirty_read(history: SyntheticHistory) -> None:
-    history.reads[0].state = KeyState(b"dirty", 3, 4, 2, 0)
+    history.read = GetResult(5, (KeyValue(b"b", b"dirty", 3, 4, 2),), 1)
 
 
 def drop_watch_event(history: SyntheticHistory) -> None:
-    del history.watch.events[1]
+    del history.watched[1]
 
 
 def duplicate_watch_event(history: SyntheticHistory) -> None:
-    history.watch.events.insert(1, history.watch.events[1])
+    history.watched.insert(1, history.watched[1])
 
 
 def swap_watch_events(history: SyntheticHistory) -> None:
-    events = history.watch.events
-    events[0], events[1] = events[1], events[0]
+    history.watched[:2] = reversed(history.watched[:2])
 
 
 def add_phantom_watch_event(history: SyntheticHistory) -> None:
-    history.watch.events.append(StoreEvent(8, b"b", b"gone", 3, 3))
+    history.watched.append(put(b"b", b"gone", 3, 8, 3))
 
 
 def set_stale_final_value(history: SyntheticHistory) -> None:
-    history.live[b"b"] = KeyState(b"b1", 3, 3, 1, 0)
+    history.live[b"b"] = history.events[1].kv
 
 
 def lose_key(history: SyntheticHistory) -> None:
@@ -189,11 +210,15 @@ def lose_lease(history: SyntheticHistory) -> None:
 
 
 def keep_revoked_lease(history: SyntheticHistory) -> None:
-    history.leases[77] = LeaseStatus(100, 99, set())
+    history.leases[77] = history.leases[88]
 
 
 def shorten_lease_ttl(history: SyntheticHistory) -> None:
-    history.leases[88].granted_ttl = 50
+    history.leases[88] = LeaseStatus(100, 99, set())
+
+
+def attach_wrong_key_to_lease(history: SyntheticHistory) -> None:
+    history.leases[88].keys.add(b"b")
 
 
 def undo_lease_revoke(history: SyntheticHistory) -> None:
@@ -225,6 +250,7 @@ HISTORY_MUTATIONS = [
     lose_lease,
     keep_revoked_lease,
     shorten_lease_ttl,
+    attach_wrong_key_to_lease,
     undo_lease_revoke,
 ]
 
@@ -234,6 +260,13 @@ def test_injected_fault_is_detected(fault: Callable[[SyntheticHistory], None]) -
     history = make_valid_history()
     fault(history)
     assert history.find_violations()
+
+
+def test_changed_or_lost_old_event_is_detected() -> None:
+    events = make_valid_history().events
+    assert not check_events_unchanged(events, events)
+    assert check_events_unchanged(events, events[:-1])
+    assert check_events_unchanged(events, [put(b"a", b"other", 2, 2, 1), *events[1:]])
 
 
 def test_server_that_loses_writes_is_detected(members: MemberFactory, kvorum: Path) -> None:
@@ -247,10 +280,11 @@ def test_server_that_loses_writes_is_detected(members: MemberFactory, kvorum: Pa
     shutil.copytree(member.data_dir, older)
     member.start()
 
-    def kill_and_roll_back(epoch: object) -> None:
-        runner.kill_at_random_time(epoch)  # type: ignore[arg-type]
+    def kill_and_roll_back(epoch: Epoch) -> None:
+        assert epoch.wait_for_acks(50, ACK_TIMEOUT_SECONDS)
+        member.kill()
         shutil.rmtree(member.data_dir)
         shutil.copytree(older, member.data_dir)
 
-    with pytest.raises(AssertionError, match="lost: "):
+    with pytest.raises(AssertionError, match="client after restart"):
         runner.run_crash_cycle(kill_and_roll_back)

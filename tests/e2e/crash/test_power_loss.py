@@ -15,7 +15,7 @@ import pytest
 from tests.e2e.crash.crash_runner import CrashRunner
 from tests.e2e.crash.power_loss import simulate_power_loss
 from tests.e2e.crash.preload_shims import WAL_SYNC_MODES, build_shims
-from tests.e2e.crash.workload import WorkloadBetweenCrashes
+from tests.e2e.crash.workload import Epoch
 from tests.harness.grpc_client import RpcFailedError
 from tests.harness.member_process import MemberFactory, MemberProcess
 from tests.harness.prerequisites import require_prerequisite
@@ -50,7 +50,7 @@ class PowerLossSimulator:
         self.rng = random.Random(seed)
         self.reverted_writes = 0
 
-    def __call__(self, epoch: WorkloadBetweenCrashes) -> None:
+    def __call__(self, epoch: Epoch) -> None:
         self.runner.kill_at_random_time(epoch)
         self.reverted_writes += simulate_power_loss(
             self.journal, self.runner.member.data_dir, self.rng

@@ -31,5 +31,5 @@ def test_sigkill_under_load_loses_no_data(
         runner.run_crash_cycle(runner.kill_at_random_time)
         if number % 3 == 2:
             runner.kill_while_starting()
-    print(f"{runner.acked} acknowledged writes, {runner.model.revision} revisions")
-    assert runner.model.revision > crash_cycles
+    print(f"{runner.acked} acknowledged writes, {runner.state.revision} revisions")
+    assert runner.state.revision > crash_cycles

@@ -15,9 +15,9 @@ from pathlib import Path
 import pytest
 
 from kvorum.pb import etcdserverpb as pb
-from tests.e2e.crash.client_history import StoreEvent, WatchHistory
-from tests.e2e.crash.history_checks import StoreModel, replay_events
-from tests.e2e.crash.workload import WatchRecorder
+from kvorum.testing.history import Event, KeyValue
+from tests.e2e.crash.crash_runner import read_event_log
+from tests.e2e.crash.history_checks import check_events_unchanged
 from tests.harness.grpc_client import DELETE_RANGE, PUT, RANGE, TXN, GrpcClient
 from tests.harness.member_process import (
     FAST_ELECTION_FLAGS,
@@ -55,7 +55,7 @@ class CrashedDataDirTemplate:
 
     binary: Path
     directory: Path
-    events: list[StoreEvent]
+    events: list[Event]
 
 
 @dataclass(slots=True)
@@ -75,7 +75,7 @@ def make_data_dir_template(
     member = members(binary, flags=flags).start()
     with GrpcClient(member.endpoint) as client:
         revision = write_mixed_requests(client, WRITE_COUNT)
-    events = read_event_log(member.endpoint, revision)
+    events = read_all_events(member.endpoint, revision)
     member.kill()
     return CrashedDataDirTemplate(binary, member.directory, events)
 
@@ -95,14 +95,9 @@ def write_mixed_requests(client: GrpcClient, count: int) -> int:
     return reply.header.revision
 
 
-def read_event_log(endpoint: str, revision: int) -> list[StoreEvent]:
-    history = WatchHistory("log", b"\0", b"\xff" * 4, 1)
-    if revision == 1:
-        return []
-    watcher = WatchRecorder(endpoint, history)
-    watcher.wait_for_revision(revision, 20.0)
-    watcher.close()
-    return history.events
+def read_all_events(endpoint: str, revision: int) -> list[Event]:
+    with GrpcClient(endpoint) as client:
+        return read_event_log(client, 1, revision)
 
 
 class DataDirTemplateCache:
@@ -156,7 +151,7 @@ def check_served_history(
     """Check that the member serves a prefix of the original history and persists new writes."""
     with GrpcClient(member.endpoint) as client:
         revision = client.call(RANGE, key=b"x").header.revision
-    events = read_event_log(member.endpoint, revision)
+    events = read_all_events(member.endpoint, revision)
     result = CorruptWalStartupResult("serves", member.log_text(), event_count=len(events))
     if events != template.events[: len(events)]:
         result.violation = "the server has a different history"
@@ -165,7 +160,7 @@ def check_served_history(
     return result
 
 
-def check_new_writes_survive_restart(member: MemberProcess, before: list[StoreEvent]) -> str:
+def check_new_writes_survive_restart(member: MemberProcess, before: list[Event]) -> str:
     """Write some keys, restart the member, and check that the keys are still there. Return an error
     message if the check fails, or an empty string if it passes."""
     with GrpcClient(member.endpoint) as client:
@@ -187,10 +182,10 @@ def check_new_writes_survive_restart(member: MemberProcess, before: list[StoreEv
         return f"the server failed to restart: {error}"
     with GrpcClient(member.endpoint) as client:
         revision = client.call(RANGE, key=b"x").header.revision
-    after = read_event_log(member.endpoint, revision)
-    if after[: len(before)] != before or len(after) != len(before) + 8:
-        return f"{len(after)} events after 8 writes on top of {len(before)}"
-    return "; ".join(replay_events(StoreModel(), after))
+    after = read_all_events(member.endpoint, revision)
+    first = before[-1].kv.mod + 1 if before else 2
+    new = [Event("put", KeyValue(b"on%d" % n, b"", first + n, first + n, 1)) for n in range(8)]
+    return "; ".join(check_events_unchanged([*before, *new], after))
 
 
 def skip_if_long_only(corruption: WalCorruption, config: pytest.Config) -> None:
@@ -290,7 +285,7 @@ def test_history_check_detects_wrong_history(
     even though the WAL is intact."""
     template = data_dir_templates.get(etcd35.etcd, wal_only=True)
     wrong_events = list(template.events)
-    wrong_events[20] = wrong_events[20]._replace(value=b"never written")
+    wrong_events[20] = Event("put", wrong_events[20].kv._replace(value=b"never written"))
     wrong_template = CrashedDataDirTemplate(template.binary, template.directory, wrong_events)
     noop = WalCorruption("nothing", lambda log: None, preserves_data=True)
     result = start_and_check_member(

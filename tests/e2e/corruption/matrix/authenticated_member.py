@@ -13,10 +13,19 @@ import grpc
 import yaml
 
 from kvorum.provisioning.member_dir import MemberDir
+from kvorum.testing.watch_guarantees import Watch
 from tests.harness.free_ports import find_free_port_pair
-from tests.harness.grpc_client import AUTHENTICATE, STATUS, GrpcClient, RpcFailedError, RpcMethod
+from tests.harness.grpc_client import (
+    AUTHENTICATE,
+    RANGE,
+    STATUS,
+    GrpcClient,
+    RpcFailedError,
+    RpcMethod,
+)
 from tests.harness.member_process import KVORUM_BINARY, MemberProcess
 from tests.harness.polling import wait_for
+from tests.harness.watch_recorder import read_watch
 
 _TOKEN_ERRORS = ("invalid auth token", "user name is empty", "revision of auth store is old")
 
@@ -153,6 +162,13 @@ class AuthenticatedMember(MemberProcess):
         except AssertionError as error:
             error.add_note(f"last error: {errors[0]}")
             raise
+
+    def read_events(self, start: int, until: int) -> Watch:
+        """Return a watch of all keys that has received the revisions ``start`` to ``until``."""
+        self.call_with_retry(RANGE, key=b"k")  # logs in, if necessary
+        assert self._client is not None
+        watch = Watch(b"\0", b"\0", start, name=self.name)
+        return read_watch(self._client, watch, until, [("token", self._token)])
 
     def is_leader(self) -> bool:
         status = self.call_with_retry(STATUS)

@@ -114,7 +114,7 @@ class _CaseRunner:
             self._supervise_until_recovered()
         assert self._get_learner_flags() == roles
         self._check_final_state()
-        self.workload.history.check_linearizability()
+        self.workload.history.check(self.nodes)
         if _REPAIR_MESSAGE.search(self.victim.read_server_log()):
             self.outcomes.add(RecoveryOutcome.REPAIRED)
         return max(self.outcomes, key=list(RecoveryOutcome).index)

@@ -1,18 +1,18 @@
-"""Records the requests and responses of the workload, and checks that they are linearizable."""
+"""Records the requests and responses of the workload, until data is lost on purpose."""
 
 from __future__ import annotations
 
 import math
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import Any
 
-from kvorum.testing.history import Get, Operation, Txn
-from kvorum.testing.kv_model import KeyspaceState
+from kvorum.testing.history import Get, Txn
 from sim import history_proto_conversion
+from tests.e2e.corruption.matrix.authenticated_member import AuthenticatedMember
 from tests.harness.grpc_client import RANGE, TXN, RpcFailedError
-from tests.harness.porcupine import RecordedHistory, check_with_both_checkers
+from tests.harness.history import History, convert_state
 
 
 class HistoryRecorder:
@@ -20,14 +20,12 @@ class HistoryRecorder:
     go through this object."""
 
     def __init__(self) -> None:
-        self._initial = KeyspaceState()
-        self._operations: list[Operation] = []
+        self._history = History()
         self._stopped_at = math.inf
 
     def set_initial_state(self, response: Any) -> None:
         """Set the initial state of the history from a Range response that contains all keys."""
-        pairs = {kv.key: history_proto_conversion.convert_key_value(kv) for kv in response.kvs}
-        self._initial = KeyspaceState(response.header.revision, pairs)
+        self._history.initial = convert_state(response)
 
     def stop(self) -> None:
         """Stop recording. This is called just before the operator takes a step that loses
@@ -42,19 +40,23 @@ class HistoryRecorder:
         try:
             response = call(rpc, **{field.name: value for field, value in message.ListFields()})
         except RpcFailedError:
-            if isinstance(request, Txn):  # a failed write may still take effect
-                self._operations.append(Operation(name, request, start))
+            self._history.record_unknown(name, request, start)
             raise
-        end = time.monotonic()
-        result = history_proto_conversion.decode_response(request, response.SerializeToString())
-        self._operations.append(Operation(name, request, start, end, result))
+        self._history.record(name, request, start, response.SerializeToString())
         return response
 
-    def check_linearizability(self) -> None:
+    def check(self, nodes: Sequence[AuthenticatedMember]) -> None:
+        """Check the responses. Unless recording has stopped, also check that each member can still
+        send all events since the initial state."""
+        initial = self._history.initial
         operations = [
             op if op.end < self._stopped_at else replace(op, result=None)
-            for op in self._operations
+            for op in self._history.operations
             if op.start < self._stopped_at
         ]
-        result = check_with_both_checkers(RecordedHistory(operations, self._initial))
-        assert result.ok, result.explanation
+        until = max((op.result.revision for op in operations if op.result), default=0)
+        watchers = []
+        if self._stopped_at == math.inf:
+            watchers = [[node.read_events(initial.revision + 1, until)] for node in nodes]
+        violations = History(initial, operations).find_violations(watchers, until)
+        assert not violations, "\n".join(violations)
