@@ -59,6 +59,7 @@ class SnapshotManagerHarness:
             last_snapshot_index=Index(last),
             on_fatal_error=self.failures.append,
             must_retain_log=lambda: self.sending_snapshot,
+            get_db_size=lambda: 0,
             on_saved=self.save_durations.append,
             commit_soon=self.request_commit,
         )

@@ -71,10 +71,10 @@ class Snapshotter:
     catchup_entries: int
     last_snapshot_index: Index
     on_fatal_error: Callable[[BaseException], None]
-    must_retain_log: Callable[[], bool] = lambda: False
-    get_db_size: Callable[[], int] = lambda: 0
-    on_saved: Callable[[SaveDurations], None] = lambda times: None
-    commit_soon: Callable[[], None] = lambda: None
+    must_retain_log: Callable[[], bool]
+    get_db_size: Callable[[], int]
+    on_saved: Callable[[SaveDurations], None]
+    commit_soon: Callable[[], None]
 
     def __post_init__(self) -> None:
         self._memory_count = min(self.snapshot_count, MEMORY_SNAPSHOT_COUNT)

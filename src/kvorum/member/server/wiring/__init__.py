@@ -1,6 +1,6 @@
-"""Creates the server's components in dependency order: `storage`, `consensus`, `services`,
-`repair` and `observers`. `Server._create_components` makes the calls.
+"""Creates the server's components in dependency order.
 
+`Server._create_components` calls `storage`, `consensus`, `services`, `repair` and `observers`.
 Each function creates one group of components and receives the groups created before it, so no
 component can be used before it exists. Components that must call later ones receive methods of
 `EventDispatcher`. That object is created first, and connected to the components last. Where two
