@@ -19,6 +19,7 @@ from tests.e2e.crash.history_checks import (
     LeaseStatus,
     check_events_unchanged,
     check_leases,
+    check_seen_is_durable,
 )
 from tests.e2e.crash.workload import ClientState, Epoch, make_client_states
 from tests.harness.grpc_client import HASH_KV, LEASE_LEASES, LEASE_TTL, RANGE, GrpcClient
@@ -131,6 +132,7 @@ class CrashRunner:
             for watch in series
             if any(response.canceled for response in watch.responses)
         ]
+        violations += check_seen_is_durable(history, watchers, events)
         return violations + history.find_violations(watchers, self.state.revision)
 
     def _catch_up(self, client: GrpcClient, watch: Watch) -> Watch:

@@ -3,13 +3,14 @@ return descriptions of the violations."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import zip_longest
 from typing import Final, NamedTuple
 
 from kvorum.testing.history import Event
 from kvorum.testing.kv_model import KeyspaceState
+from tests.harness.history import History, WatchSeries
 
 LEASE_TTL_SECONDS: Final = 3600
 _LEASE_GRACE_SECONDS: Final = 2  # a new leader extends every lease by one election timeout
@@ -51,3 +52,27 @@ def check_leases(
 def check_events_unchanged(before: Iterable[Event], after: Iterable[Event]) -> list[str]:
     """Check that two reads of the same revisions have returned the same events."""
     return [f"{old} is now {new}" for old, new in zip_longest(before, after) if old != new]
+
+
+def check_seen_is_durable(
+    history: History, watchers: Iterable[WatchSeries], events: Sequence[Event]
+) -> list[str]:
+    """Check that whatever a client saw has survived the crash, in the same order. ``events`` are
+    those that the restarted member has.
+
+    Linearizability does not cover this, because it lets a write without a response take effect
+    even after the restart.
+    """
+    revision = events[-1].kv.mod if events else history.initial.revision
+    violations = [
+        f"lost: the member is at revision {revision} after {op}"
+        for op in history.operations
+        if op.result and op.result.revision > revision
+    ]
+    for series in watchers:
+        first = series[0]
+        violations += check_events_unchanged(
+            (event._replace(prev=None) for watch in series for event in watch.events()),
+            (e for e in events if e.kv.mod >= first.start and first.matches_event(e)),
+        )
+    return violations

@@ -36,6 +36,7 @@ from tests.e2e.crash.history_checks import (
     LeaseStatus,
     check_events_unchanged,
     check_leases,
+    check_seen_is_durable,
 )
 from tests.e2e.crash.workload import Epoch
 from tests.harness.history import History
@@ -60,8 +61,10 @@ class SyntheticHistory:
             Operation("after restart", Get(b"\0", b"\0"), 20, 21, final),
         ]
         watchers = [[make_watch(b"\0", b"\0", self.events)], [make_watch(b"b", b"d", self.watched)]]
+        history = History(operations=[*self.ops, *reads])
         return [
-            *History(operations=[*self.ops, *reads]).find_violations(watchers, 7),
+            *history.find_violations(watchers, 7),
+            *check_seen_is_durable(history, watchers, self.events),
             *check_leases(ExpectedLeases({88}, {88}), self.leases, KeyspaceState(7, self.live)),
         ]
 
@@ -197,6 +200,20 @@ def add_phantom_watch_event(history: SyntheticHistory) -> None:
     history.watched.append(put(b"b", b"gone", 3, 8, 3))
 
 
+def watch_write_that_is_then_lost(history: SyntheticHistory) -> None:
+    history.ops.append(Operation("five", Put(b"b", b"gone"), 11, 12))
+    add_phantom_watch_event(history)
+
+
+def read_write_that_is_then_lost(history: SyntheticHistory) -> None:
+    result = GetResult(8, (KeyValue(b"x", b"x1", 8, 8, 1),), 1)
+    history.ops.append(Operation("five", Get(b"x", serializable=True), 11, 12, result))
+
+
+def reorder_events_of_revision(history: SyntheticHistory) -> None:
+    history.watched[1:] = reversed(history.watched[1:])
+
+
 def set_stale_final_value(history: SyntheticHistory) -> None:
     history.live[b"b"] = history.events[1].kv
 
@@ -245,6 +262,9 @@ HISTORY_MUTATIONS = [
     duplicate_watch_event,
     swap_watch_events,
     add_phantom_watch_event,
+    watch_write_that_is_then_lost,
+    read_write_that_is_then_lost,
+    reorder_events_of_revision,
     set_stale_final_value,
     lose_key,
     lose_lease,
@@ -286,5 +306,5 @@ def test_server_that_loses_writes_is_detected(members: MemberFactory, kvorum: Pa
         shutil.rmtree(member.data_dir)
         shutil.copytree(older, member.data_dir)
 
-    with pytest.raises(AssertionError, match="client after restart"):
+    with pytest.raises(AssertionError, match="lost: "):
         runner.run_crash_cycle(kill_and_roll_back)

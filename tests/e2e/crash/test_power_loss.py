@@ -105,5 +105,7 @@ def test_server_without_fsync_is_detected(
     )
     power_loss.rng.choice = max  # type: ignore[method-assign,assignment]
     runner.run_crash_cycle(runner.kill_at_random_time)
-    with pytest.raises((AssertionError, RpcFailedError)):
+    with pytest.raises((AssertionError, RpcFailedError)) as failure:
         runner.run_crash_cycle(power_loss)
+    # The member may also notice the loss itself, and refuse to start or to read.
+    assert failure.type is not AssertionError or failure.match("lost: ")

@@ -1,5 +1,5 @@
-"""Concurrent clients that write, read, watch and use leases until the server crashes. Apart from
-the leases, they send the same requests as the clients of the chaos tests and the simulation."""
+"""Concurrent clients that write, read, watch and use leases until the server crashes. Most of them
+send the same requests as the clients of the chaos tests and the simulation."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from typing import Any, Final
 
 from kvorum.pb import etcdserverpb as pb
-from kvorum.testing.history import Get, Put, Request, Revoke
+from kvorum.testing.history import Delete, Get, Put, Request, Revoke, Txn
 from sim.history_proto_conversion import encode_request
 from sim.request_generator import RequestGenerator
 from tests.e2e.crash.history_checks import LEASE_TTL_SECONDS, ExpectedLeases
@@ -131,6 +131,15 @@ def send_random_request(client: Client) -> bool:
     return client.send(client.state.requests.next_request())
 
 
+def send_large_txn(client: Client) -> bool:
+    """Change five keys at once, which gives a crash the chance to tear a revision."""
+    state = client.state
+    deleted, *keys = (b"k%02d" % number for number in state.rng.sample(range(KEY_COUNT), 5))
+    ops: list[Request] = [Delete(deleted), *(Put(key, state.make_unique_value()) for key in keys)]
+    state.rng.shuffle(ops)
+    return client.send(Txn((), tuple(ops)))
+
+
 def use_lease(client: Client) -> bool:
     """Attach a key to the client's lease. Occasionally, renew or revoke the lease instead."""
     state = client.state
@@ -183,7 +192,8 @@ def compact_old_revisions(client: Client) -> bool:
 
 
 def make_client_states(seed: int, *, compacting: bool = True) -> list[ClientState]:
-    states = [ClientState(f"kv{number}", send_random_request, seed) for number in range(9)]
+    states = [ClientState(f"kv{number}", send_random_request, seed) for number in range(7)]
+    states += [ClientState(f"txn{number}", send_large_txn, seed) for number in range(2)]
     states += [ClientState(f"lease{number}", use_lease, seed) for number in range(2)]
     if compacting:
         states.append(ClientState("compact", compact_old_revisions, seed))
