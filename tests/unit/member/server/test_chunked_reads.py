@@ -257,3 +257,34 @@ def test_oversized_response_is_rejected_early(
         assert limited_call.message
 
     run_scenario(scenario, tmp_path)
+
+
+def test_burst_of_long_reads_wastes_few_steps(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Each step takes one second here. Steps that are discarded only delay the other clients."""
+    monkeypatch.setattr(chunked_reads, "perf_counter", count().__next__)
+    monkeypatch.setattr(chunked_reads, "INLINE_SECONDS", 25.0)
+    steps = count()
+
+    def read_slowly(_: object) -> range_requests.ReadSteps:
+        for _ in range(100):
+            next(steps)
+            yield None
+        return []
+
+    def read_quickly(_: object) -> range_requests.ReadSteps:
+        yield None
+        return []
+
+    async def scenario(harness: ChunkedReadHarness) -> None:
+        *calls, short = [FakeCall("one connection") for _ in range(21)]
+        for call in calls:
+            harness.reads.submit_read(call, read_slowly)
+        assert next(steps) <= 2 * 25 + 18 * 5
+        harness.reads.submit_read(short, read_quickly)
+        assert short.message, "a short read must still overtake the long ones"
+        await asyncio.gather(*(call.ended.wait() for call in calls))
+        assert all(call.message for call in calls)
+
+    run_scenario(scenario, tmp_path)

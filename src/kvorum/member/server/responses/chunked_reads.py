@@ -219,7 +219,11 @@ class ChunkedReadScheduler:
         """Serve a read. When it starts, ``make_steps`` is called with a snapshot of the store. If
         that call or a step raises an `EtcdError`, the caller receives it. ``on_done`` is called
         when the response has been read, or has failed."""
-        self._run_inline(_ChunkedRead(caller, make_steps, None, on_done), INLINE_SECONDS)
+        # Behind other waiting reads, the progress of a long read is discarded. So try only for as
+        # long as a short one takes.
+        has_backlog = identify_client(caller) in self._waiting
+        seconds = INLINE_SECONDS / 5 if has_backlog else INLINE_SECONDS
+        self._run_inline(_ChunkedRead(caller, make_steps, None, on_done), seconds)
 
     def _run_inline(self, response: _ChunkedRead, seconds: float) -> float:
         """Run a response for up to ``seconds``, and queue the rest. Return how long that took."""
