@@ -20,7 +20,8 @@ from tests.harness.grpc_client import DEFRAGMENT, LEASE_TTL, GrpcClient
 from tests.harness.member_process import MemberFactory
 from tests.harness.prerequisites import require_prerequisite, skip_unless
 
-MEMBER_FLAGS = ["--log-level=warn", "--snapshot-count=60"]
+MEMBER_FLAGS = ["--log-level=warn", "--snapshot-count=60", "--compaction-batch-limit=2"]
+"""Two of the failpoints lie between the batches of a compaction, so it must have several."""
 FAILPOINT_TIMEOUT_SECONDS = 60.0
 
 # The failpoints are grouped by the activity that triggers them.
@@ -103,8 +104,8 @@ def test_panic_under_load_loses_no_data(
     member.start()
     skip_unless(name in failpoints.fetch_names(), f"the server has no failpoint {name}")
     runner = CrashRunner(member, seed, make_client_states(seed, compacting=False))
-    if name in COMPACTION_FAILPOINTS:
-        # Run one cycle first, so that there are old revisions to compact.
+    # There must be enough old revisions to compact.
+    while name in COMPACTION_FAILPOINTS and runner.state.revision < 100:
         runner.run_crash_cycle(runner.kill_at_random_time)
 
     def panic_at_failpoint(epoch: Epoch) -> None:
