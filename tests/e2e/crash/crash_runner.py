@@ -103,7 +103,7 @@ class CrashRunner:
             )
 
     def _check_compact_revision(self, client: GrpcClient, epoch: Epoch) -> list[str]:
-        """Check that the member has either the last acknowledged or the last requested one."""
+        """Check that the member has the last acknowledged or the last requested compaction."""
         self.compacted = max(client.call(HASH_KV).compact_revision, 0)
         allowed = {epoch.compacted, epoch.compact_requested}
         if self.compacted in allowed:
@@ -132,8 +132,9 @@ class CrashRunner:
             for watch in series
             if any(response.canceled for response in watch.responses)
         ]
-        violations += check_seen_is_durable(history, watchers, events)
-        return violations + history.find_violations(watchers, self.state.revision)
+        # Lost writes come first, because the report shows only the first violations.
+        lost = check_seen_is_durable(history, watchers, events)
+        return lost + violations + history.find_violations(watchers, self.state.revision)
 
     def _catch_up(self, client: GrpcClient, watch: Watch) -> Watch:
         revisions = (event.kv.mod for event in self.events if watch.matches_event(event))

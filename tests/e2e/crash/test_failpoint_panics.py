@@ -112,7 +112,7 @@ def test_panic_under_load_loses_no_data(
         trigger_failpoint(name, member.endpoint)  # once without the panic
         assert epoch.wait_for_acks(runner.rng.randint(20, 120), FAILPOINT_TIMEOUT_SECONDS)
         failpoints.set(name, "panic")
-        # Only now, or there may be nothing left to compact.
+        # A compactor that started earlier might have left nothing to compact.
         if name in COMPACTION_FAILPOINTS:
             epoch.start_client(ClientState("compact", compact_old_revisions, seed))
         trigger_failpoint(name, member.endpoint)
