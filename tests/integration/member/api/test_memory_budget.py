@@ -348,8 +348,10 @@ async def test_lock_is_not_granted_to_closing_connection(tmp_path: Path) -> None
         await poll_until(lambda: member.server.state.hub.watcher_total == 2)
         (stream,) = member.server.state.hub.streams
         # Mark the connection as closed without canceling its calls.
-        stream.sink._call.conn.closed = True
+        call = stream.sink._call
+        call.conn.closed = True
         await client.call(UNLOCK, key=lock.key)
         await client.call(LOCK, name=b"job", timeout=20)
+        call.fail(errors.Code.CANCELLED, "closed")  # otherwise, it would last until its deadline
         await closing_client.close()
         await asyncio.gather(lock_task, return_exceptions=True)
