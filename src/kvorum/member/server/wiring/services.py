@@ -48,9 +48,8 @@ def make_maintenance_components(
     leadership: LeaderTracker,
 ) -> MaintenanceComponents:
     """Create the periodic tasks, the metrics, and the slow request log."""
-    boot_state, events, spawn = deps.boot_state, deps.events, deps.events.tasks.spawn
+    events, spawn, proposer = deps.events, deps.events.tasks.spawn, consensus.proposer
     config, loop, telemetry = deps.config, deps.loop, deps.telemetry
-    proposer, raft = consensus.proposer, consensus.raft
     slow_steps = SlowStepTracker(loop.time)
     metrics = ApplyMetricsRecorder(telemetry, config.warning_apply_duration, slow_steps)
     checkpoints_enabled = config.feature_gates.is_enabled("LeaseCheckpoint")
@@ -94,23 +93,7 @@ def make_maintenance_components(
             state.store, spawn, events.maybe_resume_apply, events.on_fatal_error
         ),
         lease_expiry=expiry,
-        snapshots=Snapshotter(
-            files=boot_state.snapshots,
-            wal=boot_state.wal,
-            disk=consensus.writer,
-            raft=raft,
-            storage=boot_state.storage,
-            cluster=state.cluster,
-            snapshot_count=config.snapshot_count,
-            catchup_entries=config.snapshot_catchup_entries,
-            last_snapshot_index=boot_state.snapshot_index,
-            on_fatal_error=events.on_fatal_error,
-            # A member that is receiving the database will need the entries that follow it.
-            must_retain_log=lambda: peers.snapshot_source.is_retaining_log,
-            get_db_size=lambda: min(state.backend.size_in_use(), config.memory_budget // 2),
-            on_saved=metrics.record_snapshot_save,
-            commit_soon=state.backend.commit_soon,
-        ),
+        snapshots=_make_snapshotter(deps, state, consensus, peers, metrics),
         publisher=AttributePublisher(
             name=config.name,
             client_urls=tuple(str(url) for url in config.advertise_client_urls),
@@ -119,6 +102,33 @@ def make_maintenance_components(
             on_ready=deps.on_published,
         ),
         settings=_make_settings_subscriber(deps, state, consensus),
+    )
+
+
+def _make_snapshotter(
+    deps: ServerDependencies,
+    state: StateComponents,
+    consensus: ConsensusComponents,
+    peers: PeerComponents,
+    metrics: ApplyMetricsRecorder,
+) -> Snapshotter:
+    config, boot_state = deps.config, deps.boot_state
+    return Snapshotter(
+        files=boot_state.snapshots,
+        wal=boot_state.wal,
+        disk=consensus.writer,
+        raft=consensus.raft,
+        storage=boot_state.storage,
+        cluster=state.cluster,
+        snapshot_count=config.snapshot_count,
+        catchup_entries=config.snapshot_catchup_entries,
+        last_snapshot_index=boot_state.snapshot_index,
+        on_fatal_error=deps.events.on_fatal_error,
+        # A member that is receiving the database will need the entries that follow it.
+        must_retain_log=lambda: peers.snapshot_source.is_retaining_log,
+        get_db_size=lambda: min(state.backend.size_in_use(), config.memory_budget // 2),
+        on_saved=metrics.record_snapshot_save,
+        commit_soon=state.backend.commit_soon,
     )
 
 
