@@ -504,13 +504,13 @@ def _inject_key_index_ahead_of_database(patcher: MonkeyPatcher) -> None:
     startup."""
 
     def make_wrapper(write: Any) -> Any:
-        async def mutant(self: Any) -> None:
+        async def mutant(self: Any, on_started: Any) -> None:
             async def commit() -> None: ...
 
             backend = self._backend
             backend.commit = commit
             try:
-                await write(self)
+                await write(self, on_started)
             finally:
                 vars(backend).pop("commit", None)  # an overlapping write may have removed it
 

@@ -87,7 +87,8 @@ class Backend(BackendReader):
     No commit starts while ``holds_commits`` is set, because the writes in memory are incomplete.
     After clearing it, the owner calls `start_postponed_commit`.
 
-    The file is opened before there is a server, which then sets itself as the ``observer``.
+    The file is opened before there is a server, which sets itself as the ``observer`` before it
+    applies any entry. Until then, as in tools, errors are only raised to the caller.
     ``on_change`` is called before a row of a bucket other than ``key`` changes, with the bucket,
     the key, and the new value or None.
     """
@@ -180,7 +181,7 @@ class Backend(BackendReader):
         buffer = self._key_buffer
         if packed:
             assert buffer.overlay, "a buffer without an overlay counts as unchanged"
-            buffer.packed.append(PackedRecords(dict(zip(rev_keys, records, strict=True))))
+            buffer.packed.append(PackedRecords(rev_keys, records))
         else:
             for i, record in enumerate(records):
                 buffer.overlay[rev_keys[i]] = record

@@ -234,6 +234,9 @@ class EventDispatcher:
         self.feed.publish(batch)
         # Only now, because the commit includes the checksum that a subscriber has just updated.
         self._state.backend.start_postponed_commit()
+        # Normally, a flush starts after a commit, but then clients would have to wait for that.
+        if self._consensus.raft.apply_paused and not self._consensus.applier.has_open_entry:
+            self._maintenance.index_flush.flush_if_due()
         for change in batch.member_changes:
             # Only after the subscribers, so that a client that requested the removal through this
             # member has received its response.
@@ -274,8 +277,8 @@ class EventDispatcher:
         )
 
     def maybe_resume_apply(self) -> None:
-        """Check whether entries can be applied again, because data that was only in memory has
-        reached the disk."""
+        """Check whether entries can be applied again, because less data is waiting for the
+        disk."""
         raft = self._consensus.raft
         if raft.apply_paused:
             raft.apply_paused = self._should_pause_apply()

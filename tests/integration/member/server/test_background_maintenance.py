@@ -19,6 +19,7 @@ import kvorum
 from kvorum.common import errors, failpoint
 from kvorum.config import server_config as config_module
 from kvorum.embed import Member
+from kvorum.member.backend import committer
 from kvorum.member.backend.derived_index_file import KeyIndexFile
 from kvorum.member.server import event_dispatcher
 from kvorum.member.server import server as server_module
@@ -371,3 +372,29 @@ async def test_slow_index_flush_does_not_deadlock_apply(
 
         monkeypatch.setattr(KeyIndexFile, "run_in_thread", run_after_apply_pauses)
         await asyncio.gather(*(client.call(PUT, key=b"%d" % number) for number in range(500)))
+
+
+@pytest.mark.interpreted_only
+@async_test
+async def test_write_after_large_delete_does_not_wait_for_commit(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The delete alone exceeds the limit of the index. Starting a flush is enough to continue."""
+    monkeypatch.setattr(index_flush, "FLUSH_THRESHOLD_CHANGES", 40)
+    monkeypatch.setattr(event_dispatcher, "MAX_UNFLUSHED_CHANGES", 40)
+    may_commit, write_commit = threading.Event(), committer._write_commit
+
+    def write_when_allowed(*args: Any) -> Any:
+        may_commit.wait()
+        return write_commit(*args)
+
+    async with run_embedded_member(tmp_path) as (member, client):
+        await asyncio.gather(*(client.call(PUT, key=b"%d" % number) for number in range(30)))
+        await member.server.state.backend.commit()
+        monkeypatch.setattr(committer, "_write_commit", write_when_allowed)
+        try:
+            await client.call(DELETE_RANGE, key=b"0", range_end=b"a")
+            await client.call(PUT, key=b"next")
+            assert member.server.state.store.index.frozen_changes > 40
+        finally:
+            may_commit.set()

@@ -256,14 +256,15 @@ class IndexFileManager:
             self._write_memtable(memtable, covered, paced=False)
             index.finish_flush(memtable, DiskIndex(self._file.refresh_view()))
 
-    async def flush(self) -> None:
+    async def flush(self, on_started: Callable[[], None] = lambda: None) -> None:
         """Write the current content of the index, and wait until it is on disk.
 
+        ``on_started`` is called once that content no longer counts as ``unflushed_changes``.
         Raises BackendError.
         """
-        await self._backend.run_shielded(self._flush())
+        await self._backend.run_shielded(self._flush(on_started))
 
-    async def _flush(self) -> None:
+    async def _flush(self, on_started: Callable[[], None]) -> None:
         async with self._file.lock:
             index = self._store.index
             while self._store.in_write_txn:
@@ -272,6 +273,7 @@ class IndexFileManager:
                 return
             checkpoint = self._current_checkpoint()
             layers = index.begin_flush()
+            on_started()
             await self._backend.commit()
             while layers:
                 memtable = await self._file.run_in_thread(layers.pop(0).to_memtable)

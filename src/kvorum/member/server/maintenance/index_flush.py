@@ -22,15 +22,15 @@ IDLE_TIMEOUT_SECONDS: Final = 20.0
 class IndexFlusher:
     """Runs the writes of the index, one at a time.
 
-    ``on_flushed`` is called after each write. ``on_fatal_error`` is called with an error after
-    which the member must stop.
+    ``on_progress`` is called at the start and the end of each write, when the index may have room
+    for more changes. ``on_fatal_error`` is called with an error after which the member must stop.
     """
 
     store: Store
     spawn: Callable[[TaskCoroutine], asyncio.Task[None]]
     """Runs a coroutine until it finishes or the server stops. A write in progress is then
     completed, or aborted when the file is closed."""
-    on_flushed: Callable[[], None]
+    on_progress: Callable[[], None]
     on_fatal_error: Callable[[BaseException], None]
 
     def __post_init__(self) -> None:
@@ -58,8 +58,8 @@ class IndexFlusher:
     async def _run_flush_loop(self) -> None:
         try:
             while await self._wait_until_flush_due():
-                await self.store.index_manager.flush()
-                self.on_flushed()
+                await self.store.index_manager.flush(self.on_progress)
+                self.on_progress()
             await self.store.index_manager.stop_subprocess()
         except Exception as error:
             self.on_fatal_error(error)
