@@ -13,10 +13,11 @@ from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import asdict
 from fnmatch import fnmatch
+from functools import partial
 from pathlib import Path
 from typing import Any, Final, Protocol, TypeVar
 
-from bench import client_comparison, kubernetes_profiles, report
+from bench import client_comparison, everyday, kubernetes_profiles, report
 from bench.client_comparison import ClientLibraryWorkload
 from bench.cluster import CLUSTER_FLAGS
 from bench.cluster_workloads import DEFAULT_PUT_RATE, create_cluster, list_cluster_workloads
@@ -94,7 +95,7 @@ def build_parser() -> argparse.ArgumentParser:
     add(
         "--seconds",
         type=float,
-        help="seconds per round (2; 4 for --neighbor; 360 for --kubernetes)",
+        help="seconds per round (2; 4 for --neighbor; 10 for --everyday; 360 for --kubernetes)",
     )
     add("--quick", action="store_true", help="one round of half a second: a smoke test")
     add("--million", action="store_true", help="benchmark a store with 1,000,000 keys")
@@ -107,6 +108,7 @@ def build_parser() -> argparse.ArgumentParser:
     )
     add("--clients", action="store_true", help="compare Kvorum's client with other clients")
     add("--cluster", action="store_true", help="benchmark three-member clusters")
+    add("--everyday", action="store_true", help="measure the cost of a member at ordinary rates")
     add("--slow-disk", action="store_true", help="benchmark clusters with slow or stalled disks")
     add(
         "--megabytes",
@@ -142,6 +144,8 @@ def add_kubernetes_options(parser: argparse.ArgumentParser) -> None:
 
 def list_workloads(options: argparse.Namespace) -> list[Workload]:
     """Return all workloads for the benchmark mode selected on the command line."""
+    if options.everyday:
+        return everyday.list_everyday_workloads()
     if options.cluster:
         return list_cluster_workloads(options.megabytes, options.put_rate)
     if options.slow_disk:
@@ -183,7 +187,8 @@ def filter_workloads(
 def settings_from_options(options: argparse.Namespace) -> BenchmarkSettings:
     """Return the number and duration of rounds specified by the options. With --quick, the default
     is a single short round."""
-    seconds = options.seconds or (0.5 if options.quick else 4.0 if options.neighbor else 2.0)
+    usual_seconds = 10.0 if options.everyday else 4.0 if options.neighbor else 2.0
+    seconds = options.seconds or (0.5 if options.quick else usual_seconds)
     single_round = options.quick or options.million or options.neighbor
     rounds = options.rounds or (1 if single_round else 2 if options.slow_disk else 3)
     return BenchmarkSettings(rounds, seconds, min(0.5, seconds / 2), options.indexed)
@@ -243,9 +248,7 @@ def compare_servers(options: argparse.Namespace, workloads: Sequence[Workload], 
         with select_server_factory(options) as make_server:
             runner = WorkloadRunner(programs, root, settings, print_progress, make_server)
             results = [runner.run(workload) for workload in workloads]
-    print_results(
-        results, labels, format_latency_table if options.neighbor else report.format_overview
-    )
+    print_results(results, labels, select_overview(options))
     write_json_report(options, report.build_json_report(results, labels, context))
     return 1 if any(result.errors or has_kvorum_lost_data(result) for result in results) else 0
 
@@ -285,7 +288,7 @@ def collect_run_context(
     context["settings"] = settings
     context["flags"] = [
         *COMMON_FLAGS,
-        *(CLUSTER_FLAGS if options.cluster or options.slow_disk else ()),
+        *(CLUSTER_FLAGS if options.cluster or options.slow_disk or options.everyday else ()),
         *(kubernetes_profiles.PROFILE_FLAGS if options.kubernetes else ()),
     ]
     context["versions"] = {program.label: program.get_version() for program in programs}
@@ -329,6 +332,8 @@ def compare_clients(
 
 def select_server_factory(options: argparse.Namespace) -> AbstractContextManager[ServerFactory]:
     """Return a context manager that yields the server factory for the selected mode."""
+    if options.everyday:
+        return nullcontext(everyday.create_everyday_server)
     if options.neighbor:
         return reusable_member_factory()
     if options.slow_disk:
@@ -338,6 +343,12 @@ def select_server_factory(options: argparse.Namespace) -> AbstractContextManager
             raise SystemExit(str(error)) from error
         return nullcontext(create_slow_disk_cluster)
     return nullcontext(create_cluster if options.cluster else create_server)
+
+
+def select_overview(options: argparse.Namespace) -> OverviewFormatter:
+    if options.everyday:
+        return partial(report.format_overview, columns=everyday.OVERVIEW_METRICS)
+    return format_latency_table if options.neighbor else report.format_overview
 
 
 def has_kvorum_lost_data(result: WorkloadResult) -> bool:

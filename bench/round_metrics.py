@@ -52,6 +52,8 @@ METRICS: Final = {
     "run_seconds": MetricSpec("duration, s", 1, ""),
     "elections": MetricSpec("elections", 0, ""),
     "server_busy": MetricSpec("server CPU, cores", 2, "lower"),
+    "member_percent": MetricSpec("CPU % per member", 2, "lower"),
+    "member_mib": MetricSpec("MiB per member", 1, "lower"),
     "client_us": MetricSpec("client CPU us/op", 1, "lower"),
     "server_us": MetricSpec("server CPU us/op", 1, "lower"),
     "main_thread_us": MetricSpec("  main thread (event loop)", 1, ""),
@@ -160,19 +162,29 @@ class CpuMeter:
         others = share * total.other_processes - counted.other_processes
         self._adjustments.append(CpuUsage(sidecar=sidecar, other_processes=others))
 
+    def compute_utilization(self) -> RoundMetrics:
+        """Return how many cores were in use between the two readings."""
+        first, last = self._readings
+        elapsed = last.timestamp - first.timestamp
+        server, generator = sum(last.server.since(first.server)), last.generator - first.generator
+        others = last.machine - first.machine - server - generator
+        return {
+            "server_busy": server / elapsed,
+            "generator_busy": generator / elapsed,
+            "others_busy": max(0.0, others / elapsed),
+        }
+
     def compute_cpu_metrics(self, operations: int) -> RoundMetrics:
         """Return the CPU time per operation and the CPU utilization between the two readings."""
         first, last = self._readings
-        elapsed = last.timestamp - first.timestamp
-        server, generator = last.server.since(first.server), last.generator - first.generator
-        others = last.machine - first.machine - sum(server) - generator
-        parts = sum_cpu_usage([server, *self._adjustments])._asdict()
+        parts = sum_cpu_usage([last.server.since(first.server), *self._adjustments])._asdict()
+        utilization = self.compute_utilization()
+        del utilization["server_busy"]  # at full load, less is not better
         return {
             "server_us": sum(parts.values()) / operations * 1e6,
             **{f"{name}_us": seconds / operations * 1e6 for name, seconds in parts.items()},
-            "generator_us": generator / operations * 1e6,
-            "generator_busy": generator / elapsed,
-            "others_busy": max(0.0, others / elapsed),
+            "generator_us": (last.generator - first.generator) / operations * 1e6,
+            **utilization,
         }
 
 

@@ -18,11 +18,12 @@ from bench.round_metrics import METRICS, RoundMetrics, read_space_metrics
 from bench.server_process import MemberProcess, ServerExecutable, ServerUnderTest, TlsMember
 from bench.stats import MetricSummary, ratio, summarize
 from bench.workloads import BenchmarkSettings, FixedRatePutWorkload, UnaryWorkload, Workload
+from tests.harness.go_build import GoError
 
 ProgressLogger = Callable[[str], None]
 
-EXPECTED_ERRORS: Final = (LoadError, RpcError, OSError, ValueError)
-"""Errors caused by a misbehaving or missing server. Any other error is a bug in the benchmark."""
+EXPECTED_ERRORS: Final = (LoadError, GoError, RpcError, OSError, ValueError)
+"""Errors caused by a misbehaving or missing program. Any other is a bug in the benchmark."""
 MIN_PROBE_SECONDS: Final = 1.0
 """The baseline rate is measured for at least this long. In a shorter run, a single slow fsync could
 skew the result."""

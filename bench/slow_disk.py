@@ -45,6 +45,7 @@ class SlowDisk:
     """A file system mounted at ``path``, with an adjustable sync delay."""
 
     def __init__(self, path: Path) -> None:
+        program = build_slowfs()
         self.path = path
         self._backing_dir = Path(
             tempfile.mkdtemp(prefix="slow-disk-", dir=TMPFS_DIR if TMPFS_DIR.is_dir() else None)
@@ -55,7 +56,9 @@ class SlowDisk:
         files.mkdir()
         path.mkdir(parents=True)
         # slowfs daemonizes once it is mounted, and exits after `unmount`.
-        subprocess.run([build_slowfs(), files, self._delay_file, path], check=True)
+        if subprocess.run([program, files, self._delay_file, path]).returncode:
+            shutil.rmtree(self._backing_dir)
+            raise LoadError(f"cannot mount a slow disk at {path}")
 
     def set_sync_delay(self, sync_ms: int, stall_interval_ms: int = 0) -> None:
         """Delay each sync by ``sync_ms``, and stall the disk once every ``stall_interval_ms``. An

@@ -5,6 +5,7 @@ package main
 import (
 	"bufio"
 	"context"
+	"crypto/tls"
 	"encoding/json"
 	"flag"
 	"fmt"
@@ -13,6 +14,9 @@ import (
 	"runtime"
 	"runtime/debug"
 	"strings"
+	"time"
+
+	"go.etcd.io/etcd/client/pkg/v3/transport"
 )
 
 const usage = `Usage: kubeload COMMAND [FLAGS]
@@ -22,6 +26,7 @@ const usage = `Usage: kubeload COMMAND [FLAGS]
   update   fill, then update -total times, with one watcher per connection
   list     fill, then read all objects -total times on each connection, in pages
   stream   like list, but with RangeStream
+  everyday like update, but at random times within -duration, and with a get after each
   profile  imitate the control plane that -spec describes, and decide whether the server keeps up
 
 `
@@ -42,17 +47,22 @@ type options struct {
 	keys       int
 	valueBytes int
 	total      int
+	duration   time.Duration
 	spec       string
 }
 
 var commands = map[string]func(context.Context, options) (result, error){
-	"fill":    runFill,
-	"create":  runCreate,
-	"update":  runUpdate,
-	"list":    runList,
-	"stream":  runStream,
-	"profile": runProfile,
+	"fill":     runFill,
+	"create":   runCreate,
+	"update":   runUpdate,
+	"list":     runList,
+	"stream":   runStream,
+	"everyday": runEveryday,
+	"profile":  runProfile,
 }
+
+// tlsConfig applies to all connections. It is nil without TLS.
+var tlsConfig *tls.Config
 
 // ballast makes garbage collections rare while the heap is small, which leaves more CPU time for
 // the servers. It is never touched, so it uses no physical memory.
@@ -77,6 +87,11 @@ func parseArguments() (command string, opts options) {
 	flag.IntVar(&opts.valueBytes, "value-bytes", 450, "size of an object")
 	flag.IntVar(&opts.total, "total", 1, "number of writes, or of lists per connection")
 	flag.StringVar(&opts.spec, "spec", "", "the profile as JSON; see profileSpec")
+	flag.DurationVar(&opts.duration, "duration", 10*time.Second, "duration of the everyday command")
+	var files transport.TLSInfo
+	flag.StringVar(&files.TrustedCAFile, "cacert", "", "use TLS, and trust this certificate authority")
+	flag.StringVar(&files.CertFile, "cert", "", "the client's certificate")
+	flag.StringVar(&files.KeyFile, "key", "", "the client's private key")
 	if len(os.Args) < 2 || commands[os.Args[1]] == nil {
 		fmt.Fprint(os.Stderr, usage)
 		flag.PrintDefaults()
@@ -84,6 +99,12 @@ func parseArguments() (command string, opts options) {
 	}
 	flag.CommandLine.Parse(os.Args[2:]) // exits on errors
 	opts.endpoints = strings.Split(*endpoints, ",")
+	if files.TrustedCAFile != "" || !files.Empty() {
+		var err error
+		if tlsConfig, err = files.ClientConfig(); err != nil {
+			log.Fatal(err)
+		}
+	}
 	return os.Args[1], opts
 }
 

@@ -41,7 +41,7 @@ type object struct {
 var valueBuffers = sync.Pool{New: func() any { return new([]byte) }}
 
 func connect(endpoints ...string) *kubernetes.Client {
-	config := clientv3.Config{Endpoints: endpoints, DialTimeout: time.Minute, Logger: zap.NewNop()}
+	config := clientv3.Config{Endpoints: endpoints, TLS: tlsConfig, DialTimeout: time.Minute, Logger: zap.NewNop()}
 	client, err := kubernetes.New(config)
 	if err != nil {
 		log.Fatalf("cannot connect to %v: %v", endpoints, err)

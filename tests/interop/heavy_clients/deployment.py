@@ -30,20 +30,28 @@ def build_heavyload() -> Path:
 
 
 @contextmanager
+def run_relay(port: int, target_port: int, round_trip_ms: int) -> Iterator[None]:
+    """Forward connections from one local port to another, with a delay."""
+    arguments = (f"{round_trip_ms / 2}ms", f"127.0.0.1:{port}", f"127.0.0.1:{target_port}")
+    with subprocess.Popen([build_heavyload(), "relay", *arguments]) as process:
+        try:
+            yield
+        finally:
+            process.kill()
+
+
+@contextmanager
 def start_distant_cluster(
     cluster: Sequence[MemberProcess], round_trip_ms: int
 ) -> Iterator[list[MemberProcess]]:
     """Start members that reach each other through delaying relays. Yield them, leader first."""
-    relays = {member: f"127.0.0.1:{free_port()}" for member in cluster}
-    initial_cluster = ",".join(f"{one.name}=http://{relay}" for one, relay in relays.items())
-    command = [str(build_heavyload()), "relay", f"{round_trip_ms / 2}ms"]
+    relays = {member: free_port() for member in cluster}
+    urls = {member: f"http://127.0.0.1:{port}" for member, port in relays.items()}
     with ExitStack() as stack:
-        for member, relay in relays.items():
-            process = subprocess.Popen([*command, relay, f"127.0.0.1:{member.peer_port}"])
-            stack.enter_context(process)
-            stack.callback(process.kill)
-            member.initial_cluster = initial_cluster
-            member.flags.append(f"--initial-advertise-peer-urls=http://{relay}")
+        for member, port in relays.items():
+            stack.enter_context(run_relay(port, member.peer_port, round_trip_ms))
+            member.initial_cluster = ",".join(f"{one.name}={url}" for one, url in urls.items())
+            member.flags.append(f"--initial-advertise-peer-urls={urls[member]}")
         start_members(cluster)
         yield sort_leader_first(cluster)
 

@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from bench.everyday import EverydayWorkload, create_everyday_server
 from bench.go_programs import MODULE_DIR
 from bench.go_workloads import (
     list_etcd_tool_workloads,
@@ -53,6 +54,22 @@ def test_each_command_is_measured(program: ServerExecutable, tmp_path: Path) -> 
             assert all(sample[name] > 0 for name in ("rate", "p99_ms", "server_us", "generator_us"))
     finally:
         member.stop_and_delete()
+
+
+@pytest.mark.slow
+def test_everyday_requests_cross_the_slow_network(
+    program: ServerExecutable, tmp_path: Path
+) -> None:
+    workload = EverydayWorkload("distant", rate=20, round_trip_ms=50)
+    cluster = create_everyday_server(program, tmp_path, workload)
+    try:
+        cluster.start()
+        sample = workload.run_round(cluster, 0, BenchmarkSettings(seconds=0.5))
+    finally:
+        cluster.stop_and_delete()
+    assert set(sample) <= set(METRICS)
+    assert min(sample["p50_ms"], sample["read_p50_ms"]) >= 50
+    assert sample["member_percent"] > 0
 
 
 @pytest.mark.slow

@@ -3,11 +3,14 @@ package main
 import (
 	"bytes"
 	"net"
+	"runtime"
+	"syscall"
 	"time"
 )
 
 // relay forwards TCP connections until it is killed. It adds latency without limiting throughput.
 func relay(delay time.Duration, address, target string) {
+	runtime.GOMAXPROCS(32) // a goroutine in sleepUntil occupies one, which would delay the others
 	listener := must(net.Listen("tcp", address))
 	for {
 		near := must(listener.Accept())
@@ -42,7 +45,15 @@ func forward(source, target net.Conn, delay time.Duration) {
 	}()
 	defer target.Close()
 	for next := range inFlight {
-		time.Sleep(time.Until(next.due))
+		sleepUntil(next.due)
 		target.Write(next.data) // if this fails, so does the read in the other direction
+	}
+}
+
+// sleepUntil is more precise than time.Sleep, which takes at least a millisecond in an idle program.
+func sleepUntil(due time.Time) {
+	for wait := time.Until(due); wait > 0; wait = time.Until(due) {
+		timeout := syscall.NsecToTimeval(int64(wait))
+		syscall.Select(0, nil, nil, nil, &timeout) // a signal can end it early
 	}
 }
