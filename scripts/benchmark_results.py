@@ -43,6 +43,19 @@ PROFILE_METRICS: Final = {
     "anonymous_mib": "Memory, MiB",
     "database_mib": "Database size, MiB",
 }
+FULL_LOAD_COLUMNS: Final = {
+    "rate": "per second",
+    "p99_ms": "p99, ms",
+    "server_us": "CPU, µs",
+    "anonymous_mib": "memory, MiB",
+    "database_mib": "database, MiB",
+}
+EVERYDAY_COLUMNS: Final = {
+    "member_percent": "CPU, % of a core",
+    "member_mib": "memory, MiB",
+    "p50_ms": "update, ms",
+    "read_p50_ms": "get, ms",
+}
 TIE_MARGIN: Final = 0.05
 """Smaller differences are noise, as in the benchmark's own report."""
 
@@ -99,6 +112,7 @@ def get_processor(context: dict[str, Any]) -> str:
 
 def render_headline(reports: Reports) -> str:
     workloads = select_workloads(reports, "tool-")
+    everyday = get_workloads(reports, ["everyday"])
     contexts = [reports[name]["context"] for name in THROUGHPUT_REPORTS]
     return (
         "With etcd's own `benchmark` tool, Kvorum has"
@@ -108,7 +122,9 @@ def render_headline(reports: Reports) -> str:
         f" We measured this on {join_distinct(context['date'] for context in contexts)},"
         " with all members and the tool\n"
         f"on one machine ({join_distinct(context['machine'] for context in contexts)})."
-        " With more cores, we expect etcd to be faster."
+        " With more cores, we expect etcd to be faster.\n"
+        f"When idle or at ordinary rates, it needs {format_ratio_range(everyday, 'member_percent')}"
+        f" times etcd's CPU time and {format_ratio_range(everyday, 'member_mib')} times its memory."
     )
 
 
@@ -144,19 +160,15 @@ def render_overview(reports: Reports) -> str:
     return format_table(["", "Kvorum ÷ etcd", "etcd wins", "Kvorum wins"], rows, numeric=3)
 
 
-def render_workloads(workloads: list[Workload]) -> str:
-    columns = {
-        "rate": "per second",
-        "p99_ms": "p99, ms",
-        "server_us": "CPU, µs",
-        "anonymous_mib": "memory, MiB",
-        "database_mib": "database, MiB",
-    }
+def render_workloads(workloads: list[Workload], columns: dict[str, str] = FULL_LOAD_COLUMNS) -> str:
     rows = [
         [
             get_label(workload) + ("&nbsp;†" if workload["notes"] else ""),
             "<br>".join(SERVERS.values()),
-            *("<br>".join(format_metric(workload, metric)) for metric in columns),
+            *(
+                "<br>".join(format_metric(workload, metric)) if metric in workload["ratios"] else ""
+                for metric in columns
+            ),
         ]
         for workload in workloads
     ]
@@ -257,6 +269,7 @@ def render_performance_blocks(reports: Reports) -> dict[str, str]:
         "overview": render_overview(reports),
         "tool": render_workloads(select_workloads(reports, "tool-")),
         "kubernetes-requests": render_workloads(select_workloads(reports, "k8s-")),
+        "everyday": render_workloads(get_workloads(reports, ["everyday"]), EVERYDAY_COLUMNS),
         "profiles": render_profiles(reports),
         "failover": render_failover(reports),
         "sources": render_sources(reports),
