@@ -123,7 +123,8 @@ def render_headline(reports: Reports) -> str:
         " with all members and the tool\n"
         f"on one machine ({join_distinct(context['machine'] for context in contexts)})."
         " With more cores, we expect etcd to be faster.\n"
-        f"When idle or at ordinary rates, it needs {format_ratio_range(everyday, 'member_percent')}"
+        "When idle or at ordinary rates, Kvorum needs"
+        f" {format_ratio_range(everyday, 'member_percent')}"
         f" times etcd's CPU time and {format_ratio_range(everyday, 'member_mib')} times its memory."
     )
 
