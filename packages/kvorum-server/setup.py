@@ -110,6 +110,9 @@ can still show function names."""
 DIRECT_CALL_FLAGS = ("-fvisibility=hidden", "-fno-plt")
 """Without these, every call between compiled functions goes through the dynamic linker's table."""
 
+UNIT_BYTES = 1 << 20
+"""How much generated C to compile at once. Larger units would only need more memory."""
+
 MYPY_REQUIREMENT = "mypy==2.4.1"
 """This must match the version in requirements.lock, because mypy versions differ in which code they
 accept."""
@@ -178,6 +181,21 @@ def _fix_mypyc_integer_leak(extensions: list[Extension]) -> None:
                 path.write_bytes(patched)
 
 
+def _combine_modules(sources: list[str]) -> list[str]:
+    """Return fewer source files with the same content. Each module includes the declarations of all
+    others, which take longer to parse than a small module takes to compile."""
+    modules = [Path(source) for source in sources if "__native_kvorum___" in source]
+    units: dict[Path, str] = {}
+    total_bytes = 0
+    for module in modules:
+        unit = module.with_name(f"unit{total_bytes // UNIT_BYTES}.c")
+        units[unit] = f'{units.get(unit, "")}#include "{module.name}"\n'
+        total_bytes += module.stat().st_size
+    for unit, text in units.items():
+        unit.write_text(text)
+    return [*map(str, units), *(source for source in sources if Path(source) not in modules)]
+
+
 def _find_missing_build_tool() -> str:
     """Return the name of a missing build tool, or an empty string if nothing is missing. Without
     this check, the build would run for a minute before failing."""
@@ -240,7 +258,8 @@ class BuildExtensionsCommand(build_ext):
         with ThreadPoolExecutor(cores) as pool:
 
             def compile_in_parallel(sources: list[str], **options: Any) -> list[str]:
-                results = pool.map(lambda source: compile_serially([source], **options), sources)
+                units = _combine_modules(sources)
+                results = pool.map(lambda unit: compile_serially([unit], **options), units)
                 return [path for objects in results for path in objects]
 
             self.compiler.compile = compile_in_parallel
