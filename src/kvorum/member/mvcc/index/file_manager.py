@@ -27,6 +27,7 @@ from sortedcontainers import SortedList
 from kvorum.common.log import get_logger
 from kvorum.common.types import RevKey
 from kvorum.member.backend import (
+    BackendError,
     Bucket,
     CorruptIndexFileError,
     RevisionSorter,
@@ -54,7 +55,7 @@ from kvorum.member.mvcc.index.disk_index import (
 )
 from kvorum.member.mvcc.index.index_subprocess import SubprocessIndexWriter, run_compaction_step
 from kvorum.member.mvcc.index.layered_index import IndexMismatchError, LayeredIndex
-from kvorum.member.mvcc.index.memtable import Memtable
+from kvorum.member.mvcc.index.memtable import IndexLayer, Memtable
 from kvorum.member.mvcc.revision import main_revision
 
 if TYPE_CHECKING:
@@ -275,15 +276,26 @@ class IndexFileManager:
             layers = index.begin_flush()
             on_started()
             await self._backend.commit()
-            while layers:
-                memtable = await self._file.run_in_thread(layers.pop(0).to_memtable)
-                covered = self._checkpoint_after(memtable) if layers else checkpoint
-                await self._file.run_in_thread(
-                    partial(self._write_memtable, memtable, covered, paced=True)
-                )
-                assert index is self._store.index, "the index was replaced while it was written"
-                index.finish_flush(memtable, DiskIndex(self._file.refresh_view()))
-                await self._free_memtable(memtable)
+            try:
+                await self._write_layers(layers, checkpoint)
+            except (BackendError, OSError) as error:
+                # Whoever asked for it, the member must stop. A layer may be partly written, and
+                # another attempt would count its keys twice.
+                self._file.check_open()
+                self._backend.observer.on_fatal_error(error)
+                raise
+
+    async def _write_layers(self, layers: list[IndexLayer], checkpoint: IndexCheckpoint) -> None:
+        index = self._store.index
+        while layers:
+            memtable = await self._file.run_in_thread(layers.pop(0).to_memtable)
+            covered = self._checkpoint_after(memtable) if layers else checkpoint
+            await self._file.run_in_thread(
+                partial(self._write_memtable, memtable, covered, paced=True)
+            )
+            assert index is self._store.index, "the index was replaced while it was written"
+            index.finish_flush(memtable, DiskIndex(self._file.refresh_view()))
+            await self._free_memtable(memtable)
 
     def _checkpoint_after(self, memtable: Memtable) -> IndexCheckpoint:
         """Return what the file covers with a layer that may end in the middle of a revision."""

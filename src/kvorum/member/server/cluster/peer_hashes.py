@@ -17,6 +17,7 @@ from kvorum.http2.server.http_messages import (
     HttpResponse,
     text_response,
 )
+from kvorum.member.backend import BackendError
 from kvorum.member.membership import ClusterMember, RaftCluster
 from kvorum.member.mvcc.hash import KeyValueHash
 from kvorum.member.mvcc.store import Store
@@ -65,6 +66,9 @@ class HashKVHandler:
             lg.warn("failed to get hashKV", requested_revision=revision, error=str(error))
             # The requesting member recognizes the error by this message, see `_ERROR_RESPONSES`.
             return text_response(400, _strip_error_prefix(type(error)))
+        except BackendError as error:
+            lg.warn("failed to get hashKV", requested_revision=revision, error=str(error))
+            return text_response(500, "Internal Server Error")
         headers = [_JSON_HEADER, (CLUSTER_ID_HEADER, f"{self._cluster.id:x}")]
         return HttpResponse(200, _encode_hash_response(kv_hash, current_rev), headers)
 
