@@ -93,6 +93,9 @@ class InvariantChecker:
         self._cluster = cluster
         self._observed: dict[SimProcess, ObservedMemberState] = {}
         self._acked: dict[MemberID, AcknowledgedRaftState] = {}
+        self._read_requested_at: dict[bytes, float] = {}
+        self._confirmed_at: dict[tuple[MemberID, int], float] = {}
+        """When each member last told the leader of a term that it still follows it."""
 
     def report_violation(self, text: str) -> None:
         if len(self.violations) < 20:
@@ -121,6 +124,7 @@ class InvariantChecker:
         self._check_durability(member, raft)
         self._instrument_applier(observed, server)
         self._instrument_lessor(server)
+        self._instrument_quorum_checks(server.consensus.raft._node)
 
     def on_member_exit(self, member: SimMember) -> None:
         assert member.process is not None
@@ -191,6 +195,54 @@ class InvariantChecker:
             acked = self._acked.setdefault(message.from_, AcknowledgedRaftState())
             acked.term = max(acked.term, message.term)
             self._check_one_vote_per_term(message.from_, message.term, message.from_)
+        elif kind is MsgType.HEARTBEAT_RESP:
+            self._confirmed_at[message.from_, message.term] = self._cluster.scheduler.now
+        elif kind is MsgType.READ_INDEX and message.entries:
+            self._record_read_request(message)
+        elif kind is MsgType.READ_INDEX_RESP:
+            self._check_read_quorum(message.from_, message.term, message.entries[0].data)
+
+    def _record_read_request(self, message: Message) -> None:
+        now = self._cluster.scheduler.now
+        self._read_requested_at.setdefault(message.entries[0].data, now)
+        for observed in self._observed.values():
+            if observed.raft.id == message.from_:
+                self._confirmed_at[message.from_, observed.raft.term] = now
+
+    def _instrument_quorum_checks(self, node: Any) -> None:
+        """Also check the read indexes that a leader requests in order to renew leases."""
+        read_index, take_read_states = node.read_index, node.take_read_states
+        terms: dict[bytes, int] = {}
+
+        def record_and_request(context: bytes) -> None:
+            self._read_requested_at[context] = self._cluster.scheduler.now
+            terms[context] = node.raft.term
+            read_index(context)
+
+        def take_and_check() -> Any:
+            states = take_read_states()
+            for state in states:
+                if state.context in terms:
+                    self._check_read_quorum(node.raft.id, terms[state.context], state.context)
+            return states
+
+        node.read_index, node.take_read_states = record_and_request, take_and_check
+
+    def _check_read_quorum(self, leader_id: MemberID, term: int, context: bytes) -> None:
+        """Check that a majority has confirmed the leader's term since a read was requested."""
+        requested_at = self._read_requested_at.get(context)
+        if requested_at is None:  # the request was forged
+            return
+        has_confirmed = {
+            member: self._confirmed_at.get((member, term), -1.0) >= requested_at
+            for member in self._acked
+        } | {leader_id: True}
+        for leader in self._observed.values():
+            configs = leader.config, leader.raft.tracker.config
+            if leader.raft.id == leader_id and not any(
+                _may_have_quorum(config, has_confirmed) for config in configs
+            ):
+                self.report_violation(f"{leader.member} confirms a read without a majority")
 
     def _check_log_matching(
         self, context: str, previous_term: int | None, entries: Iterable[Entry]

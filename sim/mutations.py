@@ -432,6 +432,40 @@ def _inject_read_without_quorum(patcher: MonkeyPatcher) -> None:
     )
 
 
+@register_bug("read-confirmed-by-two-of-five", max_seeds=50)
+def _inject_read_confirmed_by_two_of_five(patcher: MonkeyPatcher) -> None:
+    """Treat a leader and a follower as a majority of any number of voters."""
+    patcher.set_attribute(
+        read_index,
+        "_is_majority_with",
+        lambda r, member: member != r.id and member in r.tracker.config.voters,
+    )
+
+
+@register_bug("read-confirmed-by-leader-twice", max_seeds=20)
+def _inject_read_confirmed_by_leader_twice(patcher: MonkeyPatcher) -> None:
+    """Count a leader as the second voter for its own reads, and thereby for its leases."""
+    patcher.wrap_attribute(
+        read_index,
+        "_is_confirmed_by_sender",
+        lambda check: lambda r, m: check(r, m) if m.from_ else len(r.tracker.config.voters) == 3,
+    )
+
+
+@register_bug("read-request-confirms-leases", max_seeds=50)
+def _inject_read_request_confirms_leases(patcher: MonkeyPatcher) -> None:
+    """Treat a follower's request for a read index like a response to the latest heartbeat."""
+    is_confirmed = read_index._is_confirmed_by_sender
+
+    def mutant(r: Any, m: Any) -> bool:
+        if is_confirmed(r, m):
+            r.read_only.acknowledge(m.from_, r.read_only.heartbeat_context())
+            read_index.respond_to_confirmed_reads(r)
+        return is_confirmed(r, m)
+
+    patcher.set_attribute(read_index, "_is_confirmed_by_sender", mutant)
+
+
 @register_bug("read-before-first-commit", max_seeds=200)
 def _inject_read_before_first_commit(patcher: MonkeyPatcher) -> None:
     """Respond to ReadIndex before the new leader has committed an entry in its term."""

@@ -42,6 +42,9 @@ class Config:
     read_only_option
         How a leader verifies that it is still the leader before it serves reads. LEASE_BASED
         requires ``check_quorum``, which ends the lease of an isolated leader.
+    confirms_own_reads
+        Whether a follower states its term in its own requests for a read index. With three voters,
+        the leader then needs no heartbeats to confirm them (see ``read_index``).
     disable_conf_change_validation
         Append configuration changes without checking whether they are valid. For callers that check
         them.
@@ -64,6 +67,7 @@ class Config:
     check_quorum: bool = False
     pre_vote: bool = False
     read_only_option: ReadOnlyOption = ReadOnlyOption.SAFE
+    confirms_own_reads: bool = False
     disable_conf_change_validation: bool = False
     step_down_on_removal: bool = False
     logger: RaftLogger = field(default_factory=NullLogger)

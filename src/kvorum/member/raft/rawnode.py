@@ -11,6 +11,7 @@ from kvorum.member.raft.config import Config
 from kvorum.member.raft.core import Raft
 from kvorum.member.raft.errors import InvariantViolationError, StepPeerNotFoundError
 from kvorum.member.raft.progress import Progress
+from kvorum.member.raft.read_index import make_read_request
 from kvorum.member.raft.step import forget_leader, step, tick
 from kvorum.member.raft.types import (
     EMPTY_HARD_STATE,
@@ -112,7 +113,7 @@ class RawNode:
         ``take_read_states`` later returns it with the same ``context``. If there is no leader, or
         if a message is lost, the response never comes, so retry after some time.
         """
-        step(self.raft, Message(MsgType.READ_INDEX, entries=[Entry(data=context)]))
+        step(self.raft, make_read_request(self.raft, context))
 
     def transfer_leader(self, to: MemberID) -> None:
         """Ask the leader to transfer the leadership to ``to``. There is no response."""

@@ -7,16 +7,27 @@ from __future__ import annotations
 
 from typing import Final
 
-from kvorum.common.types import Index
+from kvorum.common.types import Index, MemberID
 from kvorum.member.raft.core import Raft
 from kvorum.member.raft.heartbeat import broadcast_heartbeat
+from kvorum.member.raft.progress import ProgressState
 from kvorum.member.raft.read_only import ReadOnlyOption
-from kvorum.member.raft.types import NONE, Message, MsgType, ReadState
+from kvorum.member.raft.types import NONE, Entry, Message, MsgType, ReadState
 
 MAX_WAITING_READS: Final = 1 << 14
 """The maximum number of reads that can wait for a leader's confirmation. Each server has one
 request in flight at a time, so only a faulty member reaches this limit. Further requests are
 dropped, and servers retry requests that get no response."""
+
+
+def make_read_request(r: Raft, context: bytes) -> Message:
+    """Return this member's request for a read index. etcd ignores the term in it."""
+    term = _encode_term(r) if r.config.confirms_own_reads else b""
+    return Message(MsgType.READ_INDEX, entries=[Entry(data=context)], context=term)
+
+
+def _encode_term(r: Raft) -> bytes:
+    return r.term.to_bytes(8, "little")
 
 
 def on_read_index(r: Raft, m: Message) -> None:
@@ -48,7 +59,7 @@ def _confirm_read(r: Raft, m: Message) -> None:
     """Respond to a read, either now or once a quorum has confirmed that this member is still the
     leader."""
     lease_based = r.config.read_only_option is ReadOnlyOption.LEASE_BASED
-    if lease_based or r.tracker.is_singleton():
+    if lease_based or r.tracker.is_singleton() or _is_confirmed_by_sender(r, m):
         _send_read_index_response(r, m, r.log.committed)
     elif len(r.read_only) < MAX_WAITING_READS:
         # The current commit index is sufficient, because it covers all writes that were
@@ -56,6 +67,25 @@ def _confirm_read(r: Raft, m: Message) -> None:
         r.read_only.add(m, r.log.committed)
         r.read_only.acknowledge(r.id, r.read_only.heartbeat_context())
         broadcast_heartbeat(r)
+
+
+def _is_confirmed_by_sender(r: Raft, m: Message) -> bool:
+    """Whether this leader and the sender are a majority, and were both in this term after the read
+    began. A response to a heartbeat would prove no more than that. docs/internals/cluster.md has
+    the argument."""
+    return (
+        m.context == _encode_term(r)
+        and _is_majority_with(r, m.from_)
+        and r.pending_conf_index <= r.log.applied
+        and r.tracker.progress[m.from_].state is ProgressState.REPLICATE
+    )
+
+
+def _is_majority_with(r: Raft, member: MemberID) -> bool:
+    """Whether this member and another one are two of exactly three voters."""
+    config = r.tracker.config
+    are_voters = r.id in config.voters and member in config.voters
+    return are_voters and member != r.id and len(config.voters) == 3 and not config.is_joint()
 
 
 def on_heartbeat_response(r: Raft, m: Message) -> None:

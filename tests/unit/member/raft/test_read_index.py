@@ -6,6 +6,7 @@ import pytest
 
 from kvorum.common.types import Index, MemberID
 from kvorum.member.raft import read_index
+from kvorum.member.raft.membership import make_conf_change_entry
 from kvorum.member.raft.read_only import ReadIndexQueue, ReadOnlyOption
 from kvorum.member.raft.tracker import MembershipConfig
 from kvorum.member.raft.types import ConfChange, ConfChangeType, Entry, Message, MsgType, StateType
@@ -175,3 +176,49 @@ def test_stale_ack_does_not_override_newer_ack():
     queue.acknowledge(MemberID(1), (1).to_bytes(8, "little"))
     assert len(queue.pop_confirmed(config)) == 2
     assert (queue.heartbeat_context(), len(queue)) == (b"", 0)
+
+
+def test_follower_read_needs_no_heartbeats_with_three_voters():
+    net = make_network(3, confirms_own_reads=True).elect(1)
+    net[2].node.read_index(b"r")
+    (request,) = net[2].take_sent()
+    net[1].node.step(request)
+    (response,) = net[1].take_sent()
+    net[2].node.step(response)
+    assert get_read_states(net[2]) == [(net[1].committed, b"r")]
+
+
+def is_confirmed_at_once(leader: RaftNodeDriver, sender: int = 2, term: int | None = 1) -> bool:
+    leader.take_sent()
+    context = b"" if term is None else term.to_bytes(8, "little")
+    leader.receive(MsgType.READ_INDEX, sender, 0, entries=[Entry(data=b"r")], context=context)
+    return bool(leader.take_sent(MsgType.READ_INDEX_RESP) or get_read_states(leader))
+
+
+@pytest.mark.parametrize("voters", [2, 3, 4, 5])
+def test_follower_confirms_its_read_only_with_three_voters(voters):
+    assert is_confirmed_at_once(make_network(voters).elect(1)[1]) == (voters == 3)
+
+
+@pytest.mark.parametrize(("sender", "term"), [(2, None), (2, 0), (2, 2), (1, 1), (4, 1), (9, 1)])
+def test_only_another_voter_in_the_same_term_confirms_its_read(sender, term):
+    leader = make_node(1, (1, 2, 3), learners=(4,)).win_election().receive_acks(2, 3, 4)
+    assert not is_confirmed_at_once(leader, sender, term)
+    assert is_confirmed_at_once(leader)
+
+
+def test_follower_confirms_its_read_only_in_a_steady_state():
+    leader = make_node(1, (1, 2, 3)).win_election()
+    assert not is_confirmed_at_once(leader), "nothing is committed in this term"
+    assert not is_confirmed_at_once(leader.receive_acks(3)), "the follower is being probed"
+    assert is_confirmed_at_once(leader.receive_acks(2))
+    leader.node.propose([make_conf_change_entry(ConfChange(ConfChangeType.ADD_NODE, MemberID(4)))])
+    assert not is_confirmed_at_once(leader), "a change is pending"
+
+
+def test_follower_request_does_not_confirm_reads_of_the_leader():
+    """The request may be older than those reads, on which the renewal of leases depends."""
+    leader = make_network(3, confirms_own_reads=True).elect(1)[1]
+    leader.node.read_index(b"own")
+    assert is_confirmed_at_once(leader)
+    assert get_read_states(leader) == []

@@ -130,6 +130,7 @@ def _make_raft_config(deps: ServerDependencies) -> RaftConfig:
         # clients look for another member (thesis, section 6.2).
         check_quorum=True,
         pre_vote=deps.config.pre_vote,
+        confirms_own_reads=True,
         logger=lg.bind(logger="raft"),
         rng=deps.rng,
     )
