@@ -14,7 +14,7 @@ from kvorum.autocluster.bootstrap_protocol import (
 )
 from kvorum.autocluster.node_addresses import MAX_NODES, address_from_peer_url, peer_url_for
 from kvorum.autocluster.node_state import load_state
-from kvorum.autocluster.status_exchange import OTHER_SECRET, exchange_status
+from kvorum.autocluster.status_exchange import OTHER_SECRET, StatusClient
 from kvorum.net.tls.config import TlsConfig
 from kvorum.net.tls_credentials import TlsCredentials
 from kvorum.provisioning.member_dir import MemberDir
@@ -61,10 +61,12 @@ class JoinInspection:
         self._statuses.clear()
         own = NodeStatusMessage("", PersistentNodeState(""))
         pending, members = set(map(address_from_peer_url, peer_urls)), set[str]()
+        client = StatusClient(self._credentials)
         with ThreadPoolExecutor(MAX_NODES) as pool:
             while addresses := sorted(pending - self._statuses.keys()):
-                statuses = pool.map(partial(exchange_status, self._credentials, own=own), addresses)
+                statuses = pool.map(partial(client.exchange, own=own), addresses)
                 self._statuses.update(zip(addresses, statuses, strict=True))
+                client.close_unused(0)
                 for status in self._list_responses():
                     pending.update(status.view, status.member_addresses)
                     members.update(status.member_addresses)

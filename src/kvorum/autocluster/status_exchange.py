@@ -1,5 +1,6 @@
 """Exchanges status messages between nodes: one line of JSON in each direction, over TLS. Both sides
-present a certificate of the cluster's CA, which proves that they know the secret."""
+present a certificate of the cluster's CA, which proves that they know the secret. A handshake
+costs twenty times as much as an exchange, so connections are reused."""
 
 from __future__ import annotations
 
@@ -12,7 +13,7 @@ import threading
 import time
 from collections.abc import Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from functools import partial
 from typing import Final, cast
 
@@ -42,6 +43,8 @@ OTHER_SECRET: Final = "has a different secret, or a wrong clock"
 """How the reason for a missing status begins if one side has rejected the other's certificate."""
 _STEP_TIMEOUT_SECONDS: Final = 1.0
 """How long each step of an exchange may take."""
+_CONNECTION_SECONDS: Final = 30.0
+"""How long a connection is kept. The next one resolves the address again."""
 _MAX_STATUS_BYTES: Final = 1 << 16
 """The maximum length of a status. A proposal with `MAX_NODES` long host names takes 25 KB."""
 _RESERVED_FDS: Final = 200
@@ -67,6 +70,7 @@ class NodeStatusExchanger:
         self._tls_policy = TlsConfig(path, path, member_dir.ca_cert_file, min_version="TLS1.3")
         self._issue_certificate()
         self._client_credentials = TlsCredentials(self._tls_policy)
+        self._client = StatusClient(self._client_credentials)
         self._server_credentials = TlsCredentials(self._tls_policy, server_side=True)
         self._standbys: dict[str, tuple[float, NodeStatusMessage]] = {}
         """When each standby of this cluster last called, and its status."""
@@ -82,7 +86,7 @@ class NodeStatusExchanger:
         """Exchange status messages with these nodes concurrently."""
         own = self._get_status()
         others = sorted(set(addresses) - {own.address})
-        exchange = partial(exchange_status, self._client_credentials, own=own)
+        exchange = partial(self._client.exchange, own=own)
         return dict(zip(others, self._pool.map(exchange, others), strict=True))
 
     def get_live_standbys(self) -> dict[str, NodeStatusMessage]:
@@ -106,6 +110,7 @@ class NodeStatusExchanger:
         )
         while True:
             await asyncio.sleep(_RENEWAL_POLL_SECONDS)
+            self._client.close_unused(_CONNECTION_SECONDS)
             with suppress(OSError, TlsConfigError):  # the old certificate remains valid
                 self._renew_certificate()
 
@@ -142,33 +147,76 @@ class NodeStatusExchanger:
         self._server_credentials.reload_if_changed()
 
 
-def exchange_status(
-    credentials: TlsCredentials, address: str, own: NodeStatusMessage
-) -> NodeStatusMessage | str:
-    """Return a node's status, or why there is none."""
-    url = client_url_for(address)
-    port = url.port + PORTS_PER_NODE - 1
-    try:
-        with (
-            socket.create_connection((url.host, port), _STEP_TIMEOUT_SECONDS) as sock,
-            credentials.context.wrap_socket(sock, server_hostname=_SERVER_NAME) as tls_socket,
-            tls_socket.makefile("rb") as file,
-        ):
-            tls_socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+class StatusClient:
+    """Requests the status of other nodes. Several threads can use it at once."""
+
+    def __init__(self, credentials: TlsCredentials) -> None:
+        self._credentials = credentials
+        self._lock = threading.Lock()
+        self._idle: dict[str, tuple[ssl.SSLSocket, float]] = {}
+        """By address: an open connection, and when it was last used."""
+
+    def exchange(self, address: str, own: NodeStatusMessage) -> NodeStatusMessage | str:
+        """Return a node's status, or why there is none."""
+        url = client_url_for(address)
+        port = url.port + PORTS_PER_NODE - 1
+        try:
+            other = self._try_idle_connection(address, own) or self._send(
+                self._connect(url.host, port), address, own
+            )
+        except ssl.SSLCertVerificationError as error:
+            return f"{OTHER_SECRET} ({error.verify_message})"
+        except (OSError, ValueError) as error:
+            if "_ALERT_" in str(error):
+                return f"{OTHER_SECRET} (it rejects this instance's certificate)"
+            return f"is not responding on port {port}"
+        return other if other.address == address else f"calls itself {other.address}"
+
+    def close_unused(self, seconds: float) -> None:
+        """Close the connections that have not been used for this long."""
+        with self._lock:
+            for address, (connection, used_at) in list(self._idle.items()):
+                if time.monotonic() - used_at >= seconds:
+                    del self._idle[address]
+                    connection.close()
+
+    def _try_idle_connection(
+        self, address: str, own: NodeStatusMessage
+    ) -> NodeStatusMessage | None:
+        """Return None if there is none, or if the node has closed it."""
+        with self._lock:
+            idle = self._idle.pop(address, None)
+        try:
+            return self._send(idle[0], address, own) if idle else None
+        except TimeoutError:
+            raise  # a second wait would delay the calls to all other nodes
+        except (OSError, ValueError):
+            return None
+
+    def _connect(self, host: str, port: int) -> ssl.SSLSocket:
+        with socket.create_connection((host, port), _STEP_TIMEOUT_SECONDS) as sock:
+            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            return self._credentials.context.wrap_socket(sock, server_hostname=_SERVER_NAME)
+
+    def _send(
+        self, connection: ssl.SSLSocket, address: str, own: NodeStatusMessage
+    ) -> NodeStatusMessage:
+        """After a failure, the connection is closed, so a late response is never read."""
+        with ExitStack() as cleanup:
+            cleanup.enter_context(connection)
             with suppress(OSError):  # the other side's alert says more
-                tls_socket.sendall(_encode_status(own))
-            other = _parse_status(file.readline(_MAX_STATUS_BYTES))
-    except ssl.SSLCertVerificationError as error:
-        return f"{OTHER_SECRET} ({error.verify_message})"
-    except (OSError, ValueError) as error:
-        if "_ALERT_" in str(error):
-            return f"{OTHER_SECRET} (it rejects this instance's certificate)"
-        return f"is not responding on port {port}"
-    return other if other.address == address else f"calls itself {other.address}"
+                connection.sendall(_encode_status(own))
+            with connection.makefile("rb") as file:
+                other = _parse_status(file.readline(_MAX_STATUS_BYTES))
+            with self._lock:
+                if other.address == address and address not in self._idle:
+                    self._idle[address] = connection, time.monotonic()
+                    cleanup.pop_all()
+        return other
 
 
 class _StatusServerProtocol(asyncio.Protocol):
-    """Responds to one status message, from a caller that has presented a certificate."""
+    """Responds to status messages, from a caller that has presented a certificate."""
 
     def __init__(self, handler: Callable[[bytes], bytes]) -> None:
         self._handler = handler
@@ -176,14 +224,19 @@ class _StatusServerProtocol(asyncio.Protocol):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)
-        asyncio.get_running_loop().call_later(2 * _STEP_TIMEOUT_SECONDS, self._transport.abort)
+        asyncio.get_running_loop().call_later(_CONNECTION_SECONDS, self._transport.abort)
 
     def data_received(self, data: bytes) -> None:
         self._received += data
         if b"\n" in data or len(self._received) > _MAX_STATUS_BYTES:
-            with suppress(ValueError):
-                self._transport.write(self._handler(self._received))
-            self._transport.close()
+            line, self._received = self._received, b""
+            try:
+                self._transport.write(self._handler(line))
+            except ValueError:
+                self._transport.close()
+
+    def pause_writing(self) -> None:
+        self._transport.abort()  # the caller does not read its responses
 
 
 def _open_status_listener(address: str) -> socket.socket:

@@ -1,0 +1,71 @@
+"""Tests that nodes reuse their connections without ever seeing an outdated status."""
+
+from __future__ import annotations
+
+import ssl
+import threading
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+from socketserver import BaseRequestHandler, ThreadingTCPServer
+
+import pytest
+
+from kvorum.autocluster import status_exchange
+from kvorum.autocluster.bootstrap_protocol import NodeStatusMessage, PersistentNodeState
+from kvorum.net.tls.config import TlsConfig
+from kvorum.net.tls_credentials import TlsCredentials
+from tests.harness.certificates import CertificateAuthority
+
+
+class EchoNode(ThreadingTCPServer):
+    """Responds with the caller's own status."""
+
+    def __init__(self, ca: CertificateAuthority) -> None:
+        super().__init__(("127.0.0.1", 0), BaseRequestHandler)
+        self.context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+        self.context.load_cert_chain(*ca.issue("node")[:2])
+        credentials = TlsCredentials(TlsConfig(ca_file=str(ca.ca_file)))
+        self.client = status_exchange.StatusClient(credentials)
+        self.connections = 0
+        self.freeze = threading.Lock()
+
+    def finish_request(self, request, client_address) -> None:
+        self.connections += 1
+        with suppress(OSError), self.context.wrap_socket(request, server_side=True) as connection:
+            while line := connection.recv():
+                with self.freeze:
+                    connection.sendall(line)
+                if b"then close" in line:
+                    return
+
+    def echo(self, name: str) -> str:
+        address = f"127.0.0.1:{self.server_address[1] - 2}"
+        own = NodeStatusMessage(address, PersistentNodeState(name))
+        status = self.client.exchange(address, own)
+        return status if isinstance(status, str) else status.state.name
+
+
+@pytest.fixture
+def node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[EchoNode]:
+    monkeypatch.setattr(status_exchange, "_STEP_TIMEOUT_SECONDS", 60)
+    with EchoNode(CertificateAuthority(tmp_path / "tls")) as node:
+        threading.Thread(target=node.serve_forever, args=(0.01,)).start()
+        yield node
+        node.client.close_unused(0)
+        node.shutdown()
+
+
+def test_connection_is_reused_until_the_node_closes_it(node: EchoNode) -> None:
+    for name in ("a", "b", "then close", "c", "d"):
+        assert node.echo(name) == name
+    assert node.connections == 2
+
+
+def test_late_response_is_not_taken_for_the_next_one(node: EchoNode) -> None:
+    node.echo("first")
+    ((connection, _),) = node.client._idle.values()
+    connection.settimeout(0.05)
+    with node.freeze:
+        assert node.echo("late").startswith("is not responding")
+    assert node.echo("next") == "next"
