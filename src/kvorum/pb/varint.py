@@ -1,44 +1,29 @@
-"""Encodes and decodes protobuf's varints.
-
-Encoding uses two tables, so that 14 bits of a number take one lookup instead of a loop. The hottest
-encoders index the tables directly, to avoid a function call.
-"""
+"""Encodes and decodes protobuf's varints."""
 
 from __future__ import annotations
 
-from struct import unpack
 from typing import Final
 
 MAX_VARINT_BYTES: Final = 10
 _UINT64_MASK: Final = (1 << 64) - 1
 
-_FINAL_BYTES: Final = [bytes((bits,)) for bits in range(0x80)]
-_CONTINUATION_BYTES: Final = [bytes((bits | 0x80,)) for bits in range(0x80)]
-
-
-def _build_byte_pairs(high_bytes: list[bytes]) -> tuple[bytes, ...]:
-    """Return every pair of a continuation byte and one of ``high_bytes``."""
-    # Cutting the pairs out of one string takes half the time of concatenating them.
-    data = b"".join([high.join(_CONTINUATION_BYTES) + high for high in high_bytes])
-    return unpack("2s" * (len(data) // 2), data)
-
-
-SHORT_VARINTS: Final[tuple[bytes, ...]] = (*_FINAL_BYTES, *_build_byte_pairs(_FINAL_BYTES[1:]))
-"""The complete varint of each number below 2**14."""
-
-VARINT_PREFIXES: Final = _build_byte_pairs(_CONTINUATION_BYTES)
-"""The first two bytes of the varint of a larger number, by its lowest 14 bits."""
+_ONE_BYTE_VARINTS: Final = [bytes((n,)) for n in range(0x80)]
 
 
 def encode_varint(n: int) -> bytes:
     """Encode ``n``, 0 <= n < 2**64, as a varint. For a negative int64, use
     `encode_int64_varint`."""
-    if n < 16384:
-        assert n >= 0, n  # a negative index would return the wrong bytes
-        return SHORT_VARINTS[n]
-    if n < 268435456:
-        return VARINT_PREFIXES[n & 16383] + SHORT_VARINTS[n >> 14]
-    return VARINT_PREFIXES[n & 16383] + encode_varint(n >> 14)
+    if n < 0x80:
+        assert n >= 0, n  # a negative index would return the wrong byte
+        return _ONE_BYTE_VARINTS[n]
+    if n < 0x4000:
+        return (n & 0x7F | 0x80 | n >> 7 << 8).to_bytes(2, "little")
+    return encode_varint_prefix(n) + encode_varint(n >> 14)
+
+
+def encode_varint_prefix(n: int) -> bytes:
+    """Return the first two bytes of the varint of ``n`` >= 2**14, which hold its lowest 14 bits."""
+    return (n & 0x7F | (n & 0x3F80) << 1 | 0x8080).to_bytes(2, "little")
 
 
 def encode_int64_varint(n: int) -> bytes:

@@ -37,7 +37,7 @@ from kvorum.member.raft.types import (
     Snapshot,
     SnapshotMetadata,
 )
-from kvorum.pb.varint import MAX_VARINT_BYTES, VARINT_PREFIXES, encode_varint
+from kvorum.pb.varint import MAX_VARINT_BYTES, encode_varint, encode_varint_prefix
 
 _E = TypeVar("_E", bound=IntEnum)
 
@@ -99,7 +99,7 @@ def encode_entry(entry: Entry) -> bytes:
         )
     else:
         prefix, suffix = _entry_headers[entry.type, entry.term, index >> 14]
-        header = prefix + VARINT_PREFIXES[index & 0x3FFF] + suffix
+        header = prefix + encode_varint_prefix(index) + suffix
     data = entry.data
     if not data:
         return header
@@ -122,7 +122,7 @@ def decode_expected_entry(buf: bytes, start: int, end: int, term: int, index: in
         header = b"\x08\x00\x10%b\x18%b\x22" % (encode_varint(term), encode_varint(index))
     else:
         prefix, suffix = _entry_headers[0, term, index >> 14]
-        header = prefix + VARINT_PREFIXES[index & 0x3FFF] + suffix + b"\x22"
+        header = prefix + encode_varint_prefix(index) + suffix + b"\x22"
     if start < end and buf[start] == 0x10:  # etcd 3.7 omits the type if it is 0
         header = header[2:]
     pos = start + len(header)

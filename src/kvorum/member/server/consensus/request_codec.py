@@ -30,7 +30,7 @@ from kvorum.member.server.kv.request_parser import (
 from kvorum.member.server.kv.request_types import KvRequest, TxnIf
 from kvorum.pb import etcdserverpb as pb
 from kvorum.pb import lenient_decoder
-from kvorum.pb.varint import VARINT_PREFIXES, encode_varint, read_bounded_varint
+from kvorum.pb.varint import encode_varint, encode_varint_prefix, read_bounded_varint
 from kvorum.pb.wire_encoding import encode_delimited, encode_int64_field, encode_tag
 
 _REQUEST_FIELDS: Final = {
@@ -86,7 +86,7 @@ class RequestIdGenerator:
         if count >> 14 != self._upper:
             self._upper = count >> 14
             self._upper_bytes = encode_varint(request_id >> 14)
-        return request_id, VARINT_PREFIXES[count & 16383] + self._upper_bytes
+        return request_id, encode_varint_prefix(count) + self._upper_bytes
 
 
 def encode_without_unknown_fields(message: Message) -> bytes:
