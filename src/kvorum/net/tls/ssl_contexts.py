@@ -14,7 +14,7 @@ import ssl
 from collections.abc import Callable
 from contextlib import suppress
 from contextvars import ContextVar
-from functools import partial
+from functools import cache, partial
 from typing import Any, Final, Protocol
 
 
@@ -43,12 +43,23 @@ class AlertSendingSslObject(ssl.SSLObject):
         except ssl.SSLError as error:
             self.send_alert(self.get_alert_for_error(error))
             raise
+        # The callback of `same_subject_certs` would also run for every record. Only another context
+        # removes it, which is safe if no renegotiation can follow.
+        if self.version() == "TLSv1.3" and self.context.verify_mode == ssl.CERT_REQUIRED:
+            self.context = _get_empty_context()
 
     def get_alert_for_error(self, _: ssl.SSLError) -> bytes:
         """Return the alert to send to the other side."""
         # OpenSSL has written the alert to this buffer, from which the event loop would have sent
         # it.
         return self.outgoing.read()
+
+
+@cache
+def _get_empty_context() -> ssl.SSLContext:
+    """Return a context that has no certificate, and trusts none. It must require one, or
+    ``getpeercert`` would hide the certificate from the checks after the handshake."""
+    return ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
 
 
 _BAD_CERTIFICATE_ALERT: Final = b"\x15\x03\x03\x00\x02\x02\x2a"
