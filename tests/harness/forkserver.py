@@ -48,6 +48,7 @@ _LAZY_MODULES: Final = (
     "kvorum.member.bootstrap.restart",
     "kvorum.bolt.layout",
     "kvorum.sidecar.__main__",
+    "kvorum.sidecar.insight.handlers.registry",
     "kvorum.daemon.startup",
     "kvorum.daemon.member_runner",
     "kvorum.member.server.repair.startup.failed_start",

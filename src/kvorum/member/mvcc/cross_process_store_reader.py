@@ -22,7 +22,7 @@ from kvorum.member.mvcc.index.disk_index import DiskIndex
 from kvorum.member.mvcc.index.layered_index import LayeredIndex
 from kvorum.member.mvcc.store_reader import StoreReader
 
-_RECORDS_PER_CHUNK: Final = 1000
+_RECORDS_PER_CHUNK: Final = 100
 
 
 class CrossProcessStoreReader:

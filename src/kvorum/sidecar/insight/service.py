@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from typing import Any, Final
+from functools import cached_property
+from typing import TYPE_CHECKING, Any
 
 from google.protobuf.message import DecodeError, Message
 
@@ -15,21 +16,6 @@ from kvorum.sidecar.insight.cached_result import CachedResult
 from kvorum.sidecar.insight.cpu_budget import CpuBudget
 from kvorum.sidecar.insight.event_log import ClusterEventLog, SlowDiskDetector
 from kvorum.sidecar.insight.field_visibility import AccessLevel, redact_message
-from kvorum.sidecar.insight.handlers.backups import BackupProvider, BackupsHandler
-from kvorum.sidecar.insight.handlers.base import InsightHandler
-from kvorum.sidecar.insight.handlers.diagnose import DiagnoseHandler
-from kvorum.sidecar.insight.handlers.events import ClusterEventsHandler
-from kvorum.sidecar.insight.handlers.key_history import KeyHistoryHandler
-from kvorum.sidecar.insight.handlers.key_tree import KeyTreeHandler
-from kvorum.sidecar.insight.handlers.leases_and_locks import LeasesAndLocksHandler
-from kvorum.sidecar.insight.handlers.member_status import MemberStatusHandler
-from kvorum.sidecar.insight.handlers.permissions import (
-    PrefixPermissionsHandler,
-    UserLastSeenHandler,
-)
-from kvorum.sidecar.insight.handlers.revision_authors import RevisionAuthorsHandler
-from kvorum.sidecar.insight.handlers.space_usage import SpaceUsageHandler
-from kvorum.sidecar.insight.handlers.traffic import TrafficHandler
 from kvorum.sidecar.insight.health_tracker import HealthTracker
 from kvorum.sidecar.insight.lease_owners import LeaseOwnerTracker
 from kvorum.sidecar.insight.peer_client import PeerClient
@@ -39,23 +25,12 @@ from kvorum.sidecar.insight.space_scheduler import SpaceScheduler
 from kvorum.sidecar.insight.space_tracker import MIN_GROWTH_WINDOW_SECONDS, SpaceUsageTracker
 from kvorum.sidecar.insight.traffic_recorder import TrafficRecorder
 
+if TYPE_CHECKING:
+    from kvorum.sidecar.insight.handlers.backups import BackupProvider
+    from kvorum.sidecar.insight.handlers.base import InsightHandler
+
 HttpResponseTuple = tuple[int, bytes, list[tuple[str, str]]]
 """The status, body and headers of an HTTP response."""
-
-_HANDLER_TYPES: Final[tuple[type[InsightHandler], ...]] = (
-    MemberStatusHandler,
-    DiagnoseHandler,
-    ClusterEventsHandler,
-    TrafficHandler,
-    SpaceUsageHandler,
-    KeyTreeHandler,
-    KeyHistoryHandler,
-    RevisionAuthorsHandler,
-    LeasesAndLocksHandler,
-    PrefixPermissionsHandler,
-    UserLastSeenHandler,
-    BackupsHandler,
-)
 
 
 class InsightService:
@@ -78,9 +53,14 @@ class InsightService:
         self.backups: BackupProvider | None = None
         """The component that takes this member's backups, if enabled."""
         self._slow_disk_detector = SlowDiskDetector(context, self.health.fsync_latency, self.events)
-        self._handlers = {handler.method: handler(self) for handler in _HANDLER_TYPES}
         self._public_responses: dict[tuple[str, bool], CachedResult[Message]] = {}
         self._requests_in_flight = 0
+
+    @cached_property
+    def _handlers(self) -> dict[str, InsightHandler]:
+        from kvorum.sidecar.insight.handlers.registry import HANDLER_TYPES
+
+        return {handler.method: handler(self) for handler in HANDLER_TYPES}
 
     def observe(self, report: ServerActivityReport) -> None:
         """Record what the server reports."""

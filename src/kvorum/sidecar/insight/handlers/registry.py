@@ -1,0 +1,36 @@
+"""All handlers. Importing this also loads the rules, so it waits for the first request."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from kvorum.sidecar.insight.handlers.backups import BackupsHandler
+from kvorum.sidecar.insight.handlers.base import InsightHandler
+from kvorum.sidecar.insight.handlers.diagnose import DiagnoseHandler
+from kvorum.sidecar.insight.handlers.events import ClusterEventsHandler
+from kvorum.sidecar.insight.handlers.key_history import KeyHistoryHandler
+from kvorum.sidecar.insight.handlers.key_tree import KeyTreeHandler
+from kvorum.sidecar.insight.handlers.leases_and_locks import LeasesAndLocksHandler
+from kvorum.sidecar.insight.handlers.member_status import MemberStatusHandler
+from kvorum.sidecar.insight.handlers.permissions import (
+    PrefixPermissionsHandler,
+    UserLastSeenHandler,
+)
+from kvorum.sidecar.insight.handlers.revision_authors import RevisionAuthorsHandler
+from kvorum.sidecar.insight.handlers.space_usage import SpaceUsageHandler
+from kvorum.sidecar.insight.handlers.traffic import TrafficHandler
+
+HANDLER_TYPES: Final[tuple[type[InsightHandler], ...]] = (
+    MemberStatusHandler,
+    DiagnoseHandler,
+    ClusterEventsHandler,
+    TrafficHandler,
+    SpaceUsageHandler,
+    KeyTreeHandler,
+    KeyHistoryHandler,
+    RevisionAuthorsHandler,
+    LeasesAndLocksHandler,
+    PrefixPermissionsHandler,
+    UserLastSeenHandler,
+    BackupsHandler,
+)
