@@ -39,8 +39,8 @@ def read_resident_bytes() -> int:
 def read_anonymous_memory_bytes(pid: int | str = "self") -> int:
     """Return the memory in use without mapped files, or 0 if Linux does not provide it."""
     try:
-        with open(f"/proc/{pid}/statm") as file:
-            _, resident, mapped, *_ = map(int, file.read().split())
+        with open(f"/proc/{pid}/statm", "rb", buffering=0) as file:
+            _, resident, mapped, *_ = map(int, file.read(200).split())
     except OSError:
         return 0
     return (resident - mapped) * resource.getpagesize()
@@ -50,6 +50,10 @@ def mark_process_dedicated() -> None:
     """Record that this process runs nothing but Kvorum."""
     global _is_dedicated
     _is_dedicated = True
+
+
+def is_process_dedicated() -> bool:
+    return _is_dedicated
 
 
 @contextmanager

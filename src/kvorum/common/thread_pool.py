@@ -96,6 +96,28 @@ async def run_in_thread_to_completion(
         raise
 
 
+async def poll_in_thread(check: Callable[[], T | None], seconds: float) -> T:
+    """Call ``check`` every ``seconds`` until it returns something true, and return that.
+
+    This is for watching files: the check may hang with its disk, and does not wake the event loop
+    while it finds nothing. After a cancellation, a check that has begun still runs to its end.
+    """
+    stopped, result = threading.Event(), Future[Any]()
+
+    def poll() -> T | None:
+        while not stopped.wait(seconds):
+            if found := check():
+                return found
+        return None
+
+    threading.Thread(target=_run_job, args=(result, poll), name="kvorum-poll", daemon=True).start()
+    try:
+        found: T = await asyncio.wrap_future(result)
+        return found
+    finally:
+        stopped.set()
+
+
 def _run_worker(jobs: SimpleQueue[_Job | None]) -> None:
     while (job := jobs.get()) is not None:
         _run_job(*job)

@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Final
 
 from kvorum.common.log import get_logger
+from kvorum.common.thread_pool import poll_in_thread
 from kvorum.config import ServerConfig
 from kvorum.embed import Member
 from kvorum.member.backend import DB_FILE_NAME
@@ -61,9 +62,7 @@ async def wait_for_recovery_request(config: ServerConfig) -> None:
         return
     from kvorum.provisioning.recovery_files import RecoveryFiles
 
-    # In a thread, because the disk may hang.
-    while not await asyncio.to_thread(RecoveryFiles(member_dir).is_running):  # noqa: ASYNC110
-        await asyncio.sleep(RECOVERY_POLL_SECONDS)
+    await poll_in_thread(RecoveryFiles(member_dir).is_running, RECOVERY_POLL_SECONDS)
     lg.warn("stopping for `kvorumctl recover`; the member starts again afterwards")
 
 

@@ -13,6 +13,7 @@ from kvorum.common.gocompat.text_format import format_byte_size
 from kvorum.common.log import get_logger
 from kvorum.common.metrics.definitions import MemberMetricGroups
 from kvorum.common.request_error_log import make_counting_error_reporter
+from kvorum.common.thread_pool import poll_in_thread
 from kvorum.config import ServerConfig
 from kvorum.config.ephemeral_ports import with_bound_ports
 from kvorum.config.logging_setup import configure_logging
@@ -356,11 +357,8 @@ class Member:
     async def _monitor_data_dir(
         self, monitor: datadir_deletion_detector.DataDirLossDetector
     ) -> None:
-        # The check runs in a thread, because it blocks if the disk hangs.
-        error = None
-        while error is None:
-            await asyncio.sleep(datadir_deletion_detector.CHECK_INTERVAL_SECONDS)
-            error = await asyncio.to_thread(monitor.detect_data_loss)
+        interval = datadir_deletion_detector.CHECK_INTERVAL_SECONDS
+        error = await poll_in_thread(monitor.detect_data_loss, interval)
         self.server.events.on_fatal_error(error)
 
     def _check_data_dir(self) -> None:

@@ -8,6 +8,7 @@ import ssl
 from typing import TYPE_CHECKING, Final
 
 from kvorum.common.log import get_logger
+from kvorum.common.thread_pool import poll_in_thread
 from kvorum.config import ServerConfig
 from kvorum.config.tls_policies import (
     build_client_tls_policy,
@@ -107,16 +108,18 @@ class TlsManager:
 
 async def reload_credentials_on_change(all_credentials: list[TlsCredentials]) -> None:
     """Reload certificates, keys, CAs and revocation lists whenever their files change."""
-    while True:
-        await asyncio.sleep(RELOAD_POLL_SECONDS)
+
+    def reload() -> None:
         for credentials in all_credentials:
             files = credentials.config.files
             try:
-                if await asyncio.to_thread(credentials.reload_if_changed):
+                if credentials.reload_if_changed():
                     lg.info("reloaded changed certificates", files=files)
             except TlsConfigError as error:
                 msg = "cannot load changed certificates, keeping the previous ones"
                 lg.warn(msg, files=files, error=error)
+
+    await poll_in_thread(reload, RELOAD_POLL_SECONDS)
 
 
 def _create_auto_tls_certificates(config: ServerConfig) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Coroutine
+from dataclasses import dataclass
 from typing import Any, TypeVar
 
 from kvorum.common.errors import Code, EtcdError
@@ -17,6 +18,18 @@ T = TypeVar("T")
 lg = get_logger()
 
 
+@dataclass(slots=True)
+class _PeriodicJob:
+    """Times are whole microseconds, so that the multiples of different intervals coincide."""
+
+    callback: Callable[[], None]
+    interval: int
+    due: int = 0
+
+    def schedule_after(self, now: int) -> None:
+        self.due = (now // self.interval + 1) * self.interval
+
+
 class TaskManager:
     """Timers and coroutines on one event loop. A stopping server calls `cancel_timers` first and
     `stop` later. In between, coroutines may finish their work, but no new periodic work starts."""
@@ -25,26 +38,45 @@ class TaskManager:
         self._loop = loop
         self._timers: dict[Callable[[], None], asyncio.TimerHandle] = {}
         """The pending timers, by the function that each of them calls."""
+        self._jobs: list[_PeriodicJob] = []
+        self._jobs_due = 0
+        # Not 0, because members on one machine would then tick, and campaign, at the same moments.
+        self._epoch = loop.time()
         self._running: set[asyncio.Task[Any]] = set()
         self._timers_canceled = False
         self._stopped = False
 
     def call_every(self, seconds: float, callback: Callable[[], None]) -> None:
-        """Call ``callback`` every ``seconds``. Like Go's ticker, this keeps its phase: a late call
-        does not delay the next one, and missed calls are skipped."""
-        due = self._loop.time() + seconds
+        """Call ``callback`` every ``seconds``, for the first time within that interval.
 
-        def on_timer() -> None:
-            nonlocal due
-            # Example with an interval of 100 ms: a call that is due at 100 but runs at 130 is
-            # followed by one at 200. If it runs at 350, the next one is at 400; the calls at 200
-            # and 300 are skipped.
-            lag = max(0.0, self._loop.time() - due)
-            due += seconds * (lag // seconds + 1)
-            self._timers[on_timer] = self._loop.call_at(due, on_timer)
-            callback()
+        All jobs share one timer and one phase, so most of them need no wake-up of their own. As
+        with Go's ticker, a late call does not delay the next one, and missed calls are skipped.
+        """
+        job = _PeriodicJob(callback, max(1, round(seconds * 1e6)))
+        job.schedule_after(self._read_clock())
+        self._jobs.append(job)
+        self._schedule_jobs()
 
-        self._timers[on_timer] = self._loop.call_at(due, on_timer)
+    def _read_clock(self) -> int:
+        return round((self._loop.time() - self._epoch) * 1e6)
+
+    def _schedule_jobs(self) -> None:
+        if timer := self._timers.pop(self._run_due_jobs, None):
+            timer.cancel()
+        if not self._timers_canceled:
+            self._jobs_due = min([job.due for job in self._jobs])
+            when = self._epoch + self._jobs_due / 1e6
+            self._timers[self._run_due_jobs] = self._loop.call_at(when, self._run_due_jobs)
+
+    def _run_due_jobs(self) -> None:
+        now = max(self._read_clock(), self._jobs_due)  # a timer may fire slightly early
+        try:
+            for job in self._jobs:
+                if job.due <= now and not self._timers_canceled:
+                    job.schedule_after(now)
+                    job.callback()
+        finally:  # after an exception, the remaining jobs are still due
+            self._schedule_jobs()
 
     def call_later(self, seconds: float, callback: Callable[[], None]) -> None:
         """Call ``callback`` once, after ``seconds``, unless the timers have been canceled."""
