@@ -55,17 +55,19 @@ class DiskThread:
 
     def _run_jobs(self) -> None:
         while (item := self._queue.get()) is not None:
-            job, on_done = item
-            try:
-                result = job()
-            except BaseException as error:
-                # Without a result, the callers of this job and of all later writes would wait
-                # forever.
-                result = error
-            self._results.append((on_done, result))
-            # A test or an application may close the loop without stopping the member.
-            with suppress(RuntimeError):
-                self._loop.call_soon_threadsafe(self._deliver_one_result)
+            self._run_job(*item)
+            item = None  # an idle thread must not keep the data of its last job alive
+
+    def _run_job(self, job: DiskJob, on_done: DoneCallback) -> None:
+        try:
+            result = job()
+        except BaseException as error:
+            # Without a result, the callers of this job and of all later writes would wait forever.
+            result = error
+        self._results.append((on_done, result))
+        # A test or an application may close the loop without stopping the member.
+        with suppress(RuntimeError):
+            self._loop.call_soon_threadsafe(self._deliver_one_result)
 
     def _deliver_one_result(self) -> None:
         if self._results:

@@ -100,12 +100,9 @@ class BackendReader:
     def require_revision(self, rev_key: bytes) -> bytes:
         """Like `get_revision`, for a revision in the index. Raises CorruptDatabaseError if its
         record does not exist."""
-        record = self.record_cache.get(rev_key)
+        record = self.get_revision(rev_key)
         if record is None:
-            record = self.get_revision(rev_key)
-            if record is None:
-                raise self._report_missing_record(rev_key)
-            self.record_cache.put(rev_key, record)
+            raise self._report_missing_record(rev_key)
         return record
 
     def get_revisions(
@@ -125,7 +122,7 @@ class BackendReader:
         loaded: list[bytes] = []
         corrupt_revs: list[bytes] = []
         for rev in revs:
-            record = cache.get_listed(rev) if cached else None
+            record = cache.get(rev) if cached else None
             if record is None:
                 record = self._load_record(rev, corrupt_revs)
                 loaded_revs.append(rev)

@@ -7,7 +7,7 @@ from kvorum.common.types import Index, MemberID
 from kvorum.member.raft import read_index
 from kvorum.member.raft.core import Raft
 from kvorum.member.raft.entry_size import payload_size
-from kvorum.member.raft.errors import InvariantViolationError
+from kvorum.member.raft.errors import InvariantViolationError, LogCompactedError
 from kvorum.member.raft.progress import Progress, ProgressState
 from kvorum.member.raft.types import NO_INDEX, NONE, Entry, EntryID, Message, MsgType, StateType
 
@@ -40,7 +40,10 @@ def send_append(r: Raft, to: MemberID, *, send_if_empty: bool = True) -> bool:
     # If the window is full, send an empty append. If all appends in the window were lost, the
     # member rejects this one, which tells the leader to send them again.
     if pr.state is not ProgressState.REPLICATE or not pr.inflights.is_full():
-        entries = log.entries_from(pr.next, r.config.max_size_per_msg)
+        try:
+            entries = log.entries_from(pr.next, r.config.max_size_per_msg)
+        except LogCompactedError:
+            return _send_snapshot(r, to, pr)
     if not entries and not send_if_empty:
         return False
     # ``prev`` identifies the entry before these, which the member checks.

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import Protocol
 
 from kvorum.common.types import Index, Term
 from kvorum.member.raft.entry_size import slice_entries_by_size
@@ -24,6 +25,16 @@ from kvorum.member.raft.types import (
 )
 
 
+class EntryLoader(Protocol):
+    """Finds entries on disk again: see `MemoryStorage.evict`."""
+
+    def make_placeholder(self, entry: Entry) -> Entry:
+        """Return a small entry with the same term and index, which identifies this one."""
+
+    def load(self, placeholders: Sequence[Entry]) -> list[Entry] | None:
+        """Return the entries for consecutive placeholders, or None if some cannot be read."""
+
+
 class MemoryStorage:
     """The durable part of the log since the last compaction. The server writes it; raft reads it.
 
@@ -31,7 +42,16 @@ class MemoryStorage:
     term is kept in ``_base_term``, which is needed to check an append that starts at ``_first``.
     """
 
-    __slots__ = ("_base_term", "_entries", "_first", "_hard_state", "_snapshot")
+    __slots__ = (
+        "_base_term",
+        "_entries",
+        "_evicted",
+        "_first",
+        "_hard_state",
+        "_loaded",
+        "_loader",
+        "_snapshot",
+    )
 
     def __init__(self) -> None:
         self._hard_state = EMPTY_HARD_STATE
@@ -39,6 +59,9 @@ class MemoryStorage:
         self._entries: list[Entry] = []
         self._first = Index(1)
         self._base_term = NO_TERM
+        self._evicted = NO_INDEX  # the entries up to this index are placeholders
+        self._loaded = NO_INDEX  # the last entry that had to be read again
+        self._loader: EntryLoader | None = None
 
     def initial_state(self) -> tuple[HardState, ConfState]:
         """Return the hard state and the configuration from before the restart."""
@@ -47,8 +70,10 @@ class MemoryStorage:
     def entries(self, lo: Index, hi: Index, max_size: int) -> list[Entry]:
         """Return the entries in ``[lo, hi)``, up to ``max_size`` bytes, but at least one.
 
-        Raises LogCompactedError if ``lo`` is compacted.
+        Raises LogCompactedError if ``lo`` is compacted, or was evicted and cannot be read.
         """
+        if self._first <= lo <= self._evicted:
+            self._load_evicted()
         first = self._first
         if lo < first:
             raise LogCompactedError
@@ -58,6 +83,28 @@ class MemoryStorage:
                 f"entries' hi({hi}) is out of bound lastindex({self.last_index()})"
             )
         return slice_entries_by_size(self._entries, lo - first, hi - first, max_size)
+
+    def evict(self, index: Index, loader: EntryLoader) -> None:
+        """Free the data of the entries up to ``index``, as far as the snapshot covers them.
+
+        Unlike a compaction, this changes nothing for Raft. If one of them is needed after all,
+        they are all read again, which is slow. So that this cannot repeat, nothing more is
+        evicted until those entries are compacted.
+        """
+        index = min(index, self._snapshot.metadata.index)
+        start, end = max(0, self._evicted + 1 - self._first), index + 1 - self._first
+        if start < end and self._loaded < self._first:
+            self._entries[start:end] = map(loader.make_placeholder, self._entries[start:end])
+            self._evicted, self._loader = index, loader
+
+    def _load_evicted(self) -> None:
+        assert self._loader is not None
+        entries = self._loader.load(self._entries[: self._evicted + 1 - self._first])
+        if entries is None:
+            self.compact(self._evicted)
+        else:
+            self._entries[: len(entries)] = entries
+        self._loaded, self._evicted = self._evicted, NO_INDEX
 
     def term(self, index: Index) -> Term:
         """Return the term at ``index``. Raises LogCompactedError or LogUnavailableError."""

@@ -12,6 +12,7 @@ from random import Random
 from typing import Final
 
 from kvorum.common import errors
+from kvorum.common.current_process import is_process_dedicated, release_memory_to_os
 from kvorum.common.metrics.definitions import MemberMetricGroups
 from kvorum.common.request_error_log import make_counting_error_reporter
 from kvorum.common.scheduler import FairScheduler, Job
@@ -36,6 +37,7 @@ from kvorum.member.server.leadership.election_tick_advance import advance_initia
 from kvorum.member.server.maintenance.lease_expiry import EXPIRY_INTERVAL_SECONDS
 from kvorum.member.server.observability.apply_metrics import bind_memory_budget_metrics
 from kvorum.member.server.repair.health import DataHealth, HealthEvent
+from kvorum.member.server.repair.service import COMPARE_INTERVAL_SECONDS
 from kvorum.member.server.sidecar.author_saver import AuthorSaver
 from kvorum.member.server.sidecar.request_forwarder import SidecarForwarder
 from kvorum.member.server.sidecar.supervisor import REPORT_INTERVAL_SECONDS
@@ -229,11 +231,11 @@ class Server:
         every = self.tasks.call_every
         every(self.config.tick_seconds, self._tick)
         every(SWEEP_INTERVAL_SECONDS, self._expire_requests)
-        cache = self.state.backend.record_cache.large
-        cache.resize(self.budget.cache_limit)
-        every(large_record_cache.EXPIRY_INTERVAL_SECONDS, cache.expire)
+        self.state.backend.record_cache.large.resize(self.budget.cache_limit)
+        every(large_record_cache.EXPIRY_INTERVAL_SECONDS, self._free_unused_memory)
         every(SWEEP_INTERVAL_SECONDS, self.peers.exit_reports.withdraw_stale_reports)
         every(EXPIRY_INTERVAL_SECONDS, self.maintenance.lease_expiry.expire_leases)
+        every(COMPARE_INTERVAL_SECONDS, self._evict_log_entries)
         every(PURGE_INTERVAL_SECONDS, self._purge_old_files)
         every(AUTH_TICK_SECONDS, self.authn.authenticator.tick)
         every(KEY_RELOAD_INTERVAL_SECONDS, self.state.token_config.reload_keys_if_changed)
@@ -374,6 +376,17 @@ class Server:
         self.consensus.proposer.expire(oldest, self.peers.timeout_classifier.classify)
         if self.consensus.raft.leader:
             self.maintenance.publisher.publish_if_needed()
+
+    def _evict_log_entries(self) -> None:
+        agreed = self.repair.divergence.comparator.get_agreed_index()
+        self.maintenance.snapshots.evict_entries(agreed)
+
+    def _free_unused_memory(self) -> None:
+        """Expire cached records, and return their memory, and that of old log entries, to the
+        system."""
+        self.state.backend.record_cache.expire()
+        if is_process_dedicated():
+            self.loop.run_in_executor(None, release_memory_to_os)
 
     def _purge_old_files(self) -> None:
         """Delete old ``.snap`` and ``.wal`` files, keeping as many as ``--max-snapshots`` and

@@ -5,10 +5,15 @@ from __future__ import annotations
 import asyncio
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
+import pytest
+
+from kvorum.member.backend import BackendError
 from tests.harness.embedded_member import async_test
 from tests.harness.grpc_client import HASH_KV, MEMBER_LIST, PUT, RANGE, STATUS
 from tests.harness.grpc_client import GrpcClient as RawClient
+from tests.harness.inprocess_cluster import run_inprocess_cluster
 from tests.harness.inprocess_socket_cluster import ThreeMemberCluster, run_three_member_cluster
 from tests.harness.member_process import MemberFactory
 from tests.harness.process_cluster import start_cluster, wait_for_leader
@@ -71,6 +76,51 @@ async def test_lagging_member_receives_snapshot_over_socket(tmp_path: Path) -> N
         assert (await cluster.clients[follower].call(RANGE, key=b"k7")).kvs[0].value == b"x" * 1000
         await cluster.clients[follower].put(b"after")
         await assert_same_hash(cluster)
+
+
+@async_test
+async def test_entries_stay_in_memory_until_all_members_have_them(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for module in ("server", "repair.service"):
+        monkeypatch.setattr(f"kvorum.member.server.{module}.COMPARE_INTERVAL_SECONDS", 0.05)
+    async with run_three_member_cluster(tmp_path) as cluster:
+        server = cluster.members["a"].server
+        storage = server.maintenance.snapshots.storage
+
+        def count_large_entries() -> int:
+            return sum(len(entry.data) > 1 << 20 for entry in storage._entries)
+
+        await cluster.stop("c")
+        for _ in range(3):
+            await cluster.clients["a"].put(b"k", bytes(1 << 20))
+        await server.state.backend.commit()
+        await server.repair.divergence.compare_checkpoints()
+        server._evict_log_entries()
+        assert count_large_entries() == 3
+        await cluster.start("c")
+        async with asyncio.timeout(30):
+            while count_large_entries():
+                await cluster.clients["c"].put(b"more")
+        assert server.maintenance.snapshots.get_entries_since_snapshot() is not None
+        storage.entries(storage.first_index(), storage.last_index(), 0)
+        assert count_large_entries() == 3
+
+
+@async_test
+async def test_member_stops_if_a_hash_cannot_write_the_index(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Otherwise, its next hash or compaction would use an incomplete index."""
+    async with run_inprocess_cluster(tmp_path) as cluster:
+        leader = await cluster.wait_for_leader()
+        await leader.put("k")
+        manager, error = leader.server.state.store.index_manager, BackendError("I/O error")
+        monkeypatch.setattr(manager, "_write_memtable", Mock(side_effect=error))
+        with pytest.raises(BackendError):
+            await manager.find_superseded(2, 2)
+        assert leader.server.failure.result() is error
+        await leader.stop()
 
 
 def test_writes_survive_killed_leaders(members: MemberFactory, kvorum: Path) -> None:

@@ -25,7 +25,7 @@ def get_many(
     cache: RecordCache, revs: list[bytes], load: Callable[[Sequence[bytes]], list[bytes]]
 ) -> list[bytes | None]:
     """Use the cache as a list does."""
-    records = {rev: cache.get_listed(rev) for rev in revs}
+    records = {rev: cache.get(rev) for rev in revs}
     missing = [rev for rev in revs if records[rev] is None]
     if missing:
         loaded = load(missing)

@@ -23,12 +23,14 @@ from kvorum.common.types import Index, Term
 from kvorum.member.backend.disk_thread import DiskExecutor
 from kvorum.member.membership import RaftCluster
 from kvorum.member.raft.entry_size import entries_size
+from kvorum.member.raft.errors import LogCompactedError
 from kvorum.member.raft.storage import MemoryStorage
 from kvorum.member.raft.types import NO_LIMIT, ConfState, Entry, Snapshot, SnapshotMetadata
 from kvorum.member.server.consensus.applied_feed import AppliedBatch
 from kvorum.member.server.consensus.raftnode import RaftNode
 from kvorum.member.snap.snapshotter import SaveDurations, SnapshotFiles
 from kvorum.member.wal.encoder import WriteBatch
+from kvorum.member.wal.entry_loader import WALEntryLoader
 from kvorum.member.wal.log import WAL
 from kvorum.member.wal.snapshot_record import SnapshotRecord
 
@@ -39,10 +41,11 @@ PURGE_DELAY_SECONDS: Final = 0.1
 MEMORY_SNAPSHOT_COUNT: Final = 100
 """The log in memory is truncated after this many entries, as in etcd since 3.6. If snapshots are
 more frequent, it is truncated with each of them."""
+MEMORY_SNAPSHOT_BYTES: Final = 1 << 20
+"""It is also truncated after this many bytes. Until then, new entries cannot be evicted."""
 MIN_RETAINED_BYTES: Final = 64 << 20
 """Minimum size of the entries that stay in memory for slow followers, in bytes, even if the
-database is small. Once the entries exceed a quarter of this, the log in memory is truncated before
-`MEMORY_SNAPSHOT_COUNT` is reached."""
+database is small."""
 
 lg = get_logger()
 
@@ -95,10 +98,17 @@ class Snapshotter:
         memory."""
         storage, first = self.storage, Index(self.last_snapshot_index + 1)
         last = storage.last_index()
-        # `_compact_memory_log` has dropped some of them.
-        if first < storage.first_index():
+        try:
+            return storage.entries(first, Index(last + 1), NO_LIMIT) if first <= last else []
+        except LogCompactedError:
             return None
-        return storage.entries(first, Index(last + 1), NO_LIMIT) if first <= last else []
+
+    def evict_entries(self, applied_by_all: int) -> None:
+        """Free the entries that only a new member would need. The last one stays, because members
+        keep comparing it."""
+        # Reading more than this again could take an election timeout.
+        if sum(size for _, size in self._retained) <= MIN_RETAINED_BYTES // 2:
+            self.storage.evict(Index(applied_by_all - 1), WALEntryLoader(self.wal.directory))
 
     def advance_snapshot_index(self, index: Index) -> None:
         """Record that the leader has sent a snapshot, which is in the log or about to be written
@@ -208,7 +218,7 @@ class Snapshotter:
         size = entries_size(storage.entries(since, Index(index + 1), NO_LIMIT))
         min_count = 1 if self._is_snapshot_due(index) else self._memory_count
         is_due = index - storage.snapshot().metadata.index >= min_count
-        if not is_due and size < MIN_RETAINED_BYTES // 4:
+        if not is_due and size < MEMORY_SNAPSHOT_BYTES:
             return
         storage.create_snapshot(index, conf_state)
         self._retained.append((index, size))

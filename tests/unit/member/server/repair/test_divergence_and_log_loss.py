@@ -129,6 +129,24 @@ async def test_member_that_considers_itself_standalone_is_not_a_fork() -> None:
     assert (await local.comparison.compare()).outcome is ComparisonOutcome.AGREED
 
 
+@pytest.mark.asyncio
+@pytest.mark.parametrize("obstacle", ["", "down", "etcd", "slow", "differs", "new"])
+async def test_index_is_agreed_only_if_all_members_have_it(obstacle: str) -> None:
+    network = FakePeerClient()
+    local, *_ = [FakeMember(network, id, [2] * 9, term=2) for id in MEMBER_IDS]
+    if obstacle in ("down", "etcd"):
+        del network.running["3"]
+        network.etcd_urls = {"3"} if obstacle == "etcd" else set()
+    elif obstacle == "slow":
+        FakeMember(network, 3, [2] * 5, term=2)
+    elif obstacle == "differs":
+        FakeMember(network, 3, [2] * 9, term=2, data=1)
+    elif obstacle == "new":
+        local.comparison.cluster.add(ClusterMember(MemberID(4), ("4",), is_learner=True))
+    await local.comparison.compare()
+    assert local.comparison.get_agreed_index() == (0 if obstacle else 9)
+
+
 def make_nodes_with_checksums(*checksums: tuple[int, int]) -> list[FakeMember]:
     """Create one member for each (base revision, record checksum) pair."""
     network = FakePeerClient()

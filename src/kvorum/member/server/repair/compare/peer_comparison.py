@@ -17,6 +17,7 @@ from kvorum.http2.server.http_messages import HttpRequest, HttpResponse, text_re
 from kvorum.member.membership import ClusterMember, RaftCluster, Version, parse_version
 from kvorum.member.peer.handshake import ClusterLineageID
 from kvorum.member.raft.core import Raft
+from kvorum.member.raft.errors import LogCompactedError
 from kvorum.member.raft.types import NO_LIMIT
 from kvorum.member.server.repair.cluster_lineage import (
     LineageTracker,
@@ -135,7 +136,10 @@ class PeerComparator:
         is_available = log.first_index() <= first <= last <= self.checkpoints.latest.applied_index
         if not is_available or last > log.last_index() or last - first >= MAX_COMPARED_ENTRIES:
             return None
-        return compute_entries_checksum(log.slice(Index(first), Index(last + 1), NO_LIMIT))
+        try:
+            return compute_entries_checksum(log.slice(Index(first), Index(last + 1), NO_LIMIT))
+        except LogCompactedError:
+            return None
 
     def _has_conflicting_entries(self, first: int, last: int, checksum: int | None) -> bool:
         """Whether a peer's checksum of these entries differs from the local one. Comparing terms is
@@ -177,6 +181,15 @@ class PeerComparator:
         finally:
             for request in requests.values():
                 request.cancel()
+
+    def get_agreed_index(self) -> int:
+        """Return an index that every member, including learners, has applied with the same result.
+        It does not advance while a member is down, or is etcd."""
+        local, agreed = self.cluster.local, self.checkpoints.latest.applied_index
+        for member in self.cluster.remote_members():
+            pair = self._pairs.get((min(local, member.id), max(local, member.id)))
+            agreed = min(agreed, pair.applied_index if pair and pair.same_state else 0)
+        return agreed
 
     async def _fetch_report(
         self, member: ClusterMember, last_applied: tuple[int, int]
