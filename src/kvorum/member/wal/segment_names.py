@@ -47,7 +47,10 @@ def wal_exists(directory: Path) -> bool:
     The first segment gets its name only when it is complete, so an interrupted `WAL.create` leaves
     no log.
     """
-    return directory.is_dir() and any(path.suffix == ".wal" for path in directory.iterdir())
+    try:
+        return any(path.suffix == ".wal" for path in directory.iterdir())
+    except (FileNotFoundError, NotADirectoryError):  # an operator can move it at any moment
+        return False
 
 
 def list_segments(directory: Path) -> list[SegmentName]:

@@ -247,3 +247,13 @@ def test_open_rewrites_and_syncs_last_segment(
     ]
     log.close()
     assert first.read_bytes() == content
+
+
+def test_directory_can_be_moved_while_it_is_checked(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    directory, iterdir = tmp_path / "wal", Path.iterdir
+    directory.mkdir()
+    with monkeypatch.context() as patch:
+        patch.setattr(Path, "iterdir", lambda path: path.rmdir() or iterdir(path))
+        assert not wal_exists(directory)
