@@ -94,7 +94,6 @@ class Member:
         self._health = HealthService()
         self._tls: TlsManager | None = None
         self._http: HttpClient | None = None
-        self._interceptors: InterceptorChain | None = None
         self._tracing: RpcTracer | None = None
         self._accepts_upgrade: RequestPredicate | None = None
         self._reject_oversized = too_large_response
@@ -267,8 +266,7 @@ class Member:
         if self._tracing is not None:
             # The interceptors wrap the handlers, so they must come after all other wrappers.
             self._tracing.instrument_methods(methods)
-        self._interceptors = InterceptorChain(self.server, methods)
-        self._interceptors.start()
+        InterceptorChain(self.server, methods).start()
         return methods
 
     async def _open_or_repair(self, peers: BoundSockets, acceptor: TlsAcceptor | None) -> None:
@@ -458,8 +456,6 @@ class Member:
         self._health.set_serving(False)
         self._check_data_dir()
         self._data_dir_monitor = None
-        if self._interceptors is not None:
-            self._interceptors.close()
         lg.info("closing etcd server", name=self.config.name, data_dir=self.config.data_dir)
         self._bound = {}
         # The stack runs its functions from last to first, even if one of them raises an error. So

@@ -11,7 +11,6 @@ the state changes.
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Mapping
 from functools import partial
 from typing import Final
@@ -52,7 +51,6 @@ class InterceptorChain:
         self._base_handlers = {path: method.handler for path, method in methods.items()}
         self._require_leader_streams: set[ServerCall] = set()
         self._leaderless_timeouts = 0
-        self._timer: asyncio.TimerHandle | None = None
         for path, method in methods.items():
             if method.streaming:
                 self._base_handlers[path] = self._wrap_with_stream_tracking(method.handler)
@@ -63,12 +61,8 @@ class InterceptorChain:
         self._server.health.listeners.append(self._on_repair_state_change)
         self._server.events.feed.subscribe_to_non_kv_changes(self)
         self.update_handlers()
-        self._schedule_leader_check()
-
-    def close(self) -> None:
-        if self._timer is not None:
-            self._timer.cancel()
-            self._timer = None
+        interval = self._server.config.election_timeout / 1000
+        self._server.tasks.call_every(interval, self._check_leader)
 
     def on_applied(self, batch: AppliedBatch) -> None:
         if batch.member_changes or batch.auth_toggled:
@@ -115,12 +109,7 @@ class InterceptorChain:
 
         return track_stream
 
-    def _schedule_leader_check(self) -> None:
-        seconds = self._server.config.election_timeout / 1000
-        self._timer = self._server.loop.call_later(seconds, self._check_leader)
-
     def _check_leader(self) -> None:
-        self._schedule_leader_check()
         self._require_leader_streams = {
             call for call in self._require_leader_streams if not call.done
         }

@@ -37,7 +37,8 @@ DEFRAGMENT_PATH: Final = "/kvorum/autopilot/defragment"
 REPORT_TIMEOUT_SECONDS: Final = 2.0
 BACKUP_TIMEOUT_SECONDS: Final = 0.5
 """How long a report waits for the sidecar to say what the backups need."""
-AGE_SAMPLE_INTERVAL_SECONDS: Final = 0.25
+AGE_SAMPLE_INTERVAL_SECONDS: Final = 0.2
+"""A multiple of the default tick, so that it needs no wake-ups of its own."""
 COOLDOWN_SECONDS: Final = 300.0
 """The minimum time between two leadership transfers."""
 MIN_RETRY_SECONDS: Final = 10.0
