@@ -18,18 +18,19 @@ def wait_for(
     description: str,
     *,
     timeout: float = 60.0,
-    interval: float = 0.02,
+    interval: float | None = None,
 ) -> T:
     """Poll ``probe`` and return its first result that is neither None nor False.
 
     Use this only for state that must be polled, such as a port or a log file. Prefer waiting for an
-    event when one is available.
+    event when one is available. Without an ``interval``, long waits poll less often.
     """
-    deadline = time.monotonic() + timeout
+    started_at = time.monotonic()
     while True:
         result = probe()
         if result is not None and result is not False:
             return result
-        if time.monotonic() > deadline:
+        elapsed = time.monotonic() - started_at
+        if elapsed > timeout:
             raise WaitTimeoutError(f"timed out after {timeout:g} s waiting for {description}")
-        time.sleep(interval)
+        time.sleep(min(0.02 + elapsed / 10, 0.2) if interval is None else interval)

@@ -68,7 +68,7 @@ def pytest_xdist_auto_num_workers(config: pytest.Config) -> int:
     is_single_file = len(config.args) == 1 and not Path(config.args[0]).is_dir()
     if is_single_file or config.getoption("capture") == "no":
         return 0
-    per_core = 4 if config.option.file_or_dir and not os.environ["KVORUM_NO_EXTENSIONS"] else 2
+    per_core = 3 if config.option.file_or_dir and not os.environ["KVORUM_NO_EXTENSIONS"] else 2
     cores = len(os.sched_getaffinity(0)) if sys.platform == "linux" else os.cpu_count() or 1
     return min(MAX_WORKERS, per_core * cores)
 
@@ -192,8 +192,15 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         is_excluded = lacks_sources or (only_quick and not is_quick)
         (deselected if is_excluded else selected).append(item)
     config.hook.pytest_deselected(items=deselected)
-    # These wait the longest. The short tests at the end then keep all workers busy.
-    items[:] = sorted(selected, key=lambda item: not item.nodeid.startswith("tests/interop/"))
+    # Interop tests wait the longest. The files of quick tests at the end keep all workers busy.
+    slow_files = {item.path for item in selected if not item.get_closest_marker("quick")}
+    items[:] = sorted(
+        selected,
+        key=lambda item: (
+            not item.nodeid.startswith("tests/interop/"),
+            item.path not in slow_files,
+        ),
+    )
 
 
 def read_scheduled_patterns() -> list[str]:
