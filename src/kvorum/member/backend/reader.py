@@ -97,12 +97,16 @@ class BackendReader:
             raise self._key_buffer.source.report_corruption(CorruptRecordError([rev]))
         return decompress_record(stored, CHECKSUM_BYTES)
 
-    def require_revision(self, rev_key: bytes) -> bytes:
+    def require_revision(self, rev_key: bytes, *, cached: bool = False) -> bytes:
         """Like `get_revision`, for a revision in the index. Raises CorruptDatabaseError if its
-        record does not exist."""
-        record = self.get_revision(rev_key)
+        record does not exist. Pass ``cached`` if it is likely to be read again."""
+        record = self.record_cache.get(rev_key)
         if record is None:
-            raise self._report_missing_record(rev_key)
+            record = self.get_revision(rev_key)
+            if record is None:
+                raise self._report_missing_record(rev_key)
+            if cached:
+                self.record_cache.put(rev_key, record)
         return record
 
     def get_revisions(
@@ -122,7 +126,7 @@ class BackendReader:
         loaded: list[bytes] = []
         corrupt_revs: list[bytes] = []
         for rev in revs:
-            record = cache.get(rev) if cached else None
+            record = cache.get_listed(rev) if cached else None
             if record is None:
                 record = self._load_record(rev, corrupt_revs)
                 loaded_revs.append(rev)

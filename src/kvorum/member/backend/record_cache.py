@@ -1,4 +1,4 @@
-"""A cache for records that clients have listed.
+"""A cache for records that clients have read.
 
 A range request for a thousand keys spends half of its time on a thousand lookups in LMDB, and most
 ranges are requested repeatedly. The record of a revision never changes, so the cache cannot be out
@@ -15,8 +15,8 @@ from kvorum.member.backend.large_record_cache import ENTRY_OVERHEAD_BYTES, Large
 MAX_CACHE_BYTES: Final = 32 << 20
 """The maximum size of the cache, in bytes. If it grows larger, it is cleared."""
 MAX_RECORD_BYTES: Final = 4096
-"""Records above this average size would fill the cache before they are read again. They go to
-the `LargeRecordCache`."""
+"""Records above this average size would fill the cache before they are read again. Those of a list
+go to the `LargeRecordCache`."""
 
 
 class RecordCache:
@@ -42,6 +42,18 @@ class RecordCache:
         self._clear_small_records()
 
     def get(self, rev: bytes) -> bytes | None:
+        return self._records.get(rev)
+
+    def put(self, rev: bytes, record: bytes) -> None:
+        """Cache a single record, unless it is large."""
+        if len(record) <= MAX_RECORD_BYTES:
+            self._bytes += len(record) + ENTRY_OVERHEAD_BYTES
+            if self._bytes > MAX_CACHE_BYTES:
+                self._clear_small_records()
+            self._records[rev] = record
+
+    def get_listed(self, rev: bytes) -> bytes | None:
+        """Like `get`, but also find the large records of lists."""
         record = self._records.get(rev)
         return self.large.get(rev) if record is None and self.large.size else record
 

@@ -166,7 +166,7 @@ class StoreReader:
             rev_key = self.index.current_revision(key)
         else:
             rev_key = self.index.revision_at(key, self._resolve_read_revision(rev))
-        return None if rev_key is None else self.read_record(rev_key)
+        return None if rev_key is None else self.reader.require_revision(rev_key, cached=True)
 
     def read_records(self, revs: Sequence[bytes], *, cached: bool = False) -> list[bytes]:
         """Return the records of as many of these revisions as can be read in one step, and at least

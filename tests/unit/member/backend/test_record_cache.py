@@ -25,7 +25,7 @@ def get_many(
     cache: RecordCache, revs: list[bytes], load: Callable[[Sequence[bytes]], list[bytes]]
 ) -> list[bytes | None]:
     """Use the cache as a list does."""
-    records = {rev: cache.get(rev) for rev in revs}
+    records = {rev: cache.get_listed(rev) for rev in revs}
     missing = [rev for rev in revs if records[rev] is None]
     if missing:
         loaded = load(missing)
@@ -110,3 +110,11 @@ def test_unused_large_records_expire(cache: RecordCache) -> None:
     cache.large.expire()
     cache.large.expire()
     assert cache.large.size == 0
+
+
+def test_small_records_expire() -> None:
+    cache = RecordCache()
+    cache.put(b"rev", b"record")
+    assert cache.get(b"rev") == b"record"
+    cache.expire()
+    assert cache.get(b"rev") is None
