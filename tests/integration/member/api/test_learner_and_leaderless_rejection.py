@@ -123,8 +123,9 @@ async def test_require_leader_streams_close_after_prolonged_leader_loss(
             await stream.send(WATCH_CREATE_REQUEST)
             assert (await read_stream_message(stream, pb.WatchResponse)).created
         assert len(member.server.state.hub.streams) == 2
-        for timer in member.server.tasks._timers.values():
-            timer.cancel()  # otherwise the member would soon notice that it is still the leader
+        # With its next tick, the member would notice that it is still the leader.
+        tasks = member.server.tasks
+        tasks._jobs = [job for job in tasks._jobs if job.callback.__name__ == "_check_leader"]
         set_leader(member, 0)
         assert await wait_for_stream_end(streams["require leader"]) == to_grpc_status(
             errors.NoLeader
