@@ -30,7 +30,7 @@ test-compiled: setup etcd37 ## Run the slow tests with the compiled modules, and
 test-ci: setup etcd37 ## Run the quick and slow tests that work with the compiled modules, except tests/scheduled.txt
 	$(PYTEST_COMPILED) tests -m "not scheduled" --durations=50
 test-patched: etcd37 ## Run the tests that patch compiled modules, and therefore need the sources
-	$(PYTEST) -n 2 -m "interpreted_only and $(PATCHED)" $$(grep -rl interpreted_only tests --include='test_*.py')
+	$(PYTEST) -n 0 -m "interpreted_only and $(PATCHED)" $$(grep -rl interpreted_only tests --include='test_*.py')
 test-patched: PATCHED = not quick # `make test` runs those
 test-portable: $(VENV)/.ready ## Test the client with Linux and the server's packages hidden from it
 	KVORUM_PORTABLE=1 $(PYTEST) -m "not (etcd or slow)" $(CLIENT_TESTS)

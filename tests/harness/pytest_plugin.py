@@ -68,9 +68,9 @@ def pytest_xdist_auto_num_workers(config: pytest.Config) -> int:
     is_single_file = len(config.args) == 1 and not Path(config.args[0]).is_dir()
     if is_single_file or config.getoption("capture") == "no":
         return 0
-    per_core = 3 if config.option.file_or_dir and not os.environ["KVORUM_NO_EXTENSIONS"] else 2
+    per_core = 3.5 if config.option.file_or_dir and not os.environ["KVORUM_NO_EXTENSIONS"] else 2
     cores = len(os.sched_getaffinity(0)) if sys.platform == "linux" else os.cpu_count() or 1
-    return min(MAX_WORKERS, per_core * cores)
+    return min(MAX_WORKERS, int(per_core * cores))
 
 
 @pytest.hookimpl(tryfirst=True)
