@@ -1,6 +1,6 @@
 """Exchanges status messages between nodes: one line of JSON in each direction, over TLS. Both sides
 present a certificate of the cluster's CA, which proves that they know the secret. A handshake
-costs twenty times as much as an exchange, so connections are reused."""
+costs much more than an exchange, so connections are reused."""
 
 from __future__ import annotations
 

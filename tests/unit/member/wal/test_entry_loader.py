@@ -21,12 +21,13 @@ from tests.unit.member.raft.rafttest.node_driver import make_network
 @pytest.fixture
 def storage(tmp_path: Path) -> Iterator[MemoryStorage]:
     """About 200 entries in several segments. Some have replaced others of the same term."""
-    storage = MemoryStorage()
+    # With a few other seeds, the first segment would not have the entry that a test damages.
+    storage, rng = MemoryStorage(), random.Random(1)
     with closing(WAL.create(tmp_path / "wal", b"metadata", segment_size=100_000)) as wal:
         while storage.last_index() < 200:
-            first = max(1, storage.last_index() + 1 - random.choice([0, 0, 0, 2, 9]))
+            first = max(1, storage.last_index() + 1 - rng.choice([0, 0, 0, 2, 9]))
             indexes = map(Index, range(first, first + 7))
-            entries = [Entry(Term(2), index, data=random.randbytes(1500)) for index in indexes]
+            entries = [Entry(Term(2), index, data=rng.randbytes(1500)) for index in indexes]
             wal.write(wal.encode(HardState(Term(2), MemberID(1), Index(first - 1)), entries))
             storage.append(entries)
         storage.create_snapshot(Index(190))
