@@ -13,6 +13,7 @@ from kvorum.embed import Member
 from tests.harness.async_runner import poll_until
 from tests.harness.embedded_member import MemberClient, make_member_config
 from tests.harness.free_ports import free_port
+from tests.harness.grpc_client import MEMBER_ADD
 
 FAST_ELECTION_SETTINGS = {"heartbeat_interval": 20, "election_timeout": 200}
 
@@ -51,6 +52,14 @@ class ThreeMemberCluster:
         members = {name: Member(self.configs[name]) for name in names}
         await asyncio.gather(*(member.start() for member in members.values()))
         self.members |= members
+
+    async def add_learner(self, name: str) -> None:
+        """Add a learner and start it."""
+        url = self._peer_urls[name] = f"http://127.0.0.1:{free_port()}"
+        await self.clients["a"].call(MEMBER_ADD, peerURLs=[url], isLearner=True)
+        await self.wait_for_same_applied_index()
+        self.configs[name] = self._make_config(name, initial_cluster_state="existing")
+        await self.start(name)
 
     async def stop(self, *names: str) -> None:
         for name in names:

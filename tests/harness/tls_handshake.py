@@ -28,8 +28,10 @@ def do_tls_handshake(
     return sides
 
 
-def handshake_with_credentials(client: TlsCredentials, server: TlsCredentials) -> None:
+def handshake_with_credentials(
+    client: TlsCredentials, server: TlsCredentials
+) -> tuple[ssl.SSLObject, ssl.SSLObject]:
     """Perform a handshake with Kvorum credentials. Raises SSLError if either end rejects it."""
     stub = SimpleNamespace(hello=b"", send_alert=lambda alert: None)
     server.context.next = stub  # type: ignore[attr-defined]
-    do_tls_handshake(client.context, server.context)
+    return do_tls_handshake(client.context, server.context)

@@ -108,6 +108,24 @@ async def test_entries_stay_in_memory_until_all_members_have_them(
 
 
 @async_test
+async def test_learner_receives_evicted_entries(tmp_path: Path) -> None:
+    async with run_three_member_cluster(tmp_path, strict_reconfig_check=False) as cluster:
+        client, value = cluster.clients["a"], bytes(1 << 20)
+        await client.put(b"k", value)
+        await client.put(b"later")
+        await cluster.wait_for_same_applied_index()
+        for member in cluster.members.values():
+            await member.server.state.backend.commit()
+            snapshots = member.server.maintenance.snapshots
+            snapshots.evict_entries(member.server.consensus.applier.index)
+            assert not any(value in entry.data for entry in snapshots.storage._entries)
+        await cluster.add_learner("d")
+        await assert_same_hash(cluster)
+        storage = cluster.members["d"].server.maintenance.snapshots.storage
+        assert storage.first_index() == 1, "it has received a snapshot instead"
+
+
+@async_test
 async def test_member_stops_if_a_hash_cannot_write_the_index(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -11,6 +11,7 @@ from collections.abc import Callable
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any, NamedTuple
+from unittest.mock import Mock
 
 import pytest
 from cryptography import x509
@@ -267,6 +268,22 @@ def test_accepted_leaf_cannot_sign_other_certificates(
                 for present in (harness.present_client_chain, harness.present_server_chain):
                     with pytest.raises(ssl.SSLCertVerificationError):
                         present(chain)
+
+
+def test_tls13_records_do_not_run_the_callback(
+    tmp_path: Path, root_ca: CertificateWithKey, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    callback = Mock()
+    monkeypatch.setattr(same_subject_certs.SameSubjectCertVerifier, "_on_tls_message", callback)
+    harness = HandshakeHarness(tmp_path, root_ca, "TLS1.3")
+    client, server = handshake_with_credentials(harness._client, harness._server)
+    assert callback.called
+    callback.reset_mock()
+    for sender, receiver in ((client, server), (server, client)):
+        sender.write(b"data")
+        assert receiver.read() == b"data"
+        assert receiver.getpeercert()
+    assert not callback.called
 
 
 @async_test
