@@ -89,23 +89,21 @@ def run_seed(
     started_at = time.process_time()
     scheduler = EventScheduler(seed)
     scenario = scenario or generate_scenario(seed)
-    with (
-        _silence_logs(),
-        _disable_gc(),
-        install_fakes(scheduler, checks_index=bool(scenario.corruption)) as system,
-    ):
-        cluster = SimCluster(scheduler, system, scenario)
-        if on_trace is not None:
-            cluster.on_trace = on_trace
-        simulation = Simulation(cluster)
-        if prepare is not None:
-            prepare(simulation)
-        report = simulation.run()
-        injector = simulation.corruption_injector
-        report.needed_operator = injector is not None and injector.replacements > 0
-    del scheduler, system, cluster, simulation, injector
-    with _suppress_unraisable_errors(), _silence_logs():
-        gc.collect()
+    with _silence_logs(), _disable_gc():
+        with install_fakes(scheduler, checks_index=bool(scenario.corruption)) as system:
+            cluster = SimCluster(scheduler, system, scenario)
+            if on_trace is not None:
+                cluster.on_trace = on_trace
+            simulation = Simulation(cluster)
+            if prepare is not None:
+                prepare(simulation)
+            report = simulation.run()
+            injector = simulation.corruption_injector
+            report.needed_operator = injector is not None and injector.replacements > 0
+        # Freeing a member runs its cleanup code, which must not close real files.
+        with install_fakes(EventScheduler(seed)), _suppress_unraisable_errors():
+            del scheduler, system, cluster, simulation, injector
+            gc.collect()
     report.seconds = time.process_time() - started_at
     return report
 

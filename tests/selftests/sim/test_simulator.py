@@ -9,12 +9,15 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
+import weakref
 from collections import Counter
 
 import pytest
 
+from kvorum.member.backend import database
+from sim.fake_stdlib import FakeOs
 from sim.mutations import BUGS
-from sim.run import RunReport, run_seed
+from sim.run import RunReport, Simulation, run_seed
 from sim.scenario import Scenario
 from tests.harness.user_project import ROOT
 
@@ -91,3 +94,13 @@ def test_simulation_restores_patched_modules() -> None:
         after = vars(sys.modules[name])
         assert [key for key in before if before[key] is not after.get(key)] == [], name
         assert "open" not in after or before.get("open") is after["open"], name
+
+
+def test_cleanup_code_does_not_reach_the_real_system() -> None:
+    modules = []
+
+    def prepare(simulation: Simulation) -> None:
+        weakref.finalize(simulation.cluster, lambda: modules.append(database.os))
+
+    run_seed(1, prepare=prepare)
+    assert [type(module) for module in modules] == [FakeOs]
