@@ -53,6 +53,14 @@ def _has_data_but_never_ran(config: ServerConfig) -> bool:
     )
 
 
+def is_recovering(config: ServerConfig) -> bool:
+    """Whether ``kvorumctl recover`` is working on the member's files."""
+    from kvorum.provisioning.recovery_files import RecoveryFiles
+
+    member_dir = find_member_dir_by_data_dir(config.data_dir)
+    return member_dir is not None and RecoveryFiles(member_dir).is_running()
+
+
 async def wait_for_recovery_request(config: ServerConfig) -> None:
     """Return when ``kvorumctl recover`` needs the member's files."""
     member_dir = find_member_dir_by_data_dir(config.data_dir)

@@ -171,9 +171,11 @@ async def _start_unless_recovering(member: Member) -> bool:
         recovery.cancel()
         if start.cancel():
             await asyncio.wait((start,))
-    if not start.cancelled():
-        start.result()
-    return not start.cancelled()
+    # A recovery can lock the database before the next poll notices it.
+    if start.cancelled() or (start.exception() and managed_dir.is_recovering(member.config)):
+        return False
+    start.result()
+    return True
 
 
 async def _stop_member(member: Member) -> None:
