@@ -21,7 +21,7 @@ from kvorum.config.server_config import format_single_member_cluster
 from kvorum.daemon import managed_dir, process_setup
 from kvorum.embed import Member
 from kvorum.embed.exit_reporter import REFRESH_INTERVAL_SECONDS, MemberExitReporter
-from kvorum.member.backend import DB_FILE_NAME, BackendError
+from kvorum.member.backend import DB_FILE_NAME, BackendError, DatabaseLockedError
 from kvorum.member.ipc.exit_report import MemberExitReport
 from kvorum.member.server.errors import (
     BadInitialClusterError,
@@ -171,8 +171,11 @@ async def _start_unless_recovering(member: Member) -> bool:
         recovery.cancel()
         if start.cancel():
             await asyncio.wait((start,))
+    if start.cancelled():
+        return False
     # A recovery can lock the database before the next poll notices it.
-    if start.cancelled() or (start.exception() and managed_dir.is_recovering(member.config)):
+    is_locked = isinstance(start.exception(), DatabaseLockedError)
+    if is_locked and managed_dir.is_recovering(member.config):
         return False
     start.result()
     return True
