@@ -35,6 +35,19 @@ async def test_start_is_repeated_if_a_recovery_overtakes_it(member: Mock, tmp_pa
 
 
 @async_test
+async def test_recovery_does_not_hide_other_errors(member: Mock, tmp_path: Path) -> None:
+    with ExitStack() as stack:
+
+        async def start() -> None:
+            stack.enter_context(RecoveryFiles(MemberDir(str(tmp_path))).lock())
+            raise OSError("cannot sync")
+
+        member.start = start
+        with pytest.raises(OSError, match="cannot sync"):
+            await _start_unless_recovering(member)
+
+
+@async_test
 async def test_start_fails_if_another_member_has_the_database(member: Mock) -> None:
     member.start = AsyncMock(side_effect=DatabaseLockedError("in use"))
     with pytest.raises(DatabaseLockedError):
