@@ -44,6 +44,7 @@ from kvorum.net.acceptor_interface import (
     ProtocolFactoryWrapper,
     has_enough_free_fds,
 )
+from kvorum.net.closed_transport import CLOSED_TRANSPORT
 from kvorum.net.disconnect_detection import has_disconnected
 
 _SWEEP_INTERVAL_SECONDS: Final = 1.0  # seconds between checks of all connections' timeouts
@@ -204,6 +205,7 @@ class ServerSocketProtocol(asyncio.Protocol):
             self._server.call_or_abort_connection(self, self._core.on_connection_lost)
         self._server.budget.cancel_congestion_wait(self._update_read_backpressure)
         self._server.on_connection_lost(self)
+        self.transport = CLOSED_TRANSPORT
 
     def pause_writing(self) -> None:
         self._stalled = (self._time(), self.transport.get_write_buffer_size())

@@ -13,6 +13,7 @@ from typing import Final, Protocol, cast
 from httptools import HttpParserError, HttpParserUpgrade, HttpResponseParser
 
 from kvorum.member.peer.http_errors import HttpClientError
+from kvorum.net.closed_transport import CLOSED_TRANSPORT
 from kvorum.net.urls import URL
 
 MAX_HEADER_BYTES: Final = 64 * 1024
@@ -139,6 +140,7 @@ class HttpConnection(asyncio.Protocol):
 
     def connection_lost(self, exc: Exception | None) -> None:
         self.closed = True
+        self.transport = CLOSED_TRANSPORT
         # Wake up callers that wait in `write`. Their next call reports that the connection is
         # closed.
         self._wake_writers()
