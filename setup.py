@@ -1,4 +1,4 @@
-"""Builds ``kvorum``, the client. The server is built in ``packages/kvorum-server/``.
+"""Builds ``kvorum``, the client. The server is built in ``packages/server/``.
 
 This file only contains the settings that must be computed. The rest are in pyproject.toml.
 """
@@ -12,7 +12,9 @@ from runpy import run_path
 from setuptools import setup
 
 ROOT = Path(__file__).resolve().parent
-SERVER_DIR = ROOT / "packages/kvorum-server"
+SERVER_DIR = ROOT / "packages/server"
+"""Its name must not contain a hyphen. pip would read it as NAME-VERSION, and keep the first wheel
+in its cache forever."""
 
 
 def get_server_requirement() -> str:

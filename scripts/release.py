@@ -104,8 +104,8 @@ def check_distributions() -> None:
             f"Missing or unexpected in the client or {wheel.name}: {sorted(mismatched)}",
         )
     sources = {
-        path.relative_to("packages/kvorum-etcd3/src").as_posix()
-        for path in list_project_files("packages/kvorum-etcd3/src")
+        path.relative_to("packages/etcd3/src").as_posix()
+        for path in list_project_files("packages/etcd3/src")
     }
     mismatched = list_wheel_files(ETCD3_WHEEL) ^ sources
     require(not mismatched, f"Missing or unexpected in {ETCD3_WHEEL.name}: {sorted(mismatched)}")
@@ -137,7 +137,8 @@ def check_installation() -> None:
     constraints_file.write_text("mypy<0\n")
     constraints = (f"--constraint={constraints_file}", f"--build-constraint={constraints_file}")
     sdists = DIST_DIR.glob("*.tar.gz")
-    run_pip(venv, "install", "--no-cache-dir", *constraints, f"--constraint={LOCK_FILE}", *sdists)
+    options = ("--no-cache-dir", *constraints, f"--constraint={LOCK_FILE}")
+    run_pip(venv, "install", *options, *sdists, KVORUM_COMPILE="0")
     run_command(venv / "bin" / "kvorum", "--version")
 
 
@@ -304,14 +305,12 @@ def get_reproducible_build_env() -> dict[str, str]:
 
 
 def build_sdists_and_pure_wheels(sources: Path, output: Path) -> None:
-    projects = (".", "packages/kvorum-server", "packages/kvorum-etcd3")
-    if not (sources / "packages").exists():  # FALLBACK_UPGRADE_COMMIT has an older layout
-        projects = (".", "server", "compat")
-    for project in projects:
-        run_build("--sdist", sources / project, output)
+    # Search for the projects, because earlier commits have other layouts.
+    for project_file in sorted(sources.rglob("pyproject.toml")):
+        run_build("--sdist", project_file.parent, output)
     for sdist in sorted(output.glob("*.tar.gz")):
         normalize_sdist(sdist)
-        run_build("--wheel", unpack_sdist(sdist, sources / "build"), output)
+        run_build("--wheel", unpack_sdist(sdist, sources / "build"), output, KVORUM_COMPILE="0")
 
 
 def build_compiled_wheel(directory: Path, output: Path) -> Path:
@@ -410,8 +409,8 @@ def ensure_tool(name: str) -> Path:
     return venv / "bin" / name
 
 
-def run_pip(venv: Path, command: str, *arguments: str | Path) -> None:
-    run_command(ensure_tool("pip"), f"--python={venv}", command, "--quiet", *arguments)
+def run_pip(venv: Path, command: str, *arguments: str | Path, **env: str) -> None:
+    run_command(ensure_tool("pip"), f"--python={venv}", command, "--quiet", *arguments, **env)
 
 
 def install_in_new_venv(name: str, requirement: str, *, with_pip: bool = False) -> Path:

@@ -1,4 +1,4 @@
-"""Reads and edits the list of compiled modules in packages/kvorum-server/setup.py."""
+"""Reads and edits the list of compiled modules in packages/server/setup.py."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from tests.harness.user_project import ROOT
 def list_compiled_modules() -> list[Path]:
     """Return the source paths of the compiled modules, relative to the repository root."""
     modules = ast.literal_eval(
-        _find_module_list((ROOT / "packages/kvorum-server/setup.py").read_text()).value
+        _find_module_list((ROOT / "packages/server/setup.py").read_text()).value
     )
     return [
         Path("src/kvorum", directory, f"{name}.py")

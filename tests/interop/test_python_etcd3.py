@@ -98,7 +98,7 @@ def start_suite(
     (directory / "pgrep").chmod(0o755)
     env = {
         "PATH": f"{directory}:{os.defpath}",
-        "PYTHONPATH": f"{ROOT / 'packages/kvorum-etcd3/src'}:{ROOT / 'src'}",
+        "PYTHONPATH": f"{ROOT / 'packages/etcd3/src'}:{ROOT / 'src'}",
         "KVORUM_NO_EXTENSIONS": "1",
         "ETCDCTL_ENDPOINTS": cluster[0].endpoint,
         "TEST_ETCD_VERSION": "v3.7",

@@ -208,7 +208,7 @@ except {"grpc" if imports else "etcd3.exceptions"}.RpcError as error:
     {"assert error.code() is grpc.StatusCode.NOT_FOUND" if imports else ""}
 """
     command = [sys.executable, "-c", script]
-    output = subprocess.check_output(command, cwd=ROOT / "packages/kvorum-etcd3" / "src", text=True)
+    output = subprocess.check_output(command, cwd=ROOT / "packages/etcd3" / "src", text=True)
     assert output == f"etcdserver: requested lease not found NOT_FOUND {bool(imports)}\n"
 
 

@@ -1,8 +1,7 @@
 """Builds ``kvorum-server``, and compiles its performance-critical modules with mypyc.
 
-Compiling takes minutes and downloads mypy, so a wheel build only does it if ``KVORUM_COMPILE=1`` is
-set. In that case, any compilation failure fails the build. The ``build_ext`` command compiles
-unless the variable is set to 0, and falls back to pure Python on failure. At run time,
+If compiling is impossible or fails, the build falls back to pure Python. With ``KVORUM_COMPILE=1``
+it fails instead, and with ``KVORUM_COMPILE=0`` it does not try. At run time,
 ``src/kvorum/compiled_modules.py`` chooses between the compiled and the pure Python modules.
 """
 
@@ -121,6 +120,8 @@ COMPILE_MODE = os.environ.get("KVORUM_COMPILE", "")
 
 
 def main() -> None:
+    if COMPILE_MODE not in ("", "0", "1"):
+        raise SystemExit(f"KVORUM_COMPILE must be 0 or 1, not {COMPILE_MODE!r}")
     os.chdir(ROOT)
     commands: dict[str, type[Command]] = {
         "build_py": run_path("distributions.py")["FilteredBuildPyCommand"],
@@ -128,20 +129,22 @@ def main() -> None:
         "translate": MypycCheckCommand,
     }
     # The build backend runs egg_info to find out which additional build requirements to install.
-    requirements = [MYPY_REQUIREMENT] if COMPILE_MODE == "1" and "egg_info" in sys.argv else []
+    needs_mypy = "egg_info" in sys.argv and COMPILE_MODE != "0" and not _find_missing_build_tool()
+    requirements = [MYPY_REQUIREMENT] if needs_mypy else []
     setup(ext_modules=_generate_extensions(), cmdclass=commands, setup_requires=requirements)
 
 
 def _generate_extensions() -> list[Extension]:
     translates = "translate" in sys.argv
-    installs = {"bdist_wheel", "editable_wheel"} if COMPILE_MODE == "1" else set()
-    builds = {"build_ext", *installs}.intersection(sys.argv)
+    builds = {"build_ext", "bdist_wheel", "editable_wheel"}.intersection(sys.argv)
     if COMPILE_MODE == "0" or not (builds or translates):
         return []
     missing = "" if translates else _find_missing_build_tool()
     if missing:
         _report_compile_failure(f"missing {missing}")
         return []
+    if builds:
+        _tell_user("Compiling Kvorum's server. This takes about 2 minutes on 2 cores.")
     paths = [
         str((PACKAGE_DIR / directory / f"{name}.py").relative_to(ROOT))
         for directory, names in COMPILED_MODULES.items()
@@ -209,7 +212,16 @@ def _find_missing_build_tool() -> str:
 def _report_compile_failure(reason: str) -> None:
     if COMPILE_MODE == "1":
         raise SystemExit(f"cannot compile: {reason}")
-    print(f"not compiled; the package will run from source: {reason}", file=sys.stderr)
+    _tell_user(f"Kvorum's server cannot be compiled, so it will be slower: {reason}")
+
+
+def _tell_user(message: str) -> None:
+    """Print to the terminal if there is one, because installers hide the output of a build."""
+    try:
+        with open(os.open("/dev/tty", os.O_WRONLY), "w") as terminal:
+            print(f"\n{message}", file=terminal)
+    except OSError:
+        print(message, file=sys.stderr)
 
 
 class MypycCheckCommand(Command):
