@@ -53,7 +53,8 @@ class ServerExecutable:
         except (OSError, subprocess.TimeoutExpired) as error:
             return f"unknown ({error})"
         lines = (result.stdout or result.stderr).strip().splitlines()
-        return ", ".join(lines[:1] + [line for line in lines[1:] if "Kvorum" in line]) or "unknown"
+        own = [line for line in lines[1:] if line.startswith(("Kvorum Version:", "Compiled:"))]
+        return ", ".join(lines[:1] + own) or "unknown"
 
     def get_major_minor(self) -> tuple[int, int]:
         """Return the major and minor version, or (0, 0) if the version is unknown."""

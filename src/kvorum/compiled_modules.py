@@ -1,6 +1,6 @@
 """Decides whether this process runs the compiled modules or their source.
 
-The modules that handle every request (listed in ``packages/kvorum-server/setup.py``) can be
+The modules that handle every request (listed in ``packages/server/setup.py``) can be
 compiled by mypyc. Their source files are next to the compiled files, have the same behavior, and
 are used instead:
 
@@ -18,7 +18,7 @@ import sys
 from importlib.machinery import FileFinder, SourceFileLoader
 from typing import TYPE_CHECKING, Final
 
-from kvorum.server_install_check import get_installed_server_version
+from kvorum.server_install_check import get_installed_server_version, is_server_from_wheel
 from kvorum.version import VERSION
 
 if TYPE_CHECKING:
@@ -30,6 +30,11 @@ STAMP_FILE: Final = "_compiled.txt"
 It contains a line for each source file, with its modification time in nanoseconds and its path.
 Installed packages do not have this file, because nobody edits them.
 """
+
+COMPILE_ADVICE: Final = (
+    "Under load, an uncompiled server needs up to three times the CPU time. To compile it, stop it,"
+    " install a C compiler and Python's headers, and run this in your clone of Kvorum:"
+)
 
 _PACKAGE_DIR: Final = os.path.dirname(os.path.abspath(__file__))
 
@@ -83,3 +88,18 @@ def is_compiled() -> bool:
     spec = importlib.util.find_spec("kvorum.common.key_ranges")
     assert spec is not None
     return not str(spec.origin).endswith(".py")
+
+
+def is_build_missing() -> bool:
+    """Whether this process runs from source, although the user has not asked for that."""
+    return not (is_compiled() or os.environ.get("KVORUM_NO_EXTENSIONS"))
+
+
+def get_compile_command(*, from_wheel: bool) -> str:
+    """Return the command that compiles an installed server, or one that runs from a checkout."""
+    return "KVORUM_COMPILE=1 pip install '.[server]'" if from_wheel else "make setup"
+
+
+def format_compile_advice() -> str:
+    """Return why and how to compile this server."""
+    return f"{COMPILE_ADVICE} {get_compile_command(from_wheel=is_server_from_wheel())}"

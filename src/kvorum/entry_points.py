@@ -1,7 +1,7 @@
 """The entry points of the three commands.
 
 They are installed with the client, although the commands are part of the server. That way they can
-explain how to install it, and ``pipx install 'kvorum[server]'`` finds them.
+explain how to install it, and pipx finds them.
 """
 
 from __future__ import annotations

@@ -18,14 +18,14 @@ from kvorum.version import VERSION
 from tests.harness.user_project import ROOT
 
 PACKAGE_DIR = ROOT / "src" / "kvorum"
-SERVER_DIR = ROOT / "packages" / "kvorum-server"
-ETCD3_DIR = ROOT / "packages" / "kvorum-etcd3"
+SERVER_DIR = ROOT / "packages" / "server"
+ETCD3_DIR = ROOT / "packages" / "etcd3"
 is_client_file = run_path(str(SERVER_DIR / "distributions.py"))["is_client_file"]
 
 GUARDED_MODULES = {"kvorum.embed", "kvorum.entry_points", "kvorum.testing.members"}
 """Client modules that check whether the server is installed before they import it."""
 
-INSTALL_HINT = "Run: pip install 'kvorum[server]'"
+INSTALL_HINT = "In your clone of Kvorum, run: pip install '.[server]'"
 
 
 def module_to_path(module: str) -> Path:

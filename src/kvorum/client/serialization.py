@@ -9,6 +9,7 @@ from __future__ import annotations
 from typing import Any
 
 from kvorum.client.errors import InvalidValue
+from kvorum.server_install_check import format_install_hint
 
 
 def require_model_library(model: Any) -> Any:
@@ -17,10 +18,8 @@ def require_model_library(model: Any) -> Any:
         try:
             import msgspec  # noqa: F401
         except ImportError:
-            message = (
-                f"values of type {_format_model_name(model)} require: pip install 'kvorum[typed]'"
-            )
-            raise ImportError(message) from None
+            problem = f"values of type {_format_model_name(model)} require msgspec"
+            raise ImportError(f"{problem}. {format_install_hint('typed')}") from None
     return model
 
 

@@ -10,6 +10,7 @@ import os
 import sys
 from typing import Final
 
+from kvorum.compiled_modules import format_compile_advice, is_build_missing, is_compiled
 from kvorum.version import ETCD_VERSION, VERSION
 
 GIT_SHA: Final = f"kvorum-{VERSION}"
@@ -33,14 +34,16 @@ def get_go_arch() -> str:
 
 
 def format_version_output() -> str:
-    """Return etcd's four lines, and a fifth one with Kvorum's own version.
+    """Return etcd's four lines, Kvorum's own version, and whether it is compiled.
 
     Tools read the first line, which contains the etcd release with which Kvorum is compatible.
     """
+    advice = f"\n{format_compile_advice()}\n" if is_build_missing() else ""
     return (
         f"etcd Version: {ETCD_VERSION}\n"
         f"Git SHA: {GIT_SHA}\n"
         f"Go Version: {get_python_version()}\n"
         f"Go OS/Arch: {get_go_os()}/{get_go_arch()}\n"
         f"Kvorum Version: {VERSION}\n"
+        f"Compiled: {'yes' if is_compiled() else 'no'}\n{advice}"
     )

@@ -116,10 +116,10 @@ def _log_compilation_status() -> None:
     """Log whether the hot modules are compiled, because this explains why a member is slow."""
     if compiled_modules.is_compiled():
         lg.info("hot modules are compiled")
-    elif os.environ.get("KVORUM_NO_EXTENSIONS"):
-        lg.info("hot modules run as interpreted Python because KVORUM_NO_EXTENSIONS is set")
+    elif compiled_modules.is_build_missing():
+        lg.warn("hot modules are not compiled", advice=compiled_modules.format_compile_advice())
     else:
-        lg.warn("hot modules are not compiled; the member runs at half speed")
+        lg.info("hot modules run as interpreted Python because KVORUM_NO_EXTENSIONS is set")
 
 
 def _is_initialized(config: ServerConfig) -> bool:

@@ -19,8 +19,8 @@
 `config` accepts etcd's settings, which are named like the flags, with underscores. `log_to` sends
 the members' logs to Python's ``logging``.
 
-All of this needs the server: ``pip install 'kvorum[server]'``. Without it, using any name of this
-module raises ImportError.
+All of this needs the ``server`` extra. Without it, using any name of this module raises
+ImportError.
 """
 
 from __future__ import annotations

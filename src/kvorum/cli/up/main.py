@@ -25,6 +25,7 @@ from kvorum.cli.up.finish_setup import finish_setup_with_retries
 from kvorum.client.errors import Error, OutcomeUnknown, Unavailable
 from kvorum.common.member_env_file import DIR_ENV_VAR
 from kvorum.common.stdio import escape_lines_for_terminal
+from kvorum.compiled_modules import format_compile_advice, is_build_missing
 from kvorum.config.resolve_defaults import detect_default_host
 from kvorum.daemon import process_setup
 from kvorum.daemon.startup import start_from_args
@@ -79,6 +80,8 @@ def main(argv: list[str]) -> int:
         print_line(
             f"To use kvorumctl with this member, run: export {DIR_ENV_VAR}={member_dir.path}"
         )
+    if is_build_missing():
+        print_line(f"This server is not compiled. {format_compile_advice()}")
     # Print no token when a supervisor restarts the member: tokens are secret and would fill its
     # log.
     print_token = sys.stdout.isatty() or (is_new and not _is_stdout_journal())

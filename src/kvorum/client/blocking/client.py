@@ -201,8 +201,8 @@ class Client(Generic[V]):
         connections.
 
         `model` is a dataclass, a pydantic or msgspec model, or a type such as ``dict[str, int]``.
-        Except for pydantic models, this requires ``pip install 'kvorum[typed]'`` and raises
-        ImportError without it.
+        Except for pydantic models, this requires the ``typed`` extra, and raises ImportError
+        without it.
 
         A stored value is converted when you read ``entry.value``, which raises InvalidValue if the
         value does not match the type.

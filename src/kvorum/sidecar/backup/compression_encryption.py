@@ -9,10 +9,11 @@ from pathlib import Path
 from typing import IO, Any, Final, NamedTuple
 
 from kvorum.common.worker_processes import Worker, WorkerError
+from kvorum.server_install_check import format_install_hint
 from kvorum.sidecar.backup.errors import BackupError
 
 MISSING_LIBRARIES_MESSAGE: Final = (
-    "backups need libraries that are not installed: pip install 'kvorum[backup]'"
+    f"backups need libraries that are not installed. {format_install_hint('backup')}"
 )
 MIN_FREE_BYTES: Final = 512 << 20
 """Bytes to leave free on a disk, because a member stops if it has no space for its log."""

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from kvorum.cli.ctl.doctor.command import format_diagnosis
+from kvorum.cli.ctl.doctor.command import compute_exit_code, format_diagnosis
 from kvorum.pb import insightpb as pb
 from kvorum.sidecar.insight.rules.rule_engine import RESOLVED_TEXTS, RULES
 from tests.integration.sidecar.insight.cluster_state_builders import (
@@ -30,6 +30,18 @@ def test_healthy_cluster_has_no_findings() -> None:
     assert not response.findings
     assert not response.next
     assert response.checks == len(RULES) == len(RESOLVED_TEXTS)
+
+
+def test_uncompiled_members_get_one_note() -> None:
+    checkout = make_report("n2", build_missing=True)
+    installed = make_report("n3", build_missing=True, from_wheel=True)
+    response = diagnose_members(N1, checkout, installed)
+    [note] = response.findings
+    assert note.fault == "n2 and n3 are not compiled."
+    assert (note.command, note.on) == ("make setup", "n2")
+    assert compute_exit_code(response) == 0
+    [note] = get_findings("uncompiled", N1, N2, installed)
+    assert (note.command, note.on) == ("KVORUM_COMPILE=1 pip install '.[server]'", "n3")
 
 
 # --- quorum -------------------------------------------------------------------------------------

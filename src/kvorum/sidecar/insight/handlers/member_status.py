@@ -11,12 +11,14 @@ from typing import TYPE_CHECKING, Any, Final
 from kvorum.common.gocompat.json import parse_json
 from kvorum.common.member_env_file import has_join_tokens
 from kvorum.common.types import MemberID
+from kvorum.compiled_modules import is_build_missing
 from kvorum.config.cluster_settings import find_overrides
 from kvorum.member.alarm import get_alarm_name
 from kvorum.member.ipc.exit_report import decode_exit_report
 from kvorum.member.ipc.sidecar_messages import ServerStatus
 from kvorum.member.membership import ClusterMember
 from kvorum.pb import insightpb as pb
+from kvorum.server_install_check import is_server_from_wheel
 from kvorum.sidecar.insight.exit_reports import attach_exit_reports, exit_report_to_proto
 from kvorum.sidecar.insight.handlers.base import InsightHandler
 from kvorum.sidecar.insight.peer_client import ETCD_MEMBER_REASON, PEER_TIMEOUT_SECONDS, PeerResult
@@ -31,6 +33,9 @@ if TYPE_CHECKING:
 
 
 RELEASE: Final = f"kvorum {VERSION}"
+# Checked once, because a later installation does not change what this member runs.
+_IS_BUILD_MISSING: Final = is_build_missing()
+_IS_FROM_WHEEL: Final = is_server_from_wheel()
 LATENCY_WINDOW_SECONDS: Final = 20.0
 """Seconds. Older calls are not included in the current latency."""
 LINK_LIVENESS_SECONDS: Final = 0.8
@@ -77,6 +82,8 @@ class MemberStatusHandler(InsightHandler):
         report = pb.MemberReport(
             release=RELEASE,
             version=ETCD_VERSION,
+            build_missing=_IS_BUILD_MISSING,
+            from_wheel=_IS_FROM_WHEEL,
             certificates=disk.certificates,
             certificates_unknown=disk.has_unread_certificates,
             links=[self._build_link_status(probe, status) for probe in probes],

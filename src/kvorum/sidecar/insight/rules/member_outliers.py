@@ -6,6 +6,7 @@ from collections import Counter
 from collections.abc import Iterator, Sequence
 from typing import Final
 
+from kvorum.compiled_modules import COMPILE_ADVICE, get_compile_command
 from kvorum.pb import insightpb as pb
 from kvorum.sidecar.insight.rules import remediation
 from kvorum.sidecar.insight.rules.cluster_state import ClusterState
@@ -192,6 +193,21 @@ def check_cpu_saturation(cluster: ClusterState) -> Iterator[pb.Finding]:
                 member=member.name,
                 column="cpu",
             )
+
+
+def check_uncompiled_members(cluster: ClusterState) -> Iterator[pb.Finding]:
+    """Report members that run from source. The command is for one of them, because only one member
+    should be stopped at a time."""
+    members = [member for member in cluster.responsive_members if member.build_missing]
+    if members:
+        names = join_names(member.name for member in members)
+        yield pb.Finding(
+            severity=pb.NOTE,
+            fault=f"{names} {'is' if len(members) == 1 else 'are'} not compiled.",
+            figures=COMPILE_ADVICE,
+            command=get_compile_command(from_wheel=members[0].from_wheel),
+            on=members[0].name,
+        )
 
 
 def check_version_mismatch(cluster: ClusterState) -> Iterator[pb.Finding]:

@@ -129,6 +129,11 @@ RULES: Final = (
         "even", quorum.check_even_voter_count, "The number of voting members is odd again."
     ),
     DiagnosticRule("learner", quorum.check_unpromoted_learners, "{member} is now a voting member."),
+    DiagnosticRule(
+        "uncompiled",
+        member_outliers.check_uncompiled_members,
+        "All responding members are compiled.",
+    ),
     DiagnosticRule("growing", space_and_alarms.forecast_database_full, ""),
     DiagnosticRule("certificate-later", certificate_expiry.forecast_certificate_expiry, ""),
 )
