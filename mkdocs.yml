@@ -9,6 +9,7 @@ strict: true
 nav:
   - Start:
       - index.md
+      - start/install.md
       - start/tutorial.md
       - start/from-another-client.md
   - Evaluate:
