@@ -121,5 +121,5 @@ $(VENV)/.ready: $(VENV)/.runs
 $(VENV)/.compiled: $(VENV)/.ready packages/server/setup.py $(shell find src/kvorum -name '*.py')
 	@$(BIN)/python packages/server/setup.py --quiet build_ext --inplace
 	@$(BIN)/python -m compileall -q -j0 src/kvorum
-	@touch $@
+	@test ! -e src/kvorum/_compiled.txt || touch $@ # after a fallback to the sources, try again next time
 endif

@@ -112,6 +112,9 @@ DIRECT_CALL_FLAGS = ("-fvisibility=hidden", "-fno-plt")
 UNIT_BYTES = 1 << 20
 """How much generated C to compile at once. Larger units would only need more memory."""
 
+MAX_COMPILERS = 4
+"""Each needs memory, and a small container can see all cores of a large machine."""
+
 MYPY_REQUIREMENT = "mypy==2.4.1"
 """This must match the version in requirements.lock, because mypy versions differ in which code they
 accept."""
@@ -256,7 +259,7 @@ class BuildExtensionsCommand(build_ext):
             )
 
     def build_extensions(self) -> None:
-        """Build on all cores.
+        """Build on several cores.
 
         setuptools only parallelizes across extensions. One extension contains nearly all source
         files, so compile its files in parallel too.
@@ -265,7 +268,7 @@ class BuildExtensionsCommand(build_ext):
         if sys.platform == "linux":
             for extension in self.extensions:
                 extension.extra_compile_args = [*extension.extra_compile_args, *DIRECT_CALL_FLAGS]
-        self.parallel = cores = os.cpu_count() or 1
+        self.parallel = cores = min(os.cpu_count() or 1, MAX_COMPILERS)
         compile_serially = self.compiler.compile
         with ThreadPoolExecutor(cores) as pool:
 

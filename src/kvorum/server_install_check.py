@@ -15,14 +15,7 @@ from kvorum.version import VERSION
 
 _PACKAGE_DIR: Final = os.path.dirname(os.path.abspath(__file__))
 _VERSION_FILE: Final = os.path.join(_PACKAGE_DIR, "_server.txt")  # written when its wheel is built
-
-
-def format_install_hint(extra: str) -> str:
-    """Return a sentence that says how to install an extra, such as ``server``.
-
-    It must not use the distribution's name, because anybody could register that on PyPI.
-    """
-    return f"In your clone of Kvorum, run: pip install '.[{extra}]'"
+_INSTALL_HINT: Final = "In your clone of Kvorum, run: pip install '.[server]'"
 
 
 def is_server_from_wheel() -> bool:
@@ -46,13 +39,12 @@ def require_server_installed(feature: str) -> None:
     """Raise ImportError, which says what to do, unless the server can be imported. ``feature``
     names the feature that needs it."""
     version = get_installed_server_version()
-    hint = format_install_hint("server")
     if sys.platform == "win32":
         problem = "which does not run on Windows. Use WSL or a container."
     elif version is None:
-        problem = f"which is not installed. {hint}"
+        problem = f"which is not installed. {_INSTALL_HINT}"
     elif version != VERSION:
-        problem = f"but its version is {version} and the client's is {VERSION}. {hint}"
+        problem = f"but its version is {version} and the client's is {VERSION}. {_INSTALL_HINT}"
     else:
         return
     raise ImportError(f"{feature} needs the Kvorum server, {problem}")

@@ -197,7 +197,7 @@ def test_startup_error_names_missing_tracing_extra(
     member = members(kvorum, flags=["--enable-distributed-tracing"])
     member.spawn({"PYTHONPATH": ":".join((str(tmp_path), *filter(None, sys.path)))})
     assert member.wait_exit() == 1
-    assert "pip install '.[tracing]'" in member.log_text()
+    assert "pip install opentelemetry-sdk" in member.log_text()
 
 
 def test_client_propagates_trace_context(

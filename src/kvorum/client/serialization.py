@@ -9,7 +9,6 @@ from __future__ import annotations
 from typing import Any
 
 from kvorum.client.errors import InvalidValue
-from kvorum.server_install_check import format_install_hint
 
 
 def require_model_library(model: Any) -> Any:
@@ -18,8 +17,8 @@ def require_model_library(model: Any) -> Any:
         try:
             import msgspec  # noqa: F401
         except ImportError:
-            problem = f"values of type {_format_model_name(model)} require msgspec"
-            raise ImportError(f"{problem}. {format_install_hint('typed')}") from None
+            message = f"values of type {_format_model_name(model)} require: pip install msgspec"
+            raise ImportError(message) from None
     return model
 
 

@@ -9,11 +9,10 @@ from pathlib import Path
 from typing import IO, Any, Final, NamedTuple
 
 from kvorum.common.worker_processes import Worker, WorkerError
-from kvorum.server_install_check import format_install_hint
 from kvorum.sidecar.backup.errors import BackupError
 
 MISSING_LIBRARIES_MESSAGE: Final = (
-    f"backups need libraries that are not installed. {format_install_hint('backup')}"
+    "backups need libraries that are not installed: pip install obstore pyrage zstandard"
 )
 MIN_FREE_BYTES: Final = 512 << 20
 """Bytes to leave free on a disk, because a member stops if it has no space for its log."""

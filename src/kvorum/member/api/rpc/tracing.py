@@ -20,15 +20,14 @@ from kvorum.http2.server import GrpcMethod, ServerCall
 from kvorum.member.api.method_table import METHODS
 from kvorum.member.server.errors import StartError
 from kvorum.pb import etcdserverpb as pb
-from kvorum.server_install_check import format_install_hint
 
 EXPORT_TIMEOUT_SECONDS: Final = 2.0
 """Timeout in seconds for sending one batch of spans. If the collector does not respond, stopping
 the member can take this long."""
 
 _MISSING_LIBRARY_MESSAGE: Final = (
-    "--enable-distributed-tracing needs libraries that are not installed. "
-    + format_install_hint("tracing")
+    "--enable-distributed-tracing needs libraries that are not installed: "
+    "pip install opentelemetry-sdk opentelemetry-exporter-otlp-proto-grpc"
 )
 _SERVER_ERROR_CODES: Final = (
     Code.UNKNOWN,
