@@ -673,6 +673,7 @@ interface Finding {
   user?: string;
   address?: string;
   prefix?: string;
+  members?: (string)[];
 }
 
 interface FullBackup {
@@ -830,6 +831,8 @@ interface MemberReport {
   overrides?: (string)[];
   has_tokens?: boolean;
   data_dir?: string;
+  build_missing?: boolean;
+  from_wheel?: boolean;
 }
 
 interface MembersRequest {

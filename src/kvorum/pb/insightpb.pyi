@@ -1102,6 +1102,7 @@ class Finding(_message.Message):
     USER_FIELD_NUMBER: _builtins.int
     ADDRESS_FIELD_NUMBER: _builtins.int
     PREFIX_FIELD_NUMBER: _builtins.int
+    MEMBERS_FIELD_NUMBER: _builtins.int
     rule: _builtins.str
     """"slow-disk"; a name for scripts"""
     severity: Global___Severity.ValueType
@@ -1124,6 +1125,10 @@ class Finding(_message.Message):
     user: _builtins.str
     address: _builtins.str
     prefix: _builtins.bytes
+    @_builtins.property
+    def members(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """instead of `member`, for a problem that members have in common"""
+
     def __init__(
         self,
         *,
@@ -1141,10 +1146,11 @@ class Finding(_message.Message):
         user: _builtins.str = ...,
         address: _builtins.str = ...,
         prefix: _builtins.bytes = ...,
+        members: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_ended", b"_ended", "_since", b"_since", "ended", b"ended", "since", b"since"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_ended", b"_ended", "_since", b"_since", "address", b"address", "column", b"column", "command", b"command", "ended", b"ended", "fault", b"fault", "figures", b"figures", "link", b"link", "member", b"member", "on", b"on", "prefix", b"prefix", "rule", b"rule", "severity", b"severity", "since", b"since", "user", b"user"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_ended", b"_ended", "_since", b"_since", "address", b"address", "column", b"column", "command", b"command", "ended", b"ended", "fault", b"fault", "figures", b"figures", "link", b"link", "member", b"member", "members", b"members", "on", b"on", "prefix", b"prefix", "rule", b"rule", "severity", b"severity", "since", b"since", "user", b"user"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__ended: _TypeAlias = _typing.Literal["ended"]  # noqa: Y015
     _WhichOneofArgType__ended: _TypeAlias = _typing.Literal["_ended", b"_ended"]  # noqa: Y015

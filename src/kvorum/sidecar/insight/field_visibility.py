@@ -83,7 +83,7 @@ FIELD_VISIBILITY: Final[Mapping[str, _FieldVisibility]] = {
     "insightpb.Evidence": _FieldVisibility("now revision traffic usual space"),
     "insightpb.Fact": _FieldVisibility("question severity answer detail detail_severity"),
     "insightpb.Finding": _FieldVisibility(
-        "rule severity fault figures since ended command on link member column",
+        "rule severity fault figures since ended command on link member members column",
         readers="prefix",
         root="user address",
     ),

@@ -151,6 +151,11 @@ export function Command({ text, on }) {
   </span>`;
 }
 
+/** Advice from a member, in which backticks enclose commands and file names. @param {{ text?: string }} props */
+export function AdviceText({ text = "" }) {
+  return text.split(/`([^`]+)`/).map((part, index) => (index % 2 ? html`<code class="inline">${part}</code>` : part));
+}
+
 // ---- Inline charts ----
 
 /** How much of something is used. @param {{ part: number, severity?: Severity }} props `part` is between 0 and 1 */

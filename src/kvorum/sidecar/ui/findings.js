@@ -26,6 +26,11 @@ export function getMaxSeverity(findings) {
   return ranks.length ? SEVERITY_ORDER[Math.max(...ranks)] : undefined;
 }
 
+/** @param {pb.Finding} finding @param {pb.MemberReport} report */
+export function isAboutMember({ member, members = [] }, { name = "" }) {
+  return member === name || members.includes(name);
+}
+
 /**
  * Return the severity for a cell that shows these fields of a member's report.
  * @param {pb.Finding[]} findings
@@ -34,7 +39,7 @@ export function getMaxSeverity(findings) {
  */
 export function getCellSeverity(findings, member, ...fields) {
   return getMaxSeverity(
-    findings.filter((item) => item.member === member.name && fields.some((field) => field === item.column)),
+    findings.filter((item) => isAboutMember(item, member) && fields.some((field) => field === item.column)),
   );
 }
 

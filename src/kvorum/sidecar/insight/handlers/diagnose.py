@@ -15,6 +15,7 @@ from kvorum.sidecar.insight.field_visibility import AccessLevel, redact_message
 from kvorum.sidecar.insight.handlers.base import InsightHandler
 from kvorum.sidecar.insight.rules.cluster_state import ClusterState, WriteAvailability
 from kvorum.sidecar.insight.rules.rule_engine import (
+    SUPERSEDED_BY,
     diagnose_with_evidence,
     get_finding_key,
     make_resolved_finding,
@@ -219,6 +220,7 @@ class FindingTracker:
             if now - finding.ended < RESOLVED_RETENTION_MS
             and ongoing.isdisjoint({(finding.rule, finding.member), (finding.rule, "")})
             and (finding.member or finding.rule not in rules)
+            and rules.isdisjoint(SUPERSEDED_BY.get(finding.rule, ()))
         ]
         self._active, self._updated_at = active, now
         return [*findings, *self._resolved]

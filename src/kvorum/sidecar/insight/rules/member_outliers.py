@@ -45,6 +45,7 @@ def check_slow_disks(cluster: ClusterState) -> Iterator[pb.Finding]:
             cluster, worst, "All disks are slow.", _NORMAL_LATENCY_HINT
         )
         finding.link, finding.member = "#/members", ""
+        finding.members.extend(member.name for member in slow)
         yield finding
         return
     baseline = median_low([member.sync_p99 for member in fast]) if fast else 0.0

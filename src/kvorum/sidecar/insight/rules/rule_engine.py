@@ -142,6 +142,8 @@ RULES: Final = (
 RESOLVED_TEXTS: Final = {rule.name: rule.resolved_text for rule in RULES}
 _CLUSTER_WIDE_RESOLVED_TEXTS: Final = {"slow-disk": "The disks are fast again."}
 """The texts for resolved findings that were about all members, and so name none."""
+SUPERSEDED_BY: Final = {"nearly-full": ("full",), "autopilot": ("nearly-full", "full")}
+"""The rules that take over from a rule when its problem gets worse."""
 
 
 def diagnose_cluster(cluster: ClusterState) -> pb.DiagnoseResponse:
@@ -152,6 +154,7 @@ def diagnose_cluster(cluster: ClusterState) -> pb.DiagnoseResponse:
             finding.rule = rule.name
             findings.append(finding)
     findings = connectivity.drop_findings_caused_by_clock_skew(findings, cluster)
+    findings = _drop_repeated_autopilot_advice(findings, cluster)
     add_exit_reasons_to_findings(findings, cluster.members)
     findings.sort(key=lambda finding: -finding.severity)
     return pb.DiagnoseResponse(
@@ -165,6 +168,16 @@ def diagnose_cluster(cluster: ClusterState) -> pb.DiagnoseResponse:
         members=cluster.members,
         autopilot=autopilot.describe_status(cluster),
     )
+
+
+def _drop_repeated_autopilot_advice(
+    findings: list[pb.Finding], cluster: ClusterState
+) -> list[pb.Finding]:
+    """While the autopilot is in charge, the findings about space say what holds it back."""
+    is_repeated = autopilot.is_in_charge(cluster) and any(
+        finding.rule in SUPERSEDED_BY["autopilot"] for finding in findings
+    )
+    return [finding for finding in findings if not (is_repeated and finding.rule == "autopilot")]
 
 
 def diagnose_with_evidence(cluster: ClusterState) -> pb.DiagnoseResponse:

@@ -68,9 +68,18 @@ def check_nospace_alarm(cluster: ClusterState) -> Iterator[pb.Finding]:
         figures=" ".join(filter(None, (used, describe_contents(cluster), step))),
         command=command,
         link="#/space",
-        member=alarmed[0].name,
+        members=_list_nearly_full_members(cluster) or [member.name for member in alarmed],
         column="db_size",
     )
+
+
+def _list_nearly_full_members(cluster: ClusterState) -> list[str]:
+    """Return the members that need space. An alarm names only the one that noticed it first."""
+    return [
+        member.name
+        for member in cluster.responsive_members
+        if get_quota_usage(member) >= QUOTA_WARNING_FRACTION
+    ]
 
 
 def suggest_space_reclaim_step(cluster: ClusterState, member: pb.MemberReport) -> tuple[str, str]:
@@ -196,7 +205,9 @@ def check_database_nearly_full(cluster: ClusterState) -> Iterator[pb.Finding]:
         figures=" ".join(filter(None, (used, growth_text, describe_contents(cluster), step))),
         command=command,
         link="#/space",
-        member=fullest.name,
+        # Every member stores the same keys, so a forecast applies to all of them.
+        members=_list_nearly_full_members(cluster)
+        or [member.name for member in cluster.responsive_members],
         column="db_size",
         prefix=prefix,
     )

@@ -2,9 +2,9 @@
 
 import { outage } from "../queries.js";
 import { Chart } from "../chart.js";
-import { getCellSeverity, getMaxSeverity, useDiagnosis, useFindings } from "../findings.js";
+import { getCellSeverity, getMaxSeverity, isAboutMember, useDiagnosis, useFindings } from "../findings.js";
 import { serverInfo } from "../gateway.js";
-import { Command, Notice, Section, SeverityIcon, Time, html } from "../components.js";
+import { AdviceText, Command, Notice, Section, SeverityIcon, Time, html } from "../components.js";
 import { buildMemberUrl, describeOffline, formatRelease, formatState, getFirstCertExpiry, isOffline } from "../members.js";
 import { QueryErrorBoundary } from "../error_boundary.js";
 import { route } from "../route.js";
@@ -83,7 +83,7 @@ function MemberComparison({ members, chosen, findings, now }) {
       mark: (/** @type {MetricRow} */ { fields }) => getCellSeverity(findings, member, ...fields),
     })),
   ];
-  const memberFindings = findings.filter(({ member: name }) => name && (!chosen || name === chosen.name));
+  const memberFindings = findings.filter((item) => (chosen ? isAboutMember(item, chosen) : item.member || item.members));
   const offlineMembers = members?.filter(isOffline) ?? [];
   const respondingText = members && `${members.length - offlineMembers.length} of ${members.length} responding`;
   return html`<${Section}
@@ -100,7 +100,7 @@ function MemberComparison({ members, chosen, findings, now }) {
 /** @param {{ finding: pb.Finding }} props */
 function Advice({ finding: { severity, fault, figures, command, on } }) {
   return html`<li>
-    <span><${SeverityIcon} severity=${severity ?? "SOUND"} /> <b>${fault}</b> ${figures}</span>
+    <span><${SeverityIcon} severity=${severity ?? "SOUND"} /> <b>${fault}</b> <${AdviceText} text=${figures} /></span>
     ${command && html`<${Command} text=${command} on=${on} />`}
   </li>`;
 }
@@ -119,7 +119,7 @@ function LogSyncChart({ members, chosen, findings, now }) {
   const longest = Math.max(...visible.map(({ sync_history: values = [] }) => values.length), 1);
   const chartLines = visible.map((member) => {
     const { name = "", sync_history: values = [] } = member;
-    const severity = getMaxSeverity(findings.filter((item) => item.member === name && item.column?.startsWith("sync")));
+    const severity = getMaxSeverity(findings.filter((item) => isAboutMember(item, member) && item.column?.startsWith("sync")));
     // Align the newest values, even if a member has run for only a few minutes.
     return { name, severity, isSelected: name === chosen, values: [...Array(longest - values.length).fill(-1), ...values] };
   });

@@ -6,7 +6,7 @@ import { clock, outage, useQuery } from "../queries.js";
 import { Chart } from "../chart.js";
 import { EventList } from "../events.js";
 import { getLoadSeverity, useDiagnosis, useFindings } from "../findings.js";
-import { Command, Meter, Prefix, Section, SeverityIcon, SeverityText, Time, html } from "../components.js";
+import { AdviceText, Command, Meter, Prefix, Section, SeverityIcon, SeverityText, Time, html } from "../components.js";
 import { buildMemberColumns, buildMemberUrl, describeOffline, isOffline } from "../members.js";
 import { QueryErrorBoundary } from "../error_boundary.js";
 import { buildUrl, buildUrlWithParams, route } from "../route.js";
@@ -108,7 +108,7 @@ function FindingRow({ finding }) {
   return html`<li class="three ${ended ? "quiet" : ""}">
     <p class="both">
       <${SeverityIcon} severity=${displaySeverity} />
-      <span><b>${fault}</b> ${figures}${ended && " This message will disappear in a minute."}</span>
+      <span><b>${fault}</b> <${AdviceText} text=${figures} />${ended && " This message will disappear in a minute."}</span>
       ${since && html`<span class="quiet when"><${FindingTime} at=${toNumber(ended ?? since)} hasEnded=${Boolean(ended)} /></span>`}
     </p>
     ${!ended && html`<p>${command ? html`<${Command} text=${command} on=${on} />` : link.startsWith("#/") && html`<a href=${link}>${label}</a>`}</p>`}

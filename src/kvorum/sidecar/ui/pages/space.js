@@ -2,7 +2,7 @@
 
 import { useQuery } from "../queries.js";
 import { useDiagnosis } from "../findings.js";
-import { ChoiceLinks, Command, GrowthBars, Prefix, Section, html } from "../components.js";
+import { AdviceText, ChoiceLinks, Command, GrowthBars, Prefix, Section, html } from "../components.js";
 import { QueryErrorBoundary } from "../error_boundary.js";
 import { buildUrl, buildUrlWithParams, route } from "../route.js";
 import { Table } from "../table.js";
@@ -31,7 +31,7 @@ function AutopilotStatus() {
   const status = useDiagnosis().response?.autopilot;
   if (!status) return null;
   const link = html`<a href=${buildUrl("events", { kind: "autopilot" })}>Show actions</a>`;
-  return html`<${Section} title="Autopilot" more=${link}><p>${status}</p><//>`;
+  return html`<${Section} title="Autopilot" more=${link}><p><${AdviceText} text=${status} /></p><//>`;
 }
 
 /** @param {{ response?: pb.SpaceResponse }} props */
