@@ -21,8 +21,9 @@ export function formatCount(value) {
   return Math.round(Number(value)).toLocaleString("en-US").replace("-", "−");
 }
 
-/** A rate, with a decimal place if it is low: 1,240 or 0.2 @param {number} value */
+/** A rate, with a decimal place if it is low: 1,240, 0.2 or <0.1 @param {number} value */
 export function formatRate(value) {
+  if (value > 0 && value < 0.05) return "<0.1";
   return value > 0 && value < 9.95 ? value.toFixed(1).replace(/\.0$/, "") : formatCount(value);
 }
 

@@ -251,7 +251,7 @@ function BusiestClients() {
       before: (load) => html`<${Meter} part=${(load.bytes ?? 0) / (all || 1)} severity=${getLoadSeverity(findings, load)} />`,
     },
   ];
-  return html`<${Section} title="Busiest clients" name="small" more=${html`<a href="#/traffic">All traffic</a>`}>
+  return html`<${Section} title="Busiest clients" note="now" name="small" more=${html`<a href="#/traffic">All traffic</a>`}>
     <${QueryErrorBoundary} state=${state}>
       <${Table}
         label="Busiest clients"
@@ -260,7 +260,7 @@ function BusiestClients() {
         placeholderRows=${MAX_ROWS}
         empty="No requests."
         id=${(/** @type {pb.Load} */ { user, address: from, prefix }) => `${user} ${from} ${prefix}`}
-        to=${(/** @type {pb.Load} */ { user, address: from, prefix }) => buildUrl("traffic", { user, address: from, prefix: decodeKey(prefix) })}
+        to=${(/** @type {pb.Load} */ { user, address: from, prefix }) => buildUrl("traffic", { user, address: from, prefix: decodeKey(prefix), rates: "latest" })}
       />
     <//>
   <//>`;

@@ -3,7 +3,7 @@
 import { useQuery } from "../queries.js";
 import { Chart } from "../chart.js";
 import { getLoadSeverity, useFindings } from "../findings.js";
-import { Section, html } from "../components.js";
+import { ChoiceLinks, Section, html } from "../components.js";
 import { QueryErrorBoundary } from "../error_boundary.js";
 import { buildUrlWithParams, navigate, route } from "../route.js";
 import { TimeRangePicker, getSelectedTimeRange, useFittedRange } from "../time_range.js";
@@ -31,7 +31,9 @@ export function Page() {
   const chosen = Object.fromEntries(
     filters.map(({ kind }) => [kind, kind === "prefix" ? encodeKey(params[kind] ?? "") : params[kind]]),
   );
-  const request = { range: String(until ? seconds : fittedSeconds), limit: String(MAX_ROWS), ...(until && { until: String(until) }), ...chosen };
+  // By default, the tables cover the same time as the charts, so that they explain a peak that has passed.
+  const average = params["rates"] !== "latest";
+  const request = { range: String(until ? seconds : fittedSeconds), limit: String(MAX_ROWS), average, ...(until && { until: String(until) }), ...chosen };
   const state = useQuery("insight/traffic", request, until ? Infinity : POLL_INTERVAL_SECONDS);
   const name = filters.map(({ kind }) => params[kind]).join(", ");
   return html`
@@ -49,10 +51,21 @@ export function Page() {
         <${TrafficChart} title="Requests per second" of="calls" response=${state.response} name=${name} />
         <${TrafficChart} title="Bytes per second" of="bytes" response=${state.response} name=${name} />
       </div>
-      <div class="four">${FILTER_KINDS.map((item) => html`<${LoadTable} key=${item.kind} of=${item} response=${state.response} />`)}</div>
+      <${Section} title="Sources" note=${average ? "average over the time in the charts" : "in the last few seconds of the charts"} more=${html`<${RatePicker} average=${average} />`}>
+        <div class="four">${FILTER_KINDS.map((item) => html`<${LoadTable} key=${item.kind} of=${item} response=${state.response} />`)}</div>
+      <//>
       <${SlowestRequests} response=${state.response} name=${name} />
     <//>
   `;
+}
+
+/** @param {{ average: boolean }} props */
+function RatePicker({ average }) {
+  const choices = [
+    { name: "average", text: "Average", to: buildUrlWithParams({ rates: "" }) },
+    { name: "latest", text: "Latest", to: buildUrlWithParams({ rates: "latest" }) },
+  ];
+  return html`<${ChoiceLinks} label="Rates" chosen=${average ? "average" : "latest"} choices=${choices} />`;
 }
 
 /** "2,512 of 3,160 requests per second" @param {{ response?: pb.TrafficResponse, isFiltered: boolean }} props */

@@ -22,7 +22,7 @@ export function Page() {
   const { response } = state;
   if (status && !status.enabled) return html`<${AuthDisabledNotice} users=${response?.users} />`;
   const permissions = response && (response.rights ?? []);
-  const traffic = useQuery("insight/traffic", { range: "3600", limit: String(MAX_TRAFFIC_USERS) }, 30).response;
+  const traffic = useQuery("insight/traffic", { range: "3600", limit: String(MAX_TRAFFIC_USERS), average: true }, 30).response;
   /** @param {string} text */
   const search = (text) => navigate(buildUrlWithParams({ prefix: text }), { replace: true });
   return html`<div class="tools"><${SearchField} label="Key or prefix" text=${prefix} onText=${search} /></div>
