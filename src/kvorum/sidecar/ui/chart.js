@@ -29,7 +29,10 @@ import { formatCount, formatDuration, formatHourMinute, formatList, formatRate, 
  */
 
 const HEIGHT_PX = 140;
-const MARGINS_PX = { top: 9, right: 80, bottom: 20, left: 46 };
+const MARGINS_PX = { top: 9, bottom: 20, left: 54 };
+/** The labels at the ends of the lines get at least this many pixels, and at most this share of the chart's width. */
+const LABEL_WIDTH = { minPx: 92, maxShare: 0.4 };
+const FONT = "11px Inter";
 /** Minimum distance between two labels in pixels. */
 const MIN_LABEL_GAP_PX = 14;
 /** Number of rows in the table for screen readers. */
@@ -126,7 +129,7 @@ class ChartRenderer {
       if (width !== this.plot.width) this.plot.setSize(this.measureSize());
     });
     this.observer.observe(container);
-    document.fonts.ready.then(() => this.plot.redraw());
+    document.fonts.ready.then(() => this.plot.redraw(true, true));
   }
 
   destroy() {
@@ -142,6 +145,12 @@ class ChartRenderer {
 
   measureSize() {
     return { width: Math.max(200, this.container.clientWidth), height: MARGINS_PX.top + HEIGHT_PX + MARGINS_PX.bottom };
+  }
+
+  /** The margin for the labels. It does not depend on the values, so that the lines stay in place. @param {CanvasRenderingContext2D} ctx */
+  measureLabelWidth(ctx) {
+    const widths = (this.props.lines ?? []).map(({ name }) => measureText(ctx, `${name}  000.0 MB`));
+    return Math.ceil(Math.min(LABEL_WIDTH.maxShare * this.measureSize().width, Math.max(LABEL_WIDTH.minPx, ...widths)));
   }
 
   /** @returns {uPlot.AlignedData} */
@@ -166,12 +175,11 @@ class ChartRenderer {
   /** @returns {uPlot.Options} */
   buildOptions() {
     const { lines = [], of } = this.props;
-    const font = "11px Inter";
-    const axis = { stroke: this.colors.quiet, font, ticks: { show: false } };
+    const axis = { stroke: this.colors.quiet, font: FONT, ticks: { show: false } };
     const isLog = of === "seconds";
     return {
       ...this.measureSize(),
-      padding: [MARGINS_PX.top, MARGINS_PX.right, 0, 0],
+      padding: [MARGINS_PX.top, ({ ctx }) => this.measureLabelWidth(ctx), 0, 0],
       legend: { show: false },
       cursor: { y: false, points: { show: false }, drag: { x: false, y: false } },
       scales: {
@@ -216,11 +224,14 @@ class ChartRenderer {
     const ratio = devicePixelRatio;
     ctx.save();
     ctx.font = `${11 * ratio}px Inter`;
+    ctx.textAlign = "left";
     ctx.textBaseline = "middle";
     for (const { time, text } of props.notes ?? []) {
       const x = Math.round(plot.valToPos(time / 1000, "x", true)) + 0.5;
       if (x < bbox.left || x > bbox.left + bbox.width) continue;
-      const isLeft = x - bbox.left > ctx.measureText(text).width + 8 * ratio;
+      const label = shortenText(ctx, text, (ctx.canvas.width - bbox.left) / ratio);
+      const { width } = ctx.measureText(label);
+      const isLeft = x - bbox.left > width + 8 * ratio;
       ctx.fillStyle = ctx.strokeStyle = this.colors.quiet;
       ctx.lineWidth = ratio;
       ctx.setLineDash([2 * ratio, 3 * ratio]);
@@ -228,10 +239,8 @@ class ChartRenderer {
       ctx.moveTo(x, bbox.top);
       ctx.lineTo(x, bbox.top + bbox.height);
       ctx.stroke();
-      ctx.textAlign = isLeft ? "right" : "left";
-      ctx.fillText(text, x + (isLeft ? -5 : 5) * ratio, bbox.top + 5 * ratio);
+      ctx.fillText(label, isLeft ? x - width - 5 * ratio : Math.min(x + 5 * ratio, ctx.canvas.width - width), bbox.top + 5 * ratio);
     }
-    ctx.textAlign = "left";
     for (const { text, y, color } of this.layOutLabels()) {
       ctx.fillStyle = color;
       ctx.fillText(text, bbox.left + bbox.width + 6 * ratio, y * ratio + bbox.top);
@@ -242,6 +251,7 @@ class ChartRenderer {
   /** Return the position of each label. Unmarked lines that end close together share one. */
   layOutLabels() {
     const { lines = [], of } = this.props;
+    const { ctx, bbox, width } = this.plot;
     const index = this.plot.cursor.idx;
     /** @type {{ names: string[], value: number, y: number, color: string, isUnmarked: boolean }[]} */
     const labels = [];
@@ -261,13 +271,38 @@ class ChartRenderer {
     }
     labels.sort((a, b) => a.y - b.y);
     let last = -MIN_LABEL_GAP_PX;
-    return labels.map(({ names, value, y, color }) => {
-      last = Math.max(y, last + MIN_LABEL_GAP_PX);
+    return labels.map(({ names, value, y, color }, position) => {
+      const lowest = HEIGHT_PX - (labels.length - 1 - position) * MIN_LABEL_GAP_PX;
+      last = Math.max(Math.min(y, lowest), last + MIN_LABEL_GAP_PX);
+      const valueText = ` ${formatValue(of, value)}`;
+      const nameWidth = width - (bbox.left + bbox.width) / devicePixelRatio - 6 - measureText(ctx, valueText);
+      const isListTooLong = names.length > 1 && measureText(ctx, names.join(", ")) > nameWidth;
       const isAll = names.length === lines.length && names.length > 1;
-      const name = isAll ? "all" : names.length > 2 ? `${names.length} others` : names.join(", ");
-      return { text: `${name} ${formatValue(of, value)}`, y: last, color };
+      const name = isAll ? "all" : isListTooLong ? `${names.length} others` : names.join(", ");
+      return { text: shortenText(ctx, name, nameWidth) + valueText, y: last, color };
     });
   }
+}
+
+/** Return the width of a label in CSS pixels. @param {CanvasRenderingContext2D} ctx @param {string} text */
+function measureText(ctx, text) {
+  ctx.save();
+  ctx.font = FONT;
+  const { width } = ctx.measureText(text);
+  ctx.restore();
+  return width;
+}
+
+/**
+ * Leave out the middle of a text that does not fit, because names often differ only at the end.
+ * @param {CanvasRenderingContext2D} ctx @param {string} text @param {number} widthPx
+ */
+function shortenText(ctx, text, widthPx) {
+  let shortened = text;
+  for (let kept = Math.floor(text.length / 2); kept > 0 && measureText(ctx, shortened) > widthPx; kept -= 1) {
+    shortened = `${text.slice(0, kept)}…${text.slice(-kept)}`;
+  }
+  return shortened;
 }
 
 /**

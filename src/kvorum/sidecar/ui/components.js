@@ -18,6 +18,11 @@ export function Prefix({ of }) {
   return of ? html`<span class="key">${decodeKey(of)}</span>` : html`<span class="quiet">all keys</span>`;
 }
 
+/** Text in a table. Only words that are longer than an IPv4 address may be split across lines. @param {{ text?: string }} props */
+export function Wrappable({ text = "" }) {
+  return /\S{16}/.test(text) ? html`<span class="long">${text}</span>` : text;
+}
+
 // ---- Severity icons ----
 
 const CIRCLE = html`<circle cx="7" cy="7" r="6" />`;
@@ -63,7 +68,7 @@ export function SeverityIcon({ severity, large }) {
 export function SeverityText({ severity, after, children }) {
   if (!severity || severity === "SOUND") return children;
   const mark = html`<${SeverityIcon} severity=${severity} />`;
-  return html`<span class="marked ${severity.toLowerCase()}">${after ? [children, " ", mark] : [mark, " ", children]}</span>`;
+  return html`<span class="marked ${severity.toLowerCase()}">${after ? [children, html`<span class="nowrap">${" "}${mark}</span>`] : [mark, " ", children]}</span>`;
 }
 
 // ---- Times ----

@@ -1,7 +1,7 @@
 // How the overview and the page Members show members.
 
 import { getCellSeverity } from "./findings.js";
-import { Meter, Sparkline, html } from "./components.js";
+import { Meter, Sparkline, Wrappable, html } from "./components.js";
 import { buildUrl } from "./route.js";
 import { formatAge, formatCount, formatDuration, formatOffset, formatPercent, formatRate, formatSize, toNumber } from "./format.js";
 
@@ -59,13 +59,12 @@ export function buildMemberColumns(findings, now) {
   /** @param {(keyof pb.MemberReport)[]} fields @returns {(member: pb.MemberReport) => import("./components.js").Severity | undefined} */
   const mark = (...fields) => (member) => getCellSeverity(findings, member, ...fields);
   return [
-    { header: "Member", width: 70, narrowWidth: 60, cell: ({ name }) => html`<b>${name}</b>`, mark: mark("id", "name") },
-    { header: "State", width: 80, narrowWidth: 70, cell: formatState, mark: mark("state", "silence", "alarms") },
-    { header: "Behind", width: 68, narrowWidth: 72, isNumeric: true, cell: ({ behind }) => formatIfDefined(behind, formatCount), mark: mark("behind", "applied") },
+    { header: "Member", width: 70, cell: ({ name }) => html`<b><${Wrappable} text=${name} /></b>`, mark: mark("id", "name") },
+    { header: "State", width: 80, cell: formatState, mark: mark("state", "silence", "alarms") },
+    { header: "Behind", width: 68, isNumeric: true, cell: ({ behind }) => formatIfDefined(behind, formatCount), mark: mark("behind", "applied") },
     {
       header: "Log sync p99",
       width: 158,
-      narrowWidth: 94,
       isNumeric: true,
       cell: ({ sync_p99: seconds }) => formatIfDefined(seconds, formatDuration),
       mark: mark("sync_p99", "sync_p50", "sync_history"),
@@ -76,11 +75,10 @@ export function buildMemberColumns(findings, now) {
     {
       header: "Database",
       width: 130,
-      narrowWidth: 62,
       isNumeric: true,
       cell: (member) => formatIfDefined(getQuotaUsage(member), (part) => formatPercent(part, 1)),
       mark: mark("db_size", "db_size_in_use", "quota"),
-      textWidthPx: 41,
+      textWidthPx: 62,
       before: (member, severity) => formatIfDefined(getQuotaUsage(member), (part) => /** @type {any} */ (html`<${Meter} part=${part} severity=${severity} />`)),
     },
     { header: "Disk free", width: 82, isNumeric: true, isWideOnly: true, cell: ({ disk_free: free }) => formatIfDefined(free, formatSize), mark: mark("disk_free", "disk_size") },

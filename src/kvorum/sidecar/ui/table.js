@@ -1,8 +1,9 @@
-// Tables with fixed columns, aligned numbers, and marks in cells that have a finding.
+// Tables with aligned numbers, and marks in cells that have a finding. Cells never cut off their text: a column grows or
+// its text wraps, and as a last resort, the table scrolls.
 
 import { Fragment } from "preact";
 
-import { SeverityText, html } from "./components.js";
+import { SeverityText, Wrappable, html } from "./components.js";
 
 /** @typedef {import("./components.js").Severity} Severity */
 /** @typedef {import("./components.js").Children} Children */
@@ -12,8 +13,7 @@ import { SeverityText, html } from "./components.js";
  * @typedef {object} Column
  * @property {Children} header
  * @property {(row: T) => Children} cell undefined if the value is unknown
- * @property {number} width in pixels, relative to the other columns
- * @property {number} [narrowWidth] its width on narrow screens, out of 358 pixels
+ * @property {number} width relative to the other columns, as long as all contents fit
  * @property {boolean} [isNumeric] whether to align it to the right
  * @property {boolean} [isWideOnly] whether to hide it on narrow screens, unless one of its cells is marked
  * @property {(row: T) => Severity | undefined} [mark]
@@ -37,9 +37,6 @@ import { SeverityText, html } from "./components.js";
  * @property {boolean} [isSelectable] whether rows can be selected, which extends them on both sides
  */
 
-/** The width of a table on a screen with 390 pixels. */
-const NARROW_WIDTH_PX = 358;
-
 /** @param {number} part between 0 and 1 */
 function toCssPercent(part) {
   return `${(100 * part).toFixed(2)}%`;
@@ -53,12 +50,12 @@ export function Table(props) {
   const columnClasses = columns.map(({ isNumeric, isWideOnly }, index) =>
     [isNumeric && "figure", isWideOnly && !hasMark[index] && "wide"].filter(Boolean).join(" "),
   );
-  return html`<table class=${isSelectable ? "picked" : ""} aria-label=${label}>
+  return html`<div class="table ${isSelectable ? "picked" : ""}"><table aria-label=${label}>
     <thead>
       <tr>
         ${columns.map(
-          ({ header, width, narrowWidth }, index) =>
-            html`<th scope="col" class=${columnClasses[index]} style=${{ "--share": toCssPercent(width / totalWidth), "--narrow": narrowWidth && toCssPercent(narrowWidth / NARROW_WIDTH_PX) }}>${header}</th>`,
+          ({ header, width }, index) =>
+            html`<th scope="col" class=${columnClasses[index]} style=${{ "--share": toCssPercent(width / totalWidth) }}>${header}</th>`,
         )}
       </tr>
     </thead>
@@ -68,7 +65,7 @@ export function Table(props) {
       ${!rows &&
       Array.from({ length: placeholderRows }, (_, index) => html`<tr key=${index}>${columnClasses.map((kind) => html`<td class="${kind} quiet">–</td>`)}</tr>`)}
     </tbody>
-  </table>`;
+  </table></div>`;
 }
 
 /** @template T @param {{ row: T, columnClasses: string[], table: TableProps<T> }} props */
@@ -94,7 +91,7 @@ function Row({ row, columnClasses, table }) {
 function Cell({ row, column }) {
   const severity = column.mark?.(row);
   const value = column.cell(row) ?? html`<span class="quiet">–</span>`;
-  const text = html`<${SeverityText} severity=${severity} after=${!column.isNumeric}>${value}<//>`;
+  const text = html`<${SeverityText} severity=${severity} after=${!column.isNumeric}>${typeof value === "string" ? html`<${Wrappable} text=${value} />` : value}<//>`;
   if (!column.before) return text;
   return html`<${Fragment}>${column.before(row, severity)}<span class="beside" style=${{ minWidth: `${column.textWidthPx}px` }}>${text}</span><//>`;
 }

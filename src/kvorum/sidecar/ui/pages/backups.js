@@ -69,17 +69,16 @@ function buildRows({ fulls = [], begun, ended, unsigned }) {
 function BackupTable({ rows }) {
   /** @type {import("../table.js").Column<Row>[]} */
   const columns = [
-    { header: "Full backup", width: 128, narrowWidth: 106, cell: ({ from }) => html`<${Time} at=${from} />` },
+    { header: "Full backup", width: 128, cell: ({ from }) => html`<${Time} at=${from} />` },
     {
       header: "Restorable until",
       width: 128,
-      narrowWidth: 116,
       cell: ({ to, damaged }) => {
         if (damaged) return html`<${SeverityIcon} severity="FAILING" /> damaged`;
         return to ? html`<${Time} at=${to} />` : html`<span class="quiet">not kept</span>`;
       },
     },
-    { header: "Size", width: 90, narrowWidth: 80, isNumeric: true, cell: (row) => formatSize(toNumber(row.size)) },
+    { header: "Size", width: 90, isNumeric: true, cell: (row) => formatSize(toNumber(row.size)) },
     { header: "Changes", width: 90, isWideOnly: true, isNumeric: true, cell: (row) => (row.to ? formatSize(toNumber(row.changes)) : undefined) },
     {
       header: "Tested",

@@ -2,7 +2,7 @@
 
 import { useQuery } from "../queries.js";
 import { getCellSeverity, getMaxSeverity, useDiagnosis, useFindings } from "../findings.js";
-import { Section, html } from "../components.js";
+import { Section, Wrappable, html } from "../components.js";
 import { Table } from "../table.js";
 import { decodeKey, formatAge, formatDate, formatList, toNumber } from "../format.js";
 
@@ -24,8 +24,8 @@ export function ExpiresNext({ rows, intervalSeconds }) {
   const expiries = [...listLeaseExpiries(leaseQuery.response), ...listCertExpiries(response?.members ?? [], findings, at)];
   /** @type {import("../table.js").Column<Expiry>[]} */
   const columns = [
-    { header: "What", width: 189, cell: ({ what, isKey }) => html`<span class=${isKey ? "key" : ""}>${what}</span>` },
-    { header: html`<span class="unseen">Whose</span>`, width: 133, cell: ({ of }) => html`<span class="quiet">${of}</span>` },
+    { header: "What", width: 189, cell: ({ what, isKey }) => (isKey ? html`<span class="key">${what}</span>` : what) },
+    { header: html`<span class="unseen">Whose</span>`, width: 133, cell: ({ of }) => html`<span class="quiet"><${Wrappable} text=${of} /></span>` },
     { header: "In", width: 90, isNumeric: true, cell: ({ left }) => formatAge(left), mark: ({ severity }) => severity },
   ];
   return html`<${Section} title="Expires next" more=${html`<a href="#/leases">All leases</a>`}>

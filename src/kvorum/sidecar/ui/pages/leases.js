@@ -47,15 +47,14 @@ function formatLeaseId(id) {
 function LockTable({ locks, leases }) {
   /** @type {import("../table.js").Column<pb.HeldLock>[]} */
   const columns = [
-    { header: "Lock", width: 120, narrowWidth: 112, cell: ({ name }) => html`<span class="key">${decodeKey(name)}</span>` },
-    { header: "Held by", width: 62, narrowWidth: 60, cell: ({ holder }) => holder?.writer?.user || undefined },
+    { header: "Lock", width: 120, cell: ({ name }) => html`<span class="key">${decodeKey(name)}</span>` },
+    { header: "Held by", width: 62, cell: ({ holder }) => holder?.writer?.user || undefined },
     { header: "From", width: 80, isWideOnly: true, cell: ({ holder }) => holder?.writer?.address },
     { header: "Since", width: 54, isWideOnly: true, cell: ({ holder }) => holder?.writer?.time && html`<${Time} at=${toNumber(holder.writer.time)} />` },
-    { header: "Expires in", width: 78, narrowWidth: 76, cell: ({ holder }) => formatExpiry(leases.get(holder?.lease), holder?.left) },
+    { header: "Expires in", width: 78, cell: ({ holder }) => formatExpiry(leases.get(holder?.lease), holder?.left) },
     {
       header: "Waiting",
       width: 150,
-      narrowWidth: 90,
       cell: ({ waiting = [] }) =>
         waiting.length
           ? `${waiting.slice(0, MAX_NAMES_PER_ROW).map(formatWaiter).join(", ")}${waiting.length > MAX_NAMES_PER_ROW ? ` and ${waiting.length - MAX_NAMES_PER_ROW} more` : ""}`
@@ -78,12 +77,12 @@ function LeaseTable({ leases }) {
   const hasUsers = leases?.some(({ user }) => user);
   /** @type {import("../table.js").Column<pb.HeldLease>[]} */
   const columns = [
-    { header: "Lease", width: 200, narrowWidth: 130, cell: ({ id }) => html`<span class="key">${formatLeaseId(id)}</span>` },
-    ...(hasUsers ? [{ header: "User", width: 100, narrowWidth: 60, cell: (/** @type {pb.HeldLease} */ { user }) => user }] : []),
-    { header: "Keys", width: 70, narrowWidth: 50, isNumeric: true, cell: ({ keys }) => formatCount(keys ?? 0) },
+    { header: "Lease", width: 200, cell: ({ id }) => html`<span class="key">${formatLeaseId(id)}</span>` },
+    ...(hasUsers ? [{ header: "User", width: 100, cell: (/** @type {pb.HeldLease} */ { user }) => user }] : []),
+    { header: "Keys", width: 70, isNumeric: true, cell: ({ keys }) => formatCount(keys ?? 0) },
     { header: "First key", width: 190, isWideOnly: true, cell: ({ first_key: key }) => key && html`<span class="key">${decodeKey(key)}</span>` },
-    { header: "TTL", width: 90, narrowWidth: 56, isNumeric: true, cell: ({ granted }) => formatAge(toNumber(granted)) },
-    { header: "Expires in", width: 90, narrowWidth: 72, isNumeric: true, cell: (lease) => formatExpiry(lease) },
+    { header: "TTL", width: 90, isNumeric: true, cell: ({ granted }) => formatAge(toNumber(granted)) },
+    { header: "Expires in", width: 90, isNumeric: true, cell: (lease) => formatExpiry(lease) },
   ];
   return html`<${Table}
     label="Leases"

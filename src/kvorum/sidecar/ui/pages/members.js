@@ -74,7 +74,7 @@ export function Page() {
 function MemberComparison({ members, chosen, findings, now }) {
   /** @type {import("../table.js").Column<MetricRow>[]} */
   const columns = [
-    { header: html`<span class="unseen">What</span>`, width: 180, narrowWidth: 130, cell: ({ header }) => header },
+    { header: html`<span class="unseen">What</span>`, width: 180, cell: ({ header }) => header },
     ...(members ?? []).map((member) => ({
       header: html`<a href=${buildMemberUrl(member)} aria-current=${member === chosen ? "true" : undefined}>${member.name}</a>`,
       width: 160,
@@ -91,7 +91,7 @@ function MemberComparison({ members, chosen, findings, now }) {
     note=${chosen ? [...(chosen.client_urls ?? []), formatState(chosen)].join(", ") : respondingText}
     more=${chosen && chosen.name !== serverInfo.member && html`<${MemberDashboardLink} member=${chosen} />`}
   >
-    <div class="sideways" style=${{ "--members": members?.length ?? 1 }}><${Table} label="Members" columns=${columns} rows=${members && buildMetricRows(now)} placeholderRows=${15} id=${(/** @type {MetricRow} */ { header }) => header} /></div>
+    <div class="comparison"><${Table} label="Members" columns=${columns} rows=${members && buildMetricRows(now)} placeholderRows=${15} id=${(/** @type {MetricRow} */ { header }) => header} /></div>
     ${offlineMembers.map((member) => html`<p class="quiet">${member.name} is not responding. ${describeOffline(member, formatTimeOfDay)}</p>`)}
     ${!outage.value && html`<ul class="steps">${memberFindings.map((item) => html`<${Advice} key=${`${item.rule} ${item.member}`} finding=${item} />`)}</ul>`}
   <//>`;

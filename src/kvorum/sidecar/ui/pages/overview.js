@@ -237,14 +237,13 @@ function BusiestClients() {
   const all = state.response?.all?.bytes ?? 0;
   /** @type {import("../table.js").Column<pb.Load>[]} */
   const columns = [
-    { header: "User", width: 70, narrowWidth: 61, cell: ({ user }) => user || undefined, mark: (load) => getLoadSeverity(findings, load) },
-    { header: "From", width: 84, narrowWidth: 80, cell: ({ address: from }) => from },
-    { header: "Prefix", width: 100, narrowWidth: 94, cell: ({ prefix }) => (prefix ? html`<${Prefix} of=${prefix} />` : undefined) },
-    { header: "Requests/s", width: 74, narrowWidth: 72, isNumeric: true, cell: ({ calls = 0 }) => formatRate(calls) },
+    { header: "User", width: 70, cell: ({ user }) => user || undefined, mark: (load) => getLoadSeverity(findings, load) },
+    { header: "From", width: 84, cell: ({ address: from }) => from },
+    { header: "Prefix", width: 100, isWideOnly: true, cell: ({ prefix }) => (prefix ? html`<${Prefix} of=${prefix} />` : undefined) },
+    { header: "Requests/s", width: 74, isNumeric: true, cell: ({ calls = 0 }) => formatRate(calls) },
     {
       header: "Bytes",
       width: 110,
-      narrowWidth: 51,
       isNumeric: true,
       cell: ({ bytes = 0 }) => formatPercent(bytes, all),
       textWidthPx: 42,

@@ -58,9 +58,9 @@ function SpaceUsage({ response = {} }) {
   ];
   /** @type {import("../table.js").Column<UsageCategory>[]} */
   const columns = [
-    { header: "Part", width: 110, narrowWidth: 110, cell: ({ name, kind }) => html`<span class="swatch ${kind}"></span>${name}` },
-    { header: "Size", width: 80, narrowWidth: 80, isNumeric: true, cell: ({ bytes }) => (bytes === undefined ? undefined : formatSize(bytes)) },
-    { header: "How to free it", width: 220, narrowWidth: 168, cell: ({ how }) => how ?? "" },
+    { header: "Part", width: 110, cell: ({ name, kind }) => html`<span class="swatch ${kind}"></span>${name}` },
+    { header: "Size", width: 80, isNumeric: true, cell: ({ bytes }) => (bytes === undefined ? undefined : formatSize(bytes)) },
+    { header: "How to free it", width: 220, cell: ({ how }) => how ?? "" },
     { header: html`<span class="unseen">Command</span>`, width: 502, isWideOnly: true, cell: ({ command }) => (command ? html`<${Command} text=${command} />` : "") },
   ];
   const title = spaceFact?.answer ?? (secondsUntilFull === undefined ? "Space" : `Full in ${formatAge(secondsUntilFull)}`);
@@ -79,14 +79,13 @@ function PrefixTable({ response, bySize }) {
   const totalSize = ({ live, history }) => toNumber(live) + toNumber(history);
   /** @type {import("../table.js").Column<pb.PrefixSize>[]} */
   const columns = [
-    { header: "Prefix", width: 420, narrowWidth: 150, cell: ({ prefix }) => html`<${Prefix} of=${prefix} />` },
+    { header: "Prefix", width: 420, cell: ({ prefix }) => html`<${Prefix} of=${prefix} />` },
     { header: "Keys", width: 110, isNumeric: true, isWideOnly: true, cell: ({ keys }) => formatCount(toNumber(keys)) },
-    { header: "Size", width: 110, narrowWidth: 70, isNumeric: true, cell: (row) => formatSize(totalSize(row)) },
-    { header: "History", width: 110, narrowWidth: 58, isNumeric: true, cell: (row) => formatPercent(toNumber(row.history), totalSize(row)) },
+    { header: "Size", width: 110, isNumeric: true, cell: (row) => formatSize(totalSize(row)) },
+    { header: "History", width: 110, isNumeric: true, cell: (row) => formatPercent(toNumber(row.history), totalSize(row)) },
     {
       header: "Per day",
       width: 162,
-      narrowWidth: 80,
       isNumeric: true,
       cell: ({ growth: dailyGrowth }) => (dailyGrowth === undefined ? undefined : formatGrowth(dailyGrowth)),
       before: ({ growth_history: hours }) => hours && html`<${GrowthBars} values=${hours} />`,

@@ -3,7 +3,7 @@
 import { useQuery } from "../queries.js";
 import { Chart } from "../chart.js";
 import { getLoadSeverity, useFindings } from "../findings.js";
-import { ChoiceLinks, Section, html } from "../components.js";
+import { ChoiceLinks, Prefix, Section, html } from "../components.js";
 import { QueryErrorBoundary } from "../error_boundary.js";
 import { buildUrlWithParams, navigate, route } from "../route.js";
 import { TimeRangePicker, getSelectedTimeRange, useFittedRange } from "../time_range.js";
@@ -134,7 +134,7 @@ function LoadTable({ of: { kind, header, list }, response }) {
     {
       header,
       width: 119,
-      cell: (load) => html`<span class=${kind === "prefix" ? "key" : ""}>${getLoadName(load, kind) || (kind === "prefix" ? "all keys" : "(none)")}</span>`,
+      cell: (load) => (kind === "prefix" ? html`<${Prefix} of=${load.prefix} />` : load[kind] || "(none)"),
       mark: (load) => getLoadSeverity(findings, load),
     },
     { header: "Requests/s", width: 74, isNumeric: true, cell: ({ calls = 0 }) => formatRate(calls) },
@@ -161,17 +161,16 @@ function SlowestRequests({ response, name }) {
   const longest = Math.max(0.001, ...(calls ?? []).map(({ seconds = 0 }) => seconds));
   /** @type {import("../table.js").Column<pb.SlowCall>[]} */
   const columns = [
-    { header: "At", width: 90, narrowWidth: 66, cell: ({ time }) => formatTimeOfDay(toNumber(time)) },
+    { header: "At", width: 90, cell: ({ time }) => formatTimeOfDay(toNumber(time)) },
     { header: "Address", width: 84, isWideOnly: true, cell: ({ address }) => address },
     { header: "Method", width: 73, isWideOnly: true, cell: ({ method }) => method },
     {
       header: "Key",
       width: 224,
-      narrowWidth: 150,
       cell: ({ key, is_range: isRange }) => (key ? html`<span class="key">${decodeKey(key)}${isRange && " (range)"}</span>` : undefined),
     },
     { header: "Member", width: 75, isWideOnly: true, cell: ({ member }) => member },
-    { header: "Duration", width: 82, narrowWidth: 66, isNumeric: true, cell: ({ seconds = 0 }) => formatDuration(seconds) },
+    { header: "Duration", width: 82, isNumeric: true, cell: ({ seconds = 0 }) => formatDuration(seconds) },
     {
       header: html`<span class="ends"><span>Steps, from 0</span><span>to ${formatDuration(longest)}</span></span>`,
       width: 324,
@@ -179,7 +178,7 @@ function SlowestRequests({ response, name }) {
       cell: ({ steps = [] }) => html`<span class="steps-bar" aria-hidden="true">${steps.map(({ seconds = 0 }) => html`<span style=${{ width: `${(100 * seconds) / longest}%` }}></span>`)}</span>`,
     },
     { header: "Longest step", width: 310, isWideOnly: true, cell: formatLongestStep },
-    { header: "Result", width: 98, narrowWidth: 76, isNumeric: true, cell: ({ result = "ok" }) => (result === "ok" ? html`<span class="quiet">ok</span>` : html`<b>${result}</b>`) },
+    { header: "Result", width: 98, isNumeric: true, cell: ({ result = "ok" }) => (result === "ok" ? html`<span class="quiet">ok</span>` : html`<b>${result}</b>`) },
   ];
   return html`<${Section} title="Slowest requests" note=${name && `filtered by ${name}`}>
     <${Table}

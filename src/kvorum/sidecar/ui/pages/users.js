@@ -59,10 +59,10 @@ function formatLastSeen({ last_seen: time }, now) {
 function PermissionTable({ permissions, now, senders }) {
   /** @type {import("../table.js").Column<pb.Right>[]} */
   const columns = [
-    { header: "User", width: 84, narrowWidth: 66, cell: ({ user }) => user },
-    { header: "Reads", width: 142, narrowWidth: 104, cell: ({ reads, reads_below: below }) => formatAccess(reads, below) },
-    { header: "Writes", width: 142, narrowWidth: 78, cell: ({ writes, writes_below: below }) => formatAccess(writes, below) },
-    { header: "Roles", width: 120, narrowWidth: 110, cell: ({ roles = [] }) => roles.join(", ") },
+    { header: "User", width: 84, cell: ({ user }) => user },
+    { header: "Reads", width: 142, cell: ({ reads, reads_below: below }) => formatAccess(reads, below) },
+    { header: "Writes", width: 142, cell: ({ writes, writes_below: below }) => formatAccess(writes, below) },
+    { header: "Roles", width: 120, cell: ({ roles = [] }) => roles.join(", ") },
     { header: "Last seen", width: 100, isWideOnly: true, cell: (permission) => formatLastSeen(permission, now) },
     { header: "Requests/s", width: 90, isNumeric: true, isWideOnly: true, cell: ({ user = "" }) => formatRequestRate(user, senders) },
   ];

@@ -151,9 +151,8 @@ function Lease({ id }) {
 }
 
 /** Who wrote a version. @param {Version} version */
-function renderWriterCell({ writer, deleted }) {
-  const who = `${writer?.user || writer?.address || "–"}${deleted ? " deleted it" : ""}`;
-  return html`<span title=${who}>${who}</span>`;
+function formatVersionWriter({ writer, deleted }) {
+  return `${writer?.user || writer?.address || "–"}${deleted ? " deleted it" : ""}`;
 }
 
 /** @param {{ versions: Version[], chosen: Version, name: string, more?: boolean }} props */
@@ -161,12 +160,11 @@ function Versions({ versions, chosen, name, more }) {
   const { vs } = route.value.params;
   const before = versions[versions.indexOf(chosen) + 1];
   const other = vs === undefined ? undefined : versions.find(({ id }) => id === vs);
-  const isLong = versions.some(({ kv }) => toNumber(kv?.version) > 999);
   /** @type {import("../../table.js").Column<Version>[]} */
   const columns = [
-    { header: "No.", width: isLong ? 46 : 32, isNumeric: true, cell: ({ deleted, kv }) => (deleted ? "–" : html`<span title=${kv?.version}>${kv?.version}</span>`) },
+    { header: "No.", width: 32, isNumeric: true, cell: ({ deleted, kv }) => (deleted ? "–" : kv?.version) },
     { header: "Written", width: 108, cell: ({ writer }) => writer?.time && html`<${Time} at=${toNumber(writer.time)} />` },
-    { header: "By", width: isLong ? 44 : 58, cell: renderWriterCell },
+    { header: "By", width: 58, cell: formatVersionWriter },
     { header: "Lines", width: 62, isNumeric: true, cell: ({ lines }) => lines },
   ];
   /** Keep showing differences when another version is selected. @param {Version} version */

@@ -49,9 +49,9 @@ export function KeyTree({ below, order, all }) {
   return html`<table class="picked tree" aria-label="Keys">
     <thead>
       <tr>
-        <th scope="col" style=${{ "--share": "33%", "--narrow": "50%" }}>Key</th>
-        <th scope="col" class="figure" style=${{ "--share": "13%", "--narrow": "24%" }}>Keys</th>
-        <th scope="col" class="figure" style=${{ "--share": "20%", "--narrow": "26%" }}>Size</th>
+        <th scope="col" style=${{ "--share": "33%" }}>Key</th>
+        <th scope="col" class="figure" style=${{ "--share": "13%" }}>Keys</th>
+        <th scope="col" class="figure" style=${{ "--share": "20%" }}>Size</th>
         <th scope="col" class="figure wide" style=${{ "--share": "15%" }}>History</th>
         <th scope="col" class="figure wide" style=${{ "--share": "19%" }}>Per day</th>
       </tr>
