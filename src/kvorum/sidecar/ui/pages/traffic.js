@@ -10,7 +10,7 @@ import { TimeRangePicker, getSelectedTimeRange, useFittedRange } from "../time_r
 import { Table } from "../table.js";
 import { decodeKey, encodeKey, formatDuration, formatRate, formatTimeOfDay, formatTraffic, toNumber } from "../format.js";
 
-/** Seconds between two requests. */
+/** Seconds between two requests, per hour of the time range, because members add up the whole range each time. */
 const POLL_INTERVAL_SECONDS = 5;
 const MAX_ROWS = 10;
 
@@ -34,7 +34,7 @@ export function Page() {
   // By default, the tables cover the same time as the charts, so that they explain a peak that has passed.
   const average = params["rates"] !== "latest";
   const request = { range: String(until ? seconds : fittedSeconds), limit: String(MAX_ROWS), average, ...(until && { until: String(until) }), ...chosen };
-  const state = useQuery("insight/traffic", request, until ? Infinity : POLL_INTERVAL_SECONDS);
+  const state = useQuery("insight/traffic", request, until ? Infinity : POLL_INTERVAL_SECONDS * Math.ceil(seconds / 3600));
   const name = filters.map(({ kind }) => params[kind]).join(", ");
   return html`
     <div class="tools">
