@@ -93,3 +93,9 @@ def format_fraction(fraction: float) -> str:
 def median_low(values: Sequence[float]) -> float:
     """Return the median, or the smaller of the two middle values."""
     return sorted(values)[(len(values) - 1) // 2]
+
+
+def format_prefix(prefix: bytes) -> str:
+    """Return a key prefix for use in advice. Clients choose their keys, and must not be able to
+    pass one off as a suggested command, so backticks are escaped."""
+    return prefix.decode("utf-8", "replace").replace("`", r"\x60")

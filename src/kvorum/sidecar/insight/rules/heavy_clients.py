@@ -7,7 +7,11 @@ from typing import Final
 
 from kvorum.pb import insightpb as pb
 from kvorum.sidecar.insight.rules.cluster_state import ClusterState
-from kvorum.sidecar.insight.rules.formatting import format_percent, format_traffic_bytes
+from kvorum.sidecar.insight.rules.formatting import (
+    format_percent,
+    format_prefix,
+    format_traffic_bytes,
+)
 from kvorum.sidecar.insight.rules.member_outliers import BUSY_CPU_FRACTION, OUTLIER_FACTOR
 
 FLOOD_TRAFFIC_FRACTION: Final = 0.5
@@ -46,7 +50,7 @@ def check_flooding_clients(cluster: ClusterState) -> Iterator[pb.Finding]:
 
 def _make_flood_finding(sender: pb.Load, total: pb.Load) -> pb.Finding:
     share = sender.bytes / total.bytes if total.bytes else 0.0
-    prefix = sender.prefix.decode("utf-8", "replace")
+    prefix = format_prefix(sender.prefix)
     location = f" under {prefix}" if prefix else ""
     advice = " Consider a watch." if sender.method == "Range" else ""
     name = f"User {sender.user}" if sender.user else sender.address or "A client"

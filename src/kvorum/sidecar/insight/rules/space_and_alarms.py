@@ -14,6 +14,7 @@ from kvorum.sidecar.insight.rules.formatting import (
     format_as_sentence,
     format_fraction,
     format_percent,
+    format_prefix,
     format_size,
     join_names,
 )
@@ -225,7 +226,7 @@ def describe_database_growth(cluster: ClusterState) -> tuple[str, bytes]:
     )
     if largest is None or largest.growth < MIN_GROWTH_FRACTION * space.growth:
         return f"{text}.", b""
-    name = largest.prefix.decode("utf-8", "replace")
+    name = format_prefix(largest.prefix)
     share = format_fraction(min(1.0, largest.growth / space.growth))
     return f"{text}, {share} of it under {name}.", largest.prefix
 
