@@ -143,9 +143,10 @@ function MemberTable() {
   const findings = useFindings();
   const columns = buildMemberColumns(findings, state.at ?? 0);
   const members = state.response?.members;
+  const scrolls = (members?.length ?? 0) > MAX_ROWS;
   return html`<${Section} title="Members" name="both members">
     <${QueryErrorBoundary} state=${state}>
-      <div class="scrolls" tabindex=${(members?.length ?? 0) > MAX_ROWS ? 0 : undefined}>
+      <div class=${scrolls ? "scrolls" : ""} tabindex=${scrolls ? 0 : undefined}>
         <${Table}
           label="Members"
           columns=${columns}
