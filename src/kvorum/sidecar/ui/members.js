@@ -59,39 +59,36 @@ export function buildMemberColumns(findings, now) {
   /** @param {(keyof pb.MemberReport)[]} fields @returns {(member: pb.MemberReport) => import("./components.js").Severity | undefined} */
   const mark = (...fields) => (member) => getCellSeverity(findings, member, ...fields);
   return [
-    { header: "Member", width: 70, cell: ({ name }) => html`<b><${Wrappable} text=${name} /></b>`, mark: mark("id", "name") },
-    { header: "State", width: 80, cell: formatState, mark: mark("state", "silence", "alarms") },
-    { header: "Behind", width: 68, isNumeric: true, cell: ({ behind }) => formatIfDefined(behind, formatCount), mark: mark("behind", "applied") },
+    { header: "Member", cell: ({ name }) => html`<b><${Wrappable} text=${name} /></b>`, mark: mark("id", "name") },
+    { header: "State", cell: formatState, mark: mark("state", "silence", "alarms") },
+    { header: "Behind", isNumeric: true, cell: ({ behind }) => formatIfDefined(behind, formatCount), mark: mark("behind", "applied") },
     {
       header: "Log sync p99",
-      width: 158,
       isNumeric: true,
       cell: ({ sync_p99: seconds }) => formatIfDefined(seconds, formatDuration),
       mark: mark("sync_p99", "sync_p50", "sync_history"),
       textWidthPx: 77,
       before: ({ sync_history: values }, severity) => values && html`<${Sparkline} values=${values} severity=${severity} />`,
     },
-    { header: "Clock", width: 74, isNumeric: true, isWideOnly: true, cell: ({ clock_offset: seconds }) => formatIfDefined(seconds, formatOffset), mark: mark("clock_offset") },
+    { header: "Clock", isNumeric: true, isWideOnly: true, cell: ({ clock_offset: seconds }) => formatIfDefined(seconds, formatOffset), mark: mark("clock_offset") },
     {
       header: "Database",
-      width: 130,
       isNumeric: true,
       cell: (member) => formatIfDefined(getQuotaUsage(member), (part) => formatPercent(part, 1)),
       mark: mark("db_size", "db_size_in_use", "quota"),
       textWidthPx: 62,
       before: (member, severity) => formatIfDefined(getQuotaUsage(member), (part) => /** @type {any} */ (html`<${Meter} part=${part} severity=${severity} />`)),
     },
-    { header: "Disk free", width: 82, isNumeric: true, isWideOnly: true, cell: ({ disk_free: free }) => formatIfDefined(free, formatSize), mark: mark("disk_free", "disk_size") },
+    { header: "Disk free", isNumeric: true, isWideOnly: true, cell: ({ disk_free: free }) => formatIfDefined(free, formatSize), mark: mark("disk_free", "disk_size") },
     {
       header: "Certificate",
-      width: 90,
       isNumeric: true,
       isWideOnly: true,
       cell: (member) => formatIfDefined(getFirstCertExpiry(member), (end) => formatAge((end - now) / 1000)),
       mark: mark("certificates"),
     },
-    { header: "Requests/s", width: 92, isNumeric: true, isWideOnly: true, cell: ({ calls }) => formatIfDefined(calls, formatRate), mark: mark("calls", "call_p99") },
-    { header: "Version", width: 68, isNumeric: true, isWideOnly: true, cell: formatRelease, mark: mark("version", "release") },
+    { header: "Requests/s", isNumeric: true, isWideOnly: true, cell: ({ calls }) => formatIfDefined(calls, formatRate), mark: mark("calls", "call_p99") },
+    { header: "Version", isNumeric: true, isWideOnly: true, cell: formatRelease, mark: mark("version", "release") },
   ];
 }
 

@@ -13,7 +13,7 @@ import { SeverityText, Wrappable, html } from "./components.js";
  * @typedef {object} Column
  * @property {Children} header
  * @property {(row: T) => Children} cell undefined if the value is unknown
- * @property {number} width relative to the other columns, as long as all contents fit
+ * @property {number} [width] relative to the other columns, as long as all contents fit. By default, the contents decide
  * @property {boolean} [isNumeric] whether to align it to the right
  * @property {boolean} [isWideOnly] whether to hide it on narrow screens, unless one of its cells is marked
  * @property {(row: T) => Severity | undefined} [mark]
@@ -46,7 +46,7 @@ function toCssPercent(part) {
 export function Table(props) {
   const { label, columns, rows, placeholderRows = 3, empty = "None.", isSelectable } = props;
   const hasMark = columns.map(({ mark }) => mark && rows?.some((row) => (mark(row) ?? "SOUND") !== "SOUND"));
-  const totalWidth = columns.reduce((sum, { width }) => sum + width, 0);
+  const totalWidth = columns.reduce((sum, { width = 0 }) => sum + width, 0);
   const columnClasses = columns.map(({ isNumeric, isWideOnly }, index) =>
     [isNumeric && "figure", isWideOnly && !hasMark[index] && "wide"].filter(Boolean).join(" "),
   );
@@ -55,7 +55,7 @@ export function Table(props) {
       <tr>
         ${columns.map(
           ({ header, width }, index) =>
-            html`<th scope="col" class=${columnClasses[index]} style=${{ "--share": toCssPercent(width / totalWidth) }}>${header}</th>`,
+            html`<th scope="col" class=${columnClasses[index]} style=${{ "--share": width && toCssPercent(width / totalWidth) }}>${header}</th>`,
         )}
       </tr>
     </thead>

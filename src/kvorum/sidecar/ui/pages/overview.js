@@ -238,13 +238,12 @@ function BusiestClients() {
   const all = state.response?.all?.bytes ?? 0;
   /** @type {import("../table.js").Column<pb.Load>[]} */
   const columns = [
-    { header: "User", width: 70, cell: ({ user }) => user || undefined, mark: (load) => getLoadSeverity(findings, load) },
-    { header: "From", width: 84, cell: ({ address: from }) => from },
-    { header: "Prefix", width: 100, isWideOnly: true, cell: ({ prefix }) => (prefix ? html`<${Prefix} of=${prefix} />` : undefined) },
-    { header: "Requests/s", width: 74, isNumeric: true, cell: ({ calls = 0 }) => formatRate(calls) },
+    { header: "User", cell: ({ user }) => user || undefined, mark: (load) => getLoadSeverity(findings, load) },
+    { header: "From", cell: ({ address: from }) => from },
+    { header: "Prefix", isWideOnly: true, cell: ({ prefix }) => (prefix ? html`<${Prefix} of=${prefix} />` : undefined) },
+    { header: "Requests/s", isNumeric: true, cell: ({ calls = 0 }) => formatRate(calls) },
     {
       header: "Bytes",
-      width: 110,
       isNumeric: true,
       cell: ({ bytes = 0 }) => formatPercent(bytes, all),
       textWidthPx: 42,
