@@ -156,7 +156,7 @@ def diagnose_cluster(cluster: ClusterState) -> pb.DiagnoseResponse:
     findings = connectivity.drop_findings_caused_by_clock_skew(findings, cluster)
     findings = _drop_repeated_autopilot_advice(findings, cluster)
     add_exit_reasons_to_findings(findings, cluster.members)
-    findings.sort(key=lambda finding: -finding.severity)
+    findings.sort(key=lambda finding: (finding.severity == pb.NOTE, -finding.severity))
     return pb.DiagnoseResponse(
         facts=build_health_summary(cluster),
         findings=[finding for finding in findings if finding.severity != pb.LATER],
