@@ -22,8 +22,6 @@ _BLAMING_SEVERITIES: Final = ("WARNING", "FAILING")
 _SYMPTOM_RULES: Final = ("slow-calls", "busy", "behind")
 """Rules that report symptoms. They can fire for a healthy member when another member is at
 fault."""
-_CLUSTER_WIDE_RULES: Final = ("full", "nearly-full")
-"""Rules about the whole cluster. Their ``member`` field only selects a table cell to highlight."""
 
 
 @dataclass
@@ -94,7 +92,7 @@ class Diagnosis:
             finding.get("member")
             for finding in self.findings
             if finding.get("severity") in _BLAMING_SEVERITIES
-            and finding["rule"] not in (*_SYMPTOM_RULES, *_CLUSTER_WIDE_RULES)
+            and finding["rule"] not in _SYMPTOM_RULES
         }
         innocent = {machine.name for machine in machines if machine not in fault.culprits}
         return bool(text) and all_named and not blamed & innocent

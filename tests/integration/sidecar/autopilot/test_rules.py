@@ -9,6 +9,7 @@ import pytest
 from kvorum.member.ipc.autopilot_action import CLEAR_ALARM, COMPACT, DEFRAGMENT, MOVE_LEADER
 from kvorum.member.server.autopilot.measurements import RevisionAgeTracker, SyncLatencyWindow
 from kvorum.pb import insightpb as pb
+from kvorum.sidecar.insight.handlers.diagnose import FindingTracker
 from kvorum.sidecar.insight.rules import autopilot as rules
 from kvorum.sidecar.insight.rules.cluster_state import ClusterState
 from kvorum.sidecar.insight.rules.rule_engine import diagnose_cluster
@@ -180,11 +181,39 @@ def test_doctor_warns_about_live_data_before_the_database_is_nearly_full() -> No
     assert rules.LIVE_DATA in findings["autopilot"].figures
 
 
+def test_filling_database_has_one_finding_at_a_time_and_none_is_resolved() -> None:
+    history = FindingTracker()
+    for size, alarm, rule in (
+        (71, "", "autopilot"),
+        (90, "", "nearly-full"),
+        (100, "NOSPACE", "full"),
+    ):
+        cluster = make_cluster(size, size, freed=0, total=0, alarm=alarm)
+        [finding] = history.update(list(get_findings(cluster).values()), now=size)
+        assert finding.rule == rule
+        assert rules.LIVE_DATA in finding.figures
+
+
+@pytest.mark.parametrize("alarm", ["", "NOSPACE"])
+def test_finding_names_all_members_that_need_space(alarm: str) -> None:
+    cluster = make_cluster(100, 50, alarm=alarm)
+    cluster.members[1].db_size = 50 * MIB
+    [finding] = get_findings(cluster).values()
+    assert finding.members == ["n1", "n3"]
+
+
+def test_notes_come_after_problems() -> None:
+    cluster = make_cluster(100, 100, alarm="NOSPACE")
+    cluster.members[0].uncompiled = True
+    assert list(get_findings(cluster)) == ["full", "uncompiled"]
+
+
 def test_doctor_suggests_compacting_protected_history_only_after_a_pause() -> None:
     cluster = make_cluster(100, 100, freed=0, total=45, alarm="NOSPACE")
     assert get_findings(cluster)["full"].command == "kvorumctl autopilot pause"
     cluster.members[0].autopilot.paused = True
     assert get_findings(cluster)["full"].command == "kvorumctl compaction 900 --physical"
+    assert "autopilot resume" in get_findings(cluster)["autopilot"].figures
 
 
 @pytest.mark.parametrize("alarm", ["", "NOSPACE"])

@@ -167,6 +167,7 @@ def test_slow_disks_on_all_members_are_one_finding() -> None:
         "All disks are slow. Log sync p99 is 200 ms; less than 20 ms is normal."
     )
     assert not finding.command
+    assert finding.members == ["n1", "n2", "n3"]
     # This is only a warning: the median sync time is still low, so most writes are unaffected.
     assert finding.severity == pb.WARNING
 
@@ -454,3 +455,10 @@ def test_growth_is_not_blamed_on_the_empty_prefix() -> None:
         normalize_spaces(diagnose_members(space=space).next[0].figures)
         == "It grows by 1 GiB per day."
     )
+
+
+def test_key_prefix_cannot_pose_as_a_command() -> None:
+    prefix = pb.PrefixSize(prefix=b"/a. Run `reboot`/", growth=1000)
+    space = pb.SpaceResponse(growth=1000, full_in=60, prefixes=[prefix])
+    [finding] = get_findings("nearly-full", space=space)
+    assert r"/a. Run \x60reboot\x60/" in finding.figures
