@@ -26,6 +26,8 @@ SCREENSHOT_DIR: Final = ROOT / "build" / "ui"
 """The directory in which screenshots are saved."""
 DESKTOP_WIDTH: Final = 1400
 MOBILE_WIDTH: Final = 390
+CHECKED_WIDTHS: Final = (360, 390, 700, 768, 900, 1024, 1200, 1280, 1300, 1400, 1920)
+"""Common screens, and the narrowest width of each layout in the style sheets."""
 VIEWPORT_HEIGHT: Final = 900
 DARK_FIRST: Final = ("dark", "light")
 TIMEOUT_MS: Final = 60_000
@@ -55,9 +57,7 @@ class DashboardTab:
     """A browser tab for the dashboard of the member at ``url``. It records script and console
     errors in ``errors``, and requests in ``requested_urls``."""
 
-    def __init__(
-        self, browser: Browser, url: str, *, width: int = 1400, dark: bool = False
-    ) -> None:
+    def __init__(self, browser: Browser, url: str, *, dark: bool = False) -> None:
         self.url = url
         self.errors: list[str] = []
         self.requested_urls: list[str] = []
@@ -67,6 +67,7 @@ class DashboardTab:
             color_scheme=self._color_schemes[0],
         )
         self.context.set_default_timeout(TIMEOUT_MS)
+        self.context.add_init_script(path=Path(__file__).with_name("clipped_text.js"))
         self.page: Page = self.context.new_page()
         self.page.on("pageerror", lambda error: self.errors.append(str(error)))
         self.page.on("console", self._on_console_message)
@@ -127,6 +128,27 @@ class DashboardTab:
         self.page.evaluate("document.fonts.ready.then(() => new Promise(requestAnimationFrame))")
         return self.page
 
+    def log_in(self, user: str, password: str) -> None:
+        self.page.get_by_label("User").fill(user)
+        self.page.get_by_label("Password").fill(password)
+        self.page.get_by_role("button", name="Log in").click()
+
+    def resize(self, width: int) -> None:
+        self.page.set_viewport_size({"width": width, "height": VIEWPORT_HEIGHT})
+        # Charts adapt at the end of the first frame.
+        self.page.evaluate(
+            "new Promise(requestAnimationFrame).then(() => new Promise(requestAnimationFrame))"
+        )
+
+    def find_clipped_text(self) -> dict[str, list[int]]:
+        """Return each text that is cut off or leaves its box, and the widths at which it does."""
+        clipped: dict[str, list[int]] = {}
+        for width in CHECKED_WIDTHS:
+            self.resize(width)
+            for text in self.page.evaluate("findClippedText()"):
+                clipped.setdefault(text, []).append(width)
+        return clipped
+
     def find_accessibility_violations(self, axe: str) -> list[str]:
         """Run axe, and return the accessibility violations that it finds."""
         if not self.page.evaluate("'axe' in window"):
@@ -142,22 +164,23 @@ class DashboardTab:
         """Take two full-page screenshots: one at desktop width, and one at mobile width in the
         opposite color scheme.
 
-        Assert that neither layout overflows horizontally. If ``axe`` is provided, also assert that
-        there are no accessibility violations.
+        Assert that neither layout overflows horizontally, and that no text is clipped at any width.
+        If ``axe`` is provided, also assert that there are no accessibility violations.
         """
         SCREENSHOT_DIR.mkdir(parents=True, exist_ok=True)
+        clipped = self.find_clipped_text()
         for width, schemes in (
             (MOBILE_WIDTH, self._color_schemes[::-1]),
             (DESKTOP_WIDTH, self._color_schemes),
         ):
-            self.page.set_viewport_size({"width": width, "height": VIEWPORT_HEIGHT})
             self.page.emulate_media(color_scheme=schemes[0])
-            self.page.evaluate("new Promise(requestAnimationFrame)")
+            self.resize(width)
             self.page.screenshot(path=SCREENSHOT_DIR / f"{name}-{width}.png", full_page=True)
             scroll_width = self.page.evaluate("document.documentElement.scrollWidth")
             assert scroll_width <= width, name
             violations = self.find_accessibility_violations(axe) if axe else []
             assert violations == [], (name, width)
+        assert not clipped, f"{name}: {clipped}"
 
     def dump_state(self) -> str:
         """Return the page's text and its most recent requests, for failure reports."""

@@ -123,9 +123,7 @@ def open_overview(url: str) -> Iterator[OverviewPage]:
     with launch_chromium() as browser:
         tab = DashboardTab(browser, url)
         page = tab.open()
-        page.get_by_label("User").fill("root")
-        page.get_by_label("Password").fill(PASSWORD)
-        page.get_by_role("button", name="Log in").click()
+        tab.log_in("root", PASSWORD)
         expect(page.get_by_role("heading", level=1)).to_have_text("Writes work")
         yield OverviewPage(tab)
         tab.close()
