@@ -7,30 +7,30 @@ slow makes the file grow, and if it is killed, this lasts until the other proces
 
 from __future__ import annotations
 
-import os
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import Any, Final
+from typing import Any
 
 import lmdb
 
 from kvorum.member.backend import bucket_checksums
 from kvorum.member.backend.bucket import Bucket
-from kvorum.member.backend.database import MAX_READERS, DatabaseSizes, count_pages_in_use
+from kvorum.member.backend.database import (
+    FIXED_MAP_BYTES,
+    DatabaseSizes,
+    count_pages_in_use,
+    open_environment,
+)
 from kvorum.member.backend.derived_index_file import IndexFileTransaction
 from kvorum.member.backend.errors import BackendError, CorruptIndexFileError, DatabaseOpenError
 from kvorum.member.backend.mmap_control import release_mapped_pages
 from kvorum.member.backend.read_view import ReadView
 
-MAP_BYTES: Final = 1 << 40
-"""The size of the memory map in bytes. It only uses address space, and is large enough for any
-file."""
-
 
 @contextmanager
 def open_readonly_view(
-    path: Path, map_size: int = MAP_BYTES, *, lock: bool = True
+    path: Path, map_size: int = FIXED_MAP_BYTES, *, lock: bool = True
 ) -> Iterator[ReadView]:
     """Return a view of everything that another process has committed. That process can continue to
     write.
@@ -49,7 +49,7 @@ class ReadOnlyDatabase:
     After `close`, it stays open until its last view is closed.
     """
 
-    def __init__(self, path: Path, map_size: int = MAP_BYTES, *, lock: bool = True) -> None:
+    def __init__(self, path: Path, map_size: int = FIXED_MAP_BYTES, *, lock: bool = True) -> None:
         """Open the database. `open_readonly_view` explains the arguments. Raises
         DatabaseOpenError."""
         self.path = path
@@ -142,7 +142,9 @@ class ReadOnlyIndexFile:
         self._inode = inode
         # The other process may be creating the file at this moment.
         with suppress(DatabaseOpenError):
-            self._env, self._dbs = _open_readonly_environment(self._path, MAP_BYTES, self._names)
+            self._env, self._dbs = _open_readonly_environment(
+                self._path, FIXED_MAP_BYTES, self._names
+            )
 
     def _make_corruption_error(self, reason: str) -> CorruptIndexFileError:
         return CorruptIndexFileError(f"{self._path} cannot be read", reason)
@@ -162,17 +164,8 @@ def _open_readonly_environment(
     """Open a file for reading. Return it with the handles of its databases."""
     names = list(names)
     try:
-        env = lmdb.open(
-            os.fsencode(path),
-            map_size=map_size,
-            subdir=False,
-            readonly=True,
-            lock=lock,
-            create=False,
-            max_dbs=len(names),
-            max_readers=MAX_READERS,
-        )
-    except lmdb.Error as error:
+        env = open_environment(path, map_size, len(names), readonly=True, lock=lock, create=False)
+    except (lmdb.Error, OSError) as error:
         raise DatabaseOpenError(f"cannot read the database {path}: {error}") from error
     try:
         return env, {name: env.open_db(name.encode(), create=False) for name in names}

@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from itertools import islice
 from pathlib import Path
-from typing import Final, NamedTuple, Protocol, TypeVar, cast
+from typing import Any, Final, NamedTuple, Protocol, TypeVar, cast
 
 import lmdb
 
@@ -45,6 +45,9 @@ INITIAL_MAP_BYTES: Final = 64 << 30
 This uses address space but no memory. It is far above any usual quota, so the map rarely has to
 grow.
 """
+FIXED_MAP_BYTES: Final = 1 << 40
+"""The size of a map that cannot grow, because it always has readers. It is large enough for any
+file."""
 MIN_MAP_BYTES: Final = 256 << 20
 """The smallest map to try if the process has only limited address space."""
 MAX_READERS: Final = 1024
@@ -123,7 +126,7 @@ class Database:
         self._lock_fd = lock_file(path)
         self.file_stat = os.fstat(self._lock_fd)
         try:
-            self.env = open_environment(path, map_size, len(Bucket) + 1, synced=synced)
+            self.env = open_environment(path, map_size, len(Bucket) + 1, sync=synced)
             try:
                 self._page_size = self.env.stat()["psize"]
                 self._check_and_extend_short_file()
@@ -432,30 +435,34 @@ def lock_file(path: Path) -> int:
         os.close(fd)
 
 
-def open_environment(
-    path: Path, map_size: int, max_dbs: int, *, synced: bool = True
-) -> lmdb.Environment:
-    """Open an LMDB file with this many named databases.
+def open_environment(path: Path, map_size: int, max_dbs: int, **options: Any) -> lmdb.Environment:
+    """Open an LMDB file with this many named databases. ``options`` are passed to `lmdb.open`.
 
-    If the address space is limited, the map is smaller than requested.
+    If the map does not fit into the address space, it gets a quarter of the largest size that fits,
+    which leaves space for the process's other files. Some ARM kernels give a process only 512 GB.
     """
-    while True:
-        try:
-            with ENV_OPEN_LOCK:
-                return lmdb.open(
+    size = map_size
+    with ENV_OPEN_LOCK:
+        while True:
+            try:
+                env = lmdb.open(
                     os.fsencode(path),
-                    map_size=map_size,
+                    map_size=size,
                     subdir=False,
                     mode=FILE_MODE,
                     max_dbs=max_dbs,
                     max_readers=MAX_READERS,
-                    sync=synced,
+                    **options,
                 )
-        except lmdb.MemoryError:
-            # The map must be large enough for the whole file.
-            if map_size // 2 < max(MIN_MAP_BYTES, path.stat().st_size):
-                raise
-            map_size //= 2
+                break
+            except lmdb.MemoryError:
+                size //= 2
+                # The map must be large enough for the whole file.
+                if size < max(MIN_MAP_BYTES, path.stat().st_size):
+                    raise
+        if size < map_size:
+            env.set_mapsize(min(size, max(size // 4, MIN_MAP_BYTES, 2 * path.stat().st_size)))
+    return env
 
 
 def close_environment(env: lmdb.Environment) -> None:

@@ -26,6 +26,7 @@ from kvorum.common.thread_pool import ThreadPool
 from kvorum.common.types import KeyValuePair
 from kvorum.member.backend.bucket import LMDB_MAX_KEY_BYTES
 from kvorum.member.backend.database import (
+    FIXED_MAP_BYTES,
     LMDB_CORRUPTION_ERRORS,
     LOCK_SUFFIX,
     close_environment,
@@ -41,9 +42,6 @@ from kvorum.member.backend.errors import (
 from kvorum.member.backend.hash import iter_throttled
 from kvorum.member.backend.raw_file_copy import RawFileCopy, read_lmdb_file_size
 
-MAP_BYTES: Final = 1 << 40
-"""The size of the memory map in bytes. It is so large that it never has to grow while there are
-readers. This uses address space, but no memory."""
 WRITE_CHUNK_ROWS: Final = 200
 """How many rows are written between two pauses. This takes up to a millisecond, during which no
 other thread can use the interpreter."""
@@ -458,7 +456,7 @@ class KeyIndexFile:
             raise BackendError(f"cannot create {self.path}: {error}") from error
 
     def _open(self, tables: Sequence[str], *, create: bool) -> None:
-        self._env = env = open_environment(self.path, MAP_BYTES, len(tables))
+        self._env = env = open_environment(self.path, FIXED_MAP_BYTES, len(tables))
         # The handles become valid only when a write transaction has ended.
         with env.begin(write=True) as txn:
             self._dbs = {name: env.open_db(name.encode(), txn, create=create) for name in tables}
