@@ -29,6 +29,9 @@ LMDB_MAGIC: Final = 0xBEEFC0DE
 META_PAGE_FLAG: Final = 0x08
 LAYOUT_SUPPORTED: Final = struct.calcsize("P") == 8
 """Whether this machine's files have the layout above."""
+PAGE_BYTES: Final = min(os.sysconf("SC_PAGE_SIZE"), 32 << 10)
+"""The page size of files that LMDB creates on this machine. A file keeps its page size if it is
+moved to another machine."""
 
 _DATA_VERSION: Final = 1
 _BRANCH_PAGE_FLAG: Final = 0x01

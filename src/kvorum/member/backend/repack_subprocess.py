@@ -13,6 +13,7 @@ from typing import Final
 import lmdb
 
 from kvorum.member.backend.cross_process_reader import ReadOnlyDatabase
+from kvorum.member.backend.database import MIN_MAP_BYTES
 from kvorum.member.backend.errors import DefragError
 from kvorum.member.backend.read_view import take_size_limited_chunk
 
@@ -36,8 +37,9 @@ def repack(path: Path, *, inode: int, map_size: int, copy_fd: int) -> Iterator[N
         f"/dev/fd/{copy_fd}", subdir=False, lock=False, sync=False, max_dbs=len(source.dbs)
     )
     with source.env, copy, source.env.begin() as snapshot:
-        # This leaves ample room, without requiring as much address space as the source.
-        copy.set_mapsize(2 * path.stat().st_size)
+        # This leaves ample room, without requiring as much address space as the source. The
+        # minimum is for a small file from a machine with smaller pages.
+        copy.set_mapsize(max(MIN_MAP_BYTES, 2 * path.stat().st_size))
         for name, table in source.dbs.items():
             count = yield from _copy_table(snapshot.cursor(table), copy, name)
             # A corrupt page header can hide rows from the cursor.

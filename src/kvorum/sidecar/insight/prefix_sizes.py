@@ -4,19 +4,18 @@ from __future__ import annotations
 
 from typing import Final
 
+from kvorum.member.backend.lmdb_pages import PAGE_BYTES, PAGE_HEADER
 from kvorum.member.ipc.key_truncation import Prefix
 from kvorum.sidecar.insight.key_prefix_totals import get_parent_prefix, merge_smallest_totals
 
 MAX_PREFIXES: Final = 512
 """Maximum number of prefixes to distinguish."""
 
-# LMDB stores records of up to 2,013 bytes in shared pages. In addition to the value, each takes 17
-# bytes for the revision, 8 for a header, and 2 in the page's index. The value of a larger record
-# takes whole pages, the first of which starts with a header of 16 bytes.
+# LMDB stores records in shared pages if two of them fit after the page's header. In addition to the
+# value, each takes 17 bytes for the revision, 8 for a header, and 2 in the page's index. The value
+# of a larger record takes whole pages, the first of which starts with a header.
 _RECORD_OVERHEAD_BYTES: Final = 27
-_MAX_INLINE_RECORD_BYTES: Final = 2013
-_PAGE_BYTES: Final = 4096
-_PAGE_HEADER_BYTES: Final = 16
+_MAX_INLINE_RECORD_BYTES: Final = (PAGE_BYTES - PAGE_HEADER.size) // 2 - _RECORD_OVERHEAD_BYTES
 
 
 def estimate_size_on_disk(size: int) -> int:
@@ -24,7 +23,7 @@ def estimate_size_on_disk(size: int) -> int:
     a page, and long ones have separate pages."""
     if size <= _MAX_INLINE_RECORD_BYTES:
         return size + _RECORD_OVERHEAD_BYTES
-    return _RECORD_OVERHEAD_BYTES + -(-(size + _PAGE_HEADER_BYTES) // _PAGE_BYTES) * _PAGE_BYTES
+    return _RECORD_OVERHEAD_BYTES + -(-(size + PAGE_HEADER.size) // PAGE_BYTES) * PAGE_BYTES
 
 
 class PrefixStorageUsage:
