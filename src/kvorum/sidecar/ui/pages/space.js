@@ -8,7 +8,7 @@ import { buildUrl, buildUrlWithParams, route } from "../route.js";
 import { Table } from "../table.js";
 import { decodeKey, formatAge, formatCount, formatGrowth, formatPercent, formatSize, toNumber } from "../format.js";
 
-const POLL_INTERVAL_SECONDS = 30;
+const POLL_INTERVAL_SECONDS = 6;
 const MAX_ROWS = "50";
 
 /**
