@@ -204,7 +204,7 @@ def test_finding_names_all_members_that_need_space(alarm: str) -> None:
 
 def test_notes_come_after_problems() -> None:
     cluster = make_cluster(100, 100, alarm="NOSPACE")
-    cluster.members[0].uncompiled = True
+    cluster.members[0].build_missing = True
     assert list(get_findings(cluster)) == ["full", "uncompiled"]
 
 
