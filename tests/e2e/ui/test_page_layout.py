@@ -129,7 +129,9 @@ def check_every_page(tab: DashboardTab, state: str) -> None:
 def test_real_cluster_before_and_after_a_user_fills_it(
     open_tab: Callable[..., DashboardTab], kvorum_factory: Factory
 ) -> None:
-    with kvorum_factory.cluster(quota_backend_bytes=16 << 20, autopilot=True) as cluster:
+    with kvorum_factory.cluster(
+        quota_backend_bytes=16 << 20, autopilot=True, unsafe_no_fsync=False
+    ) as cluster:
         member = cluster.members[0]
         token = enable_auth(member, "importer")
         call_gateway(member, "auth/user/grant", {"user": "importer", "role": "root"}, token=token)
@@ -141,7 +143,8 @@ def test_real_cluster_before_and_after_a_user_fills_it(
         with Client(member.url, user="importer", password=PASSWORD) as db, suppress(QuotaExceeded):
             for number in range(1000):
                 db.put(f"/imports/orders/{number}", bytes(100_000))
-        page.get_by_role("link", name="Overview").click()
+        tab.open()  # reload, because the page has cached the healthy state
+        tab.log_in("root", PASSWORD)
         expect(page.locator(".members td .marked.failing", has_text="%")).to_have_count(3)
         expect(page.locator(".findings code", has_text="kvorumctl del --prefix")).to_have_count(1)
         check_every_page(tab, "real-full")
