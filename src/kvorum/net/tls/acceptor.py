@@ -7,11 +7,12 @@ import asyncio
 import socket as sockets
 from collections import deque
 from contextlib import suppress
-from typing import Any, Final, cast
+from typing import Final, cast
 
 from kvorum.common.types import Certificate
 from kvorum.net.acceptor_interface import CapacityCheck, ProtocolFactory
 from kvorum.net.disconnect_detection import has_disconnected
+from kvorum.net.tls.buffer_limits import limit_tls_buffers
 from kvorum.net.tls.client_hello import is_client_hello, is_record_complete, parse_server_name
 from kvorum.net.tls.handshake_errors import (
     HANDSHAKE_TIMED_OUT,
@@ -36,7 +37,6 @@ MAX_HANDSHAKES_PER_ITERATION: Final = 4
 """Maximum number of handshakes to start per event loop iteration. Each takes OpenSSL one to three
 milliseconds, while other members wait for heartbeats."""
 
-_READ_BYTES: Final = 64 << 10
 _TCP_QUICKACK: Final[int] = getattr(sockets, "TCP_QUICKACK", 0)
 """0 on other systems: only Linux can acknowledge immediately."""
 
@@ -245,10 +245,7 @@ class PendingHandshakeConnection(asyncio.Protocol):
         transport = await loop.start_tls(self.transport, early_buffer, context, server_side=True)
         if transport is None or transport.is_closing():
             raise ConnectionResetError
-        self.transport.set_protocol(_ReadSizeLimiter(self.transport.get_protocol()))
-        # While reading is paused, data must stay in the socket, for the same reason.
-        transport.set_read_buffer_limits(high=1, low=0)  # type: ignore[attr-defined]
-        return transport
+        return limit_tls_buffers(transport, self.transport)
 
     def _send_tcp_quickack(self) -> None:
         """Make TCP acknowledge the end of the handshake immediately. Otherwise, TCP would wait 40
@@ -283,32 +280,6 @@ class PendingHandshakeConnection(asyncio.Protocol):
         assert self._timer is not None, "it was already removed"
         self._timer.cancel()
         self._acceptor.remove_pending(self)
-
-
-class _ReadSizeLimiter(asyncio.BufferedProtocol):
-    """Stands between a socket and the event loop's TLS protocol, whose buffers stay as large as its
-    largest read. Without a limit, each client that has sent a large request would keep 600 KB."""
-
-    def __init__(self, tls: Any) -> None:
-        self._tls = tls
-
-    def get_buffer(self, sizehint: int) -> memoryview:
-        return memoryview(self._tls.get_buffer(_READ_BYTES))[:_READ_BYTES]
-
-    def buffer_updated(self, nbytes: int) -> None:
-        self._tls.buffer_updated(nbytes)
-
-    def eof_received(self) -> bool | None:
-        return self._tls.eof_received()  # type: ignore[no-any-return]
-
-    def pause_writing(self) -> None:
-        self._tls.pause_writing()
-
-    def resume_writing(self) -> None:
-        self._tls.resume_writing()
-
-    def connection_lost(self, exc: Exception | None) -> None:
-        self._tls.connection_lost(exc)
 
 
 class _PostHandshakeDataBuffer(asyncio.Protocol):
