@@ -325,7 +325,7 @@ class ServerSocketProtocol(asyncio.Protocol):
                 self._unsent += written
             while writes and self._unsent - writes[0] >= unsent:
                 self._unsent -= writes.popleft()
-        core.report_memory(self._unsent, written)
+        core.report_memory(max(self._unsent, unsent), written)  # TLS makes the output larger
 
     def _evict_for_memory(self) -> None:
         """Close the connection, because the memory budget is used up."""
@@ -376,9 +376,8 @@ class ServerSocketProtocol(asyncio.Protocol):
             except OSError:  # reset by the peer; asyncio's own event loop raises this here
                 self.transport.abort()
         else:
-            # A TLS connection can only be closed in both directions. The transport does not report
-            # how much of its data is unsent, so it gets as much time as a socket that accepts no
-            # data.
+            # A TLS connection can only be closed in both directions. It ends when the peer has read
+            # everything and agrees, so it gets as much time as a socket that accepts no data.
             self._abort_at += self._server.limits.write_stall_timeout
             self.transport.close()
 

@@ -57,7 +57,7 @@ def test_recurring_finding_is_no_longer_resolved() -> None:
 
 def test_findings_of_unresponsive_member_are_not_reported_as_resolved() -> None:
     history = FindingTracker()
-    history.update(make_lag_findings(), NOW_MS)
+    history.update([*make_lag_findings(), pb.Finding(rule="nearly-full", members=["n2"])], NOW_MS)
     unresponsive = get_findings(
         "silent", make_report("n1"), make_unresponsive_report("n2"), make_report("n3")
     )

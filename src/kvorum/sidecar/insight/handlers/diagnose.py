@@ -207,7 +207,10 @@ class FindingTracker:
                 make_resolved_finding(finding, now)
                 for key, finding in self._active.items()
                 if key not in active
-                and (finding.rule == "no-majority" or finding.member not in unresponsive)
+                and (
+                    finding.rule == "no-majority"
+                    or unresponsive.isdisjoint((finding.member, *finding.members))
+                )
             ]
         # A flood that continues under another prefix is a different finding. Do not show the
         # previous one as resolved.
