@@ -15,9 +15,9 @@ is read."""
 def has_disconnected(transport: asyncio.BaseTransport, *, include_half_close: bool) -> bool:
     """Whether the client has closed the connection. With ``include_half_close``, closing only its
     sending side also counts, although the client may still read."""
-    fd = transport.get_extra_info("socket").fileno()
-    if fd < 0:
-        # The socket is already closed.
+    socket = transport.get_extra_info("socket")
+    if socket is None or (fd := socket.fileno()) < 0:
+        # The socket is already closed. A TLS transport drops it before it notifies its protocol.
         return True
     poller = select.poll()
     # Errors and full disconnects are always reported, even if no event is requested.

@@ -13,6 +13,7 @@ import uvloop
 
 from kvorum.member.peer.http_connection import HttpConnection
 from kvorum.net.dialer import Dialer
+from kvorum.net.disconnect_detection import has_disconnected
 from kvorum.net.tls.acceptor import TlsAcceptor
 from kvorum.net.tls.config import TlsConfig
 from kvorum.net.tls_credentials import TlsCredentials
@@ -53,6 +54,7 @@ def test_both_sides_free_tls_state(
             assert len(states) == 2
             client.transport.write(data)  # it does not expect the response, and disconnects
             await poll_until(lambda: not states)
+            assert has_disconnected(server.transport, include_half_close=False)
             assert not sample.reported_errors
 
     run_async(connect_and_close(), loop=new_loop)
