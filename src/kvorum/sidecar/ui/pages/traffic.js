@@ -178,7 +178,7 @@ function SlowestRequests({ response, name }) {
       cell: ({ steps = [] }) => html`<span class="steps-bar" aria-hidden="true">${steps.map(({ seconds = 0 }) => html`<span style=${{ width: `${(100 * seconds) / longest}%` }}></span>`)}</span>`,
     },
     { header: "Longest step", width: 310, isWideOnly: true, cell: formatLongestStep },
-    { header: "Result", width: 98, isNumeric: true, cell: ({ result = "ok" }) => (result === "ok" ? html`<span class="quiet">ok</span>` : html`<b>${result}</b>`) },
+    { header: "Result", width: 150, cell: ({ result = "ok" }) => (result === "ok" ? html`<span class="quiet">ok</span>` : html`<b>${result.split(/(?=[A-Z])/).map((word) => html`${word}<wbr />`)}</b>`) },
   ];
   return html`<${Section} title="Slowest requests" note=${name && `filtered by ${name}`}>
     <${Table}
