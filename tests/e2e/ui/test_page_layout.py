@@ -78,7 +78,7 @@ def lengthen_names(response: Any) -> Any:
         (r"10\.0\.3\.7", "2001:db8:85a3:8d3:1319:8a2e:370:7348"),
         (r"10\.0\.3\.", "192.168.103.10"),
         (r"0\.9\.2", "1.10.0rc1"),
-        ("timed out", "DeadlineExceeded"),
+        ("timed out", "ResourceExhausted"),
         (encode_base64("/app/sessions/"), encode_base64("/registry/customresourcedefinitions/")),
     ):
         text = re.sub(pattern, replacement, text)
