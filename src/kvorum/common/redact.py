@@ -92,9 +92,9 @@ def hide_secrets_from_process_list(arguments: Iterable[str]) -> None:
     try:
         with open("/proc/self/stat", "rb") as file:
             fields = file.read().rpartition(b")")[2].split()
-    except OSError:
+        start, end = map(int, fields[45:47])  # arg_start and arg_end of proc(5)
+    except (OSError, ValueError):  # QEMU omits these fields
         return
-    start, end = map(int, fields[45:47])  # arg_start and arg_end of proc(5)
     line = ctypes.string_at(start, end - start) if start else b""
     for text in map(os.fsencode, secrets):
         # Each argument ends with a zero byte.

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import io
 import subprocess
 import sys
 from pathlib import Path
 
 import pytest
 
+from kvorum.common import redact
 from kvorum.common.redact import REDACTED, redact_arguments, redact_setting
 from kvorum.config import ConfigError, FlagError, ResolvedConfig, load_config
 from kvorum.sidecar.backup.errors import ArchiveAccessError
@@ -67,6 +69,14 @@ def test_url_credentials_are_redacted_in_errors() -> None:
 
 
 @pytest.mark.skipif(not Path("/proc/self/stat").exists(), reason="requires Linux's /proc")
+def test_short_process_status_is_ignored(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Under QEMU, /proc/self/stat ends before the position of the command line."""
+    stat = io.BytesIO(b"1 (python) R" + b" 0" * 41)
+    monkeypatch.setattr(redact, "open", lambda *_: stat, raising=False)
+    redact.hide_secrets_from_process_list(["--join", "kv1.a"])
+    assert stat.closed
+
+
 def test_secrets_are_hidden_from_process_list() -> None:
     script = """
 import sys
