@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import os
 import sys
 from collections.abc import Iterator
 from itertools import islice
@@ -16,9 +15,8 @@ import pytest
 from kvorum.common.worker_processes import Worker
 from kvorum.member.backend import Backend, DefragError
 from kvorum.member.backend.defrag import DefragJob, estimate_repack_gain, get_defrag_copy_path
+from kvorum.member.backend.lmdb_pages import PAGE_BYTES
 from tests.harness.backend_helpers import run_with_backend
-
-PAGE_BYTES = os.sysconf("SC_PAGE_SIZE")
 
 
 def make_key(number: int) -> bytes:
