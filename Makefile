@@ -73,6 +73,12 @@ bench: setup ## Compare the speed with etcd's (ARGS=); see bench/README.md
 	$(BIN)/python -m bench $(ARGS)
 torch: ## Test the backend for torchrun (downloads PyTorch, unless TORCH_PYTHON= has it)
 	PYTHON=$(PYTHON) scripts/test_torch.sh $(ARGS)
+arm: $(VENV)/.ready ## Test on emulated ARM: a mixed cluster, then the quick tests (ARGS=; see scripts/build_arm.sh)
+	scripts/build_arm.sh $(BIN)
+	$(PYTEST) tests/e2e/platforms/test_arm_cluster.py --arm-venv=build/arm/venv
+	INSTALLED=1 KVORUM_NO_EXTENSIONS= build/arm/venv/bin/python -m pytest -n 0 -m quick -k "not ($(NOT_EMULATED))" $(ARGS)
+# QEMU ignores RLIMIT_AS, and does not report the position of the command line.
+arm: NOT_EMULATED = test_map_shrinks_to_fit_address_space_limit or test_secrets_are_hidden_from_process_list
 
 docs: $(VENV)/.ready ## Build the documentation in build/site
 	$(BIN)/python -m scripts.ui.copy_mermaid

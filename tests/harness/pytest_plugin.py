@@ -55,6 +55,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     add("--crash-cycles", type=int, help="kills in the crash test")
     add("--chaos-seconds", type=float, help="duration of the chaos test")
     add("--fault-seconds", type=float, default=3, help="duration of the client's fault tests")
+    add("--arm-venv", metavar="DIR", help="environment from scripts/build_arm.sh")
     add("--upgrade-wheels", nargs=2, metavar="DIR", help="wheels of an old and a new release")
 
 
