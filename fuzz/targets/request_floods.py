@@ -7,10 +7,12 @@ import base64
 import gzip
 import json
 import socket
+import ssl
 import time
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from enum import Enum
 from functools import lru_cache, partial
 from typing import Any, Final
@@ -53,6 +55,7 @@ goal is to accumulate 200,000 watches on the stream, and a slow machine cannot c
 within `DURATIONS_SECONDS`."""
 LARGE_REQUEST_BYTES: Final = 1_400_000
 """Just below the maximum request size."""
+CONCURRENT_HANDSHAKES: Final = 30
 BATCH_BYTES: Final = 1 << 16
 CANCEL_DELAY_SECONDS: Final = 0.005
 """How long a request runs before it is canceled."""
@@ -88,7 +91,7 @@ class FloodCase:
     """
 
     path: str
-    body: bytes
+    body: bytes = field(repr=False)  # up to 60 MB
     user: str = ""
     behavior: FloodClientBehavior = FloodClientBehavior.READS
     connections: int = 1
@@ -108,7 +111,9 @@ class FloodCase:
         is_bidi = self.path in METHODS and METHODS[self.path].kind is StreamingKind.BIDI_STREAM
         return is_bidi and self.repeats > REPEAT_COUNTS[2]
 
-    def run(self, server: Any) -> None:
+    def run(self, server: Any, tls: ssl.SSLContext | None = None) -> None:
+        if tls:
+            tls.set_alpn_protocols(["h2" if self.path in METHODS else "http/1.1"])
         is_peer = self.path in _PEER_PATHS
         token = server.tokens.get(self.user, "")
         if self.path in METHODS:
@@ -119,7 +124,7 @@ class FloodCase:
             batches = partial(self._generate_http_batches, headers)
         else:
             batches = partial(self._generate_http_batches, [f"Authorization: {token}"])
-        self._send_batches(server.peer_port if is_peer else server.port, batches)
+        self._send_batches(server.peer_port if is_peer else server.port, tls, batches)
 
     def describe_mismatch(self, expected: Any, actual: Any) -> str:
         return ""
@@ -130,15 +135,17 @@ class FloodCase:
         body = format_bytes_literal(self.body)
         return f"FloodCase({self.path!r}, {body}, {fields}, {rest}).run(server)"
 
-    def _send_batches(self, port: int, batches: Callable[[], Iterator[Batch]]) -> None:
+    def _connect(self, port: int, tls: ssl.SSLContext | None) -> socket.socket:
+        sock = socket.create_connection(("127.0.0.1", port))
+        return tls.wrap_socket(sock, server_hostname="127.0.0.1") if tls else sock
+
+    def _send_batches(
+        self, port: int, tls: ssl.SSLContext | None, batches: Callable[[], Iterator[Batch]]
+    ) -> None:
         """Send data on each connection in turn, without blocking on any of them."""
-        with ExitStack() as stack:
-            senders = [
-                _FloodConnection(
-                    stack.enter_context(socket.create_connection(("127.0.0.1", port))), batches
-                )
-                for _ in range(self.connections)
-            ]
+        with ExitStack() as stack, ThreadPoolExecutor(CONCURRENT_HANDSHAKES) as pool:
+            sockets = pool.map(lambda _: self._connect(port, tls), range(self.connections))
+            senders = [_FloodConnection(stack.enter_context(sock), batches) for sock in sockets]
             factor = STREAM_DURATION_FACTOR if self._uses_one_stream else 1
             deadline = time.monotonic() + self.seconds * factor
             reads = self.behavior is not FloodClientBehavior.IGNORES

@@ -5,7 +5,7 @@ from __future__ import annotations
 import subprocess
 import threading
 from collections.abc import Iterator, Sequence
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Final
@@ -60,25 +60,31 @@ def start_distant_cluster(
 def assert_stable(*cluster: MemberProcess) -> Iterator[None]:
     """Check that the block causes no election, and that Kvorum stays within its memory limit."""
     terms = _get_terms(cluster)
-    done = threading.Event()
-    with ThreadPoolExecutor(1) as pool:
-        peak = pool.submit(_measure_peak_memory_mib, cluster, done)
-        try:
-            yield
-        finally:
-            done.set()
-            print(f"peak anonymous memory of a member: {peak.result():.0f} MiB")
+    with sample_memory([member.process.pid for member in cluster if member.process]) as peak:
+        yield
     assert _get_terms(cluster) == terms, "the load caused an election"
     if is_kvorum_binary(cluster[0].binary):
         assert peak.result() <= MEMORY_LIMIT_MIB, f"a member used {peak.result():.0f} MiB"
+
+
+@contextmanager
+def sample_memory(pids: Sequence[int]) -> Iterator[Future[float]]:
+    """Measure and print the peak anonymous memory of the largest process tree, in MiB."""
+    done = threading.Event()
+    with ThreadPoolExecutor(1) as pool:
+        peak = pool.submit(_measure_peak_memory_mib, pids, done)
+        try:
+            yield peak
+        finally:
+            done.set()
+            print(f"peak anonymous memory of a member: {peak.result():.0f} MiB")
 
 
 def _get_terms(cluster: Sequence[MemberProcess]) -> list[int]:
     return [call_member(member, STATUS).raftTerm for member in cluster]
 
 
-def _measure_peak_memory_mib(cluster: Sequence[MemberProcess], done: threading.Event) -> float:
-    pids = [member.process.pid for member in cluster if member.process]
+def _measure_peak_memory_mib(pids: Sequence[int], done: threading.Event) -> float:
     peak = 0.0
     while True:
         peak = max(peak, *(read_memory_usage(pid).anonymous for pid in pids))

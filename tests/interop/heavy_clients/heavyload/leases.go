@@ -2,6 +2,7 @@ package main
 
 import (
 	"context"
+	"sync"
 	"time"
 
 	clientv3 "go.etcd.io/etcd/client/v3"
@@ -22,9 +23,15 @@ func renewOnOwnStreams(client *clientv3.Client) {
 }
 
 func keepLeasesAlive(client *clientv3.Client, getLessor func() clientv3.Lease) {
-	inParallel(*size, 600, func(int) { grantAndKeepAlive(ctx, getLessor()) })
+	var granted sync.Map // the cluster may also have other leases
+	inParallel(*size, 600, func(int) { granted.Store(grantAndKeepAlive(ctx, getLessor()), true) })
 	time.Sleep(*hold)
-	alive := len(must(client.Leases(ctx)).Leases)
+	alive := 0
+	for _, lease := range must(client.Leases(ctx)).Leases {
+		if _, found := granted.Load(lease.ID); found {
+			alive++
+		}
+	}
 	require(alive == *size, "%d of %d leases are alive", alive, *size)
 }
 

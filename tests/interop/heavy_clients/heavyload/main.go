@@ -70,15 +70,18 @@ func main() {
 }
 
 func connect() *clientv3.Client {
-	return must(clientv3.New(clientv3.Config{
+	config := clientv3.Config{
 		Endpoints:   []string{endpoint},
 		DialTimeout: 10 * time.Minute, // also limits the wait for the first renewal of a lease
 		DialOptions: []grpc.DialOption{grpc.WithStatsHandler(failureDetector{})},
 		Logger:      zap.NewNop(),
 		TLS:         loadTLSConfig(),
-		Username:    loggedInAs,
-		Password:    password,
-	}))
+		Token:       *token,
+	}
+	if loggedInAs != "" {
+		config.Username, config.Password = loggedInAs, password
+	}
+	return must(clientv3.New(config))
 }
 
 // failureDetector sees the errors that etcd's client would hide by retrying or reconnecting.

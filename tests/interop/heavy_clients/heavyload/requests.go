@@ -53,7 +53,7 @@ func commitNestedTxn(client *clientv3.Client) {
 	build = func(depth int) clientv3.Op {
 		if depth == 0 {
 			keys++
-			return clientv3.OpPut(fmt.Sprint("k", keys), "")
+			return clientv3.OpPut(fmt.Sprint("n", keys), "")
 		}
 		operations := make([]clientv3.Op, *size)
 		for n := range operations {
@@ -62,7 +62,7 @@ func commitNestedTxn(client *clientv3.Client) {
 		return clientv3.OpTxn(nil, operations, nil)
 	}
 	must(client.Do(ctx, build(3)))
-	requireKeys(client, "k", keys)
+	requireKeys(client, "n", keys)
 }
 
 func downloadSnapshots(client *clientv3.Client) {

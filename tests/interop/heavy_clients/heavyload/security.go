@@ -16,6 +16,7 @@ var (
 	certFile = flag.String("cert", "", "the client's certificate")
 	keyFile  = flag.String("key", "", "the key of that certificate")
 	user     = flag.String("user", "", "enable authentication, and run as this new ordinary user")
+	token    = flag.String("token", "", "use this token, if authentication is already enabled")
 
 	// loggedInAs is the user of new connections.
 	loggedInAs string
@@ -27,6 +28,9 @@ func loadTLSConfig() *tls.Config {
 	}
 	roots := x509.NewCertPool()
 	roots.AppendCertsFromPEM(must(os.ReadFile(*caFile)))
+	if *certFile == "" {
+		return &tls.Config{RootCAs: roots}
+	}
 	pair := must(tls.LoadX509KeyPair(*certFile, *keyFile))
 	return &tls.Config{RootCAs: roots, Certificates: []tls.Certificate{pair}}
 }
