@@ -196,12 +196,17 @@ def run_macos_tests() -> None:
     )
 
 
-def run_upgrade_test() -> None:
-    """Upgrade a cluster from the previous release (or UPGRADE_FROM), and then roll it back."""
+def find_previous_release() -> str:
+    """Return the tag or commit that upgrade tests start from."""
     tags = run_git(
         "tag", "--list", "v*", "--merged=HEAD", "--no-contains=HEAD", "--sort=creatordate"
     )
-    previous = os.environ.get("UPGRADE_FROM") or [FALLBACK_UPGRADE_COMMIT, *tags.split()][-1]
+    return os.environ.get("UPGRADE_FROM") or [FALLBACK_UPGRADE_COMMIT, *tags.split()][-1]
+
+
+def run_upgrade_test() -> None:
+    """Upgrade a cluster from the previous release (or UPGRADE_FROM), and then roll it back."""
+    previous = find_previous_release()
     print(f"Upgrading from {previous}.")
     directory = make_empty_dir(WORK_DIR / "previous")
     run_git("archive", f"--output={directory / 'sources.tar'}", previous)

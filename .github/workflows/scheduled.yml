@@ -60,10 +60,13 @@ jobs:
           - name: fast-failover
             needs-root: true
             command: sudo -E env "PATH=$PATH" make etcd37 test ARGS="--long tests/e2e/chaos/test_fast_failover.py"
+          - name: image
+            command: sudo -E env "PATH=$PATH" make test-image
     steps:
       - uses: actions/checkout@v6
         with:
           persist-credentials: false
+          fetch-depth: 0 # the image is upgraded from an earlier commit
       - uses: actions/setup-python@v6
         with:
           python-version: "3.11"
@@ -83,6 +86,11 @@ jobs:
         run: |
           sudo apt-get update
           sudo apt-get install --yes nftables fuse3 libfuse3-dev pkg-config
+      - name: Install Podman and debootstrap
+        if: matrix.name == 'image'
+        run: |
+          sudo apt-get update
+          sudo apt-get install --yes podman debootstrap debian-archive-keyring
       - run: ${{ matrix.command }}
       - uses: actions/upload-artifact@v6
         if: always()

@@ -1,287 +1,261 @@
-"""Run a member in namespaces that emulate a container built from deploy/Containerfile.
+"""Build the container image with Podman, and run members as deploy/README.md describes.
 
-The member runs as PID 1, without root privileges, and can only write to /data. Most tests use the
-host's system files directly. With ``--long``, additional tests copy files from the host to assemble
-the image, and run the member in that image.
+`make test-image` runs these tests, and prints the measurements.
 """
 
 from __future__ import annotations
 
+import itertools
 import json
 import os
+import random
 import re
-import shlex
 import shutil
 import signal
-import subprocess
-import sys
-from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager, suppress
+import time
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import ExitStack, contextmanager
+from functools import partial
 from pathlib import Path
-from typing import Final, NamedTuple
+from types import SimpleNamespace
 
 import pytest
 import yaml
 
-from kvorum.client import Client, OutcomeUnknown, Unavailable
-from tests.harness.free_ports import find_free_port_pair, free_port
-from tests.harness.member_process import KVORUM_BINARY, wait_for_exit_code
+from fuzz.boundary_values import LARGE_PREFIX
+from fuzz.fixtures.populated_member import populate_keys
+from fuzz.replayable_random_source import ReplayableRandomSource
+from fuzz.targets.request_floods import (
+    ClientFloodTarget,
+    FloodCase,
+    FloodClientBehavior,
+    PeerFloodTarget,
+)
+from kvorum.pb import etcdserverpb as pb
+from scripts.release import find_previous_release
+from tests.e2e.deploy.container_images import (
+    build_current_image,
+    build_previous_image,
+    run_command,
+    run_podman,
+)
+from tests.e2e.deploy.containers import Container, connect
+from tests.e2e.upgrade.test_upgrade import WriteLoadGenerator
+from tests.harness.grpc_client import RANGE, WATCH_PATH
 from tests.harness.polling import wait_for
-from tests.harness.prerequisites import skip_unless
 from tests.harness.user_project import ROOT
+from tests.interop.heavy_clients.deployment import build_heavyload, sample_memory
+from tests.interop.heavy_clients.test_go_client import LOADS
 
-CONTAINERFILE: Final = ROOT / "deploy" / "Containerfile"
+pytestmark = [pytest.mark.long, pytest.mark.root, pytest.mark.timeout(func_only=True)]
 
-CHROOT_SCRIPT: Final = """
-set -eu
-root=$1 data=$2 user=$3; shift 3
-if [ -n "$IMAGE" ]; then
-    mount --bind "$IMAGE" "$root"
-else
-    mount -t tmpfs -o mode=755 tmpfs "$root"
-fi
-for dir in /dev $READABLE; do
-    mkdir -p "$root$dir"
-    mount --bind "$dir" "$root$dir"
-    mount -o remount,bind,ro "$root$dir"
-done
-mkdir -p "$root/proc" "$root/data"
-mount -t proc proc "$root/proc"
-mount --bind "$data" "$root/data"
-mount -o remount,bind,ro "$root"
-exec chroot --userspec="$user" "$root" "$@"
-"""
-"""Shell script that sets up the root file system and executes a command in it."""
-
-
-def read_instruction(keyword: str) -> str:
-    """Return the arguments of the last Containerfile instruction with this keyword."""
-    return re.findall(f"^{keyword} (.*)$", CONTAINERFILE.read_text(), re.MULTILINE)[-1]
-
-
-class Container(NamedTuple):
-    """A running container. ``log`` is the file that receives its output."""
-
-    process: subprocess.Popen[bytes]
-    log: Path
-
-    @property
-    def init_pid(self) -> int:
-        """The host PID of the container's init process."""
-        pid = self.process.pid
-        (child,) = Path(f"/proc/{pid}/task/{pid}/children").read_text().split()
-        return int(child)
-
-    def assert_running(self) -> None:
-        assert self.process.poll() is None, self.log.read_text()
-
-    def make_log_probe(self, text: str) -> Callable[[], bool]:
-        def is_logged() -> bool:
-            self.assert_running()
-            return text in self.log.read_text()
-
-        return is_logged
-
-    def stop(self) -> None:
-        """Stop the container with SIGTERM, like ``docker stop``."""
-        os.kill(self.init_pid, signal.SIGTERM)
-        assert wait_for_exit_code(self.process, 30) == 0, self.log.read_text()
-
-
-def accepts_writes(container: Container, url: str) -> bool:
-    container.assert_running()
-    with Client(url, timeout=1) as db, suppress(Unavailable, OutcomeUnknown):
-        db.put("greeting", "hello")
-        return True
-    return False
-
-
-@contextmanager
-def run_container(
-    directory: Path, env: dict[str, str], *args: str, entrypoint: list[str] | None = None
-) -> Iterator[Container]:
-    """Emulate ``docker run`` with these environment variables and arguments."""
-    directory.mkdir(exist_ok=True)
-    unshare = ["unshare", "--mount", "--pid", "--fork", "--kill-child"]
-    probe = subprocess.run([*unshare, "mount", "-t", "tmpfs", "tmpfs", directory], check=False)
-    skip_unless(probe.returncode == 0, "cannot create mount namespaces on this machine")
-    user = read_instruction("USER")
-    data, root = directory / "data", directory / "root"
-    root.mkdir()
-    data.mkdir()
-    os.chown(data, *map(int, user.split(":")))
-    default_env = dict(
-        assignment.split("=", 1) for assignment in shlex.split(read_instruction("ENV"))
-    ) | {
-        "PATH": f"{KVORUM_BINARY.parent}:/usr/sbin:/usr/bin:/bin",
-        "READABLE": f"/usr /lib /lib64 /bin /etc {sys.base_prefix} {ROOT}",
-        "IMAGE": "",
-    }
-    argv = [*(entrypoint or json.loads(read_instruction("ENTRYPOINT"))), *args]
-    command = [*unshare, "sh", "-c", CHROOT_SCRIPT, "sh", root, data, user, *argv]
-    with (directory / "log").open("wb") as log:
-        process = subprocess.Popen(command, env=default_env | env, stdout=log, stderr=log)
-    try:
-        yield Container(process, directory / "log")
-    finally:
-        process.kill()
-        process.wait()
-
-
-def test_member_runs_as_unprivileged_pid_1(tmp_path: Path) -> None:
-    client_url, peer_url = (f"http://127.0.0.1:{free_port()}" for _ in range(2))
-    env = {
-        "ETCD_LISTEN_CLIENT_URLS": client_url,
-        "ETCD_ADVERTISE_CLIENT_URLS": client_url,
-        "ETCD_LISTEN_PEER_URLS": peer_url,
-        "ETCD_INITIAL_ADVERTISE_PEER_URLS": peer_url,
-        "ETCD_INITIAL_CLUSTER": f"default={peer_url}",
-    }
-    with run_container(tmp_path, env) as container:
-        wait_for(
-            lambda: accepts_writes(container, client_url), f"successful write: see {container.log}"
-        )
-        status = Path(f"/proc/{container.init_pid}/status").read_text()
-        user = read_instruction("USER").partition(":")[0]
-        assert re.search(r"^NSpid:.*\t1$", status, re.MULTILINE)
-        assert re.search(rf"^Uid:\t{user}\t", status, re.MULTILINE)
-        container.stop()
-
-
-def test_kvorum_up_runs_in_container(tmp_path: Path) -> None:
-    """`kvorum up` works on a read-only root file system, and logs the root user's password and the
-    join token."""
-    address = f"127.0.0.1:{find_free_port_pair()}"
-    with run_container(tmp_path, {}, "up", "--listen", address) as container:
-        wait_for(container.make_log_probe("kvorum up --join"), f"join token: see {container.log}")
-        assert "Created the cluster's root user with password" in container.log.read_text()
-        container.stop()
-
-
-def iter_copy_instructions() -> Iterator[tuple[list[str], str]]:
-    """Yield a (sources, target) pair for each COPY instruction that copies files from the
-    repository."""
-    for line in re.findall("^COPY (?!--from)(.*)$", CONTAINERFILE.read_text(), re.MULTILINE):
-        *sources, target = line.split()
-        yield sources, target
-
-
-def test_build_context_matches_copied_files() -> None:
-    sources = {source for names, _ in iter_copy_instructions() for source in names}
-    assert [source for source in sources if not (ROOT / source).exists()] == []
-    rules = (ROOT / ".dockerignore").read_text().splitlines()
-    assert {rule[1:] for rule in rules if rule.startswith("!")} == sources
+ContainerFactory = Callable[[], Container]
 
 
 @pytest.fixture(scope="module")
-def image(pytestconfig: pytest.Config, tmp_path_factory: pytest.TempPathFactory) -> dict[str, str]:
-    """Run the Containerfile's build stage on the host, skipping the compilation step. Return the
-    environment variables that make `run_container` use the resulting image."""
-    skip_unless(pytestconfig.getoption("long"), "requires --long")
-    skip_unless(os.geteuid() == 0 and bool(shutil.which("dpkg-query")), "requires root on Debian")
-    directory = tmp_path_factory.mktemp("image")
-    source, root, venv = directory / "source", directory / "rootfs", directory / "kvorum"
-    source.mkdir()
-    ignore_artifacts = shutil.ignore_patterns(
-        "*.so", "_compiled.txt", "__pycache__", "*.egg-info", "build"
-    )
-    for names, target in iter_copy_instructions():
-        for name in names:
-            if (ROOT / name).is_dir():
-                shutil.copytree(
-                    ROOT / name, source / target, symlinks=True, ignore=ignore_artifacts
-                )
-            else:
-                shutil.copy(ROOT / name, source / target)
-    text = CONTAINERFILE.read_text().replace("\\\n", "").replace("COMPILE=1", "COMPILE=0")
-    text = text.replace("/opt/kvorum", str(venv)).replace(" /rootfs", f" {root}")
-    env = os.environ | {"PATH": f"{sys.base_prefix}/bin:{os.environ['PATH']}"}
-    for step in re.findall(r"^RUN (?!apt-get|\[)(.*)$", text, re.MULTILINE):
-        subprocess.run(step, shell=True, cwd=source, env=env, check=True)
-    # A real container engine would create /etc/hosts.
-    (root / "etc/hosts").write_text("127.0.0.1 kvorum-client kvorum-0.kvorum kvorum-1.kvorum\n")
-    return {
-        "IMAGE": str(root),
-        "READABLE": "",
-        "PATH": f"{venv}/bin:/usr/sbin:/usr/bin:/bin",
-    }
+def image() -> str:
+    assert os.geteuid() == 0, "these tests require root"
+    for program in ("podman", "runc", "debootstrap", "go"):
+        assert shutil.which(program), f"these tests require {program}"
+    return build_current_image()
 
 
-def exec_in_container(container: Container, image: dict[str, str], *command: str) -> str:
-    """Run a command in the container, like ``docker exec``, and return its output."""
-    user, group = read_instruction("USER").split(":")
-    nsenter = ["nsenter", f"--target={container.init_pid}", "--mount", "--pid", "--root", "--wd"]
-    env = {"PATH": image["PATH"], "TMPDIR": "/data"}
-    result = subprocess.run(
-        [*nsenter, f"--setuid={user}", f"--setgid={group}", *command],
-        env=env,
-        capture_output=True,
-        text=True,
-        check=False,
-    )
-    assert result.returncode == 0, result.stdout + result.stderr + container.log.read_text()
-    return result.stdout
+@pytest.fixture(scope="module")
+def previous_image() -> str:
+    return build_previous_image(find_previous_release())
 
 
-def test_image_runs_member_with_tls_and_backups(image: dict[str, str], tmp_path: Path) -> None:
-    address = f"127.0.0.1:{find_free_port_pair()}"
-    archive = "file:///data/backups"
-    with run_container(
-        tmp_path, image, "up", "--listen", address, "--backup-to", archive
-    ) as container:
-        wait_for(container.make_log_probe("kvorum up --join"), f"join token: see {container.log}")
-        exec_in_container(container, image, *json.loads(read_instruction("RUN")))
-        ctl = "KVORUM_DIR=/data kvorumctl --command-timeout=60s"
-        for command in ("put a 1", "defrag", "backup now", "backup test", "snapshot save /data/db"):
-            exec_in_container(container, image, "sh", "-c", f"{ctl} {command}")
-        assert "Writes work" in exec_in_container(
-            container, image, "sh", "-c", f"{ctl} doctor || true"
-        )
-        exec_in_container(
-            container, image, "kvorumutl", "restore", archive, "--data-dir=/data/restored"
-        )
-        container.stop()
-    dpkg_status = Path(image["IMAGE"], "var/lib/dpkg/status").read_text()
-    assert "Package: libc6\n" in dpkg_status
-    assert "Package: libssl" in dpkg_status
+@pytest.fixture
+def containers(tmp_path: Path) -> Iterator[ContainerFactory]:
+    def create_container() -> Container:
+        container = Container(tmp_path)
+        stack.callback(container.destroy)
+        return container
+
+    with ExitStack() as stack:
+        yield create_container
 
 
-def test_image_runs_pod_start_script(image: dict[str, str], tmp_path: Path) -> None:
-    """The second pod joins and is promoted, which exercises the commands in the script.
+@pytest.fixture
+def cluster(containers: ContainerFactory, image: str) -> list[Container]:
+    return start_cluster(containers, image)
 
-    The test also runs `sleep` directly, because the script's promotion loop needs that command but
-    would not report an error if it were missing.
-    """
+
+def start_cluster(containers: ContainerFactory, image: str) -> list[Container]:
+    """Start three members, each with the token from the previous one's log. The first one leads."""
+    cluster, join_flags = [containers() for _ in range(3)], []
+    for member in cluster:
+        member.up(image, *join_flags)
+        join_flags = re.findall(r"--join kv\S+", member.log.read_text())[0].split()
+    return cluster
+
+
+@contextmanager
+def assert_survives(cluster: list[Container]) -> Iterator[None]:
+    """Check that no process runs out of memory, and that all members serve after the block."""
+    try:
+        with sample_memory([member.pid for member in cluster]):
+            yield
+            for member in cluster:
+                member.wait_until_serving()
+    finally:
+        for member in cluster:
+            assert member.inspect()["RestartCount"] == 0, f"{member.name} was killed or has failed"
+            assert member.count_oom_kills() == 0
+
+
+@contextmanager
+def assert_no_write_is_lost(cluster: list[Container]) -> Iterator[WriteLoadGenerator]:
+    """Write during the block. Then check that every member has all acknowledged writes."""
+    with connect(*cluster) as db, (load := WriteLoadGenerator(db)).running():
+        load.wait_for_writes(500)
+        yield load
+    for member in cluster:
+        with connect(member) as db:
+            stored = {entry.key: entry.mod_revision for entry in db.range(prefix="load/")}
+        assert load.acknowledged.items() - stored.items() == set()
+    print(f"{len(load.acknowledged)} writes succeeded, and {len(load.failures)} failed")
+
+
+def test_member_is_compiled_and_confined(containers: ContainerFactory, image: str) -> None:
+    member = containers()
+    member.up(image)
+    assert "Created the cluster's root user with password" in member.log.read_text()
+    member.execute("python", "-c", "import kvorum.compiled_modules as m; assert m.is_compiled()")
+    status = member.execute("grep", "", "/proc/1/status")
+    for line in ("Uid:\t65532\t", "CapBnd:\t0000000000000000", "NoNewPrivs:\t1", "Seccomp:\t2"):
+        assert line in status
+    assert "Read-only file system" in member.execute("sh", "-c", "(: >/file) 2>&1 || true")
+    # If the host did not enforce the memory limit, the heavy clients and floods would prove little.
+    for mib, kills in ((350, 0), (512, 1)):
+        member.execute("sh", "-c", f"python -c 'b\"x\" * ({mib} << 20)' || true")
+        assert member.count_oom_kills() == kills
+
+
+def test_member_starts_and_stops(containers: ContainerFactory, image: str) -> None:
+    print(f"image: {int(run_podman('inspect', '--format={{.Size}}', image)) / 1e6:.0f} MB")
+    member = containers()
+    for volume, start in (("new", member.up), ("existing", lambda tag: member.run(tag, "up"))):
+        started_at = time.monotonic()
+        start(image)
+        member.wait_until_serving()
+        print(f"first write on the {volume} volume: after {time.monotonic() - started_at:.1f} s")
+        member.stop_and_remove()
+
+
+def test_image_has_tools_and_package_records(containers: ContainerFactory, image: str) -> None:
+    member, archive = containers(), "file:///data/backups"
+    member.up(image, "--backup-to", archive)
+    for command in ("put a 1", "defrag", "backup now", "backup test", "snapshot save /data/db"):
+        member.execute("kvorumctl", "--command-timeout=60s", *command.split())
+    diagnosis = member.execute("sh", "-c", "kvorumctl --command-timeout=60s doctor || true")
+    assert "Last backup" in diagnosis
+    member.execute("kvorumutl", "restore", archive, "--data-dir=/data/restored")
+    for package in ("libc6", "libssl"):
+        member.execute("grep", f"^Package: {package}", "/var/lib/dpkg/status")
+
+
+def test_image_runs_pod_start_script(containers: ContainerFactory, image: str) -> None:
+    """The second pod joins and is promoted, which exercises the commands in the script."""
     stateful_set = next(yaml.safe_load_all((ROOT / "deploy" / "kubernetes.yaml").read_text()))
     (spec,) = stateful_set["spec"]["template"]["spec"]["containers"]
-    client_ports, peer_ports = [free_port(), free_port()], [free_port(), free_port()]
-
-    def run_pod(ordinal: int) -> AbstractContextManager[Container]:
-        name = f"kvorum-{ordinal}"
-        script = re.sub(
-            ":2379|:2380",
-            lambda port: f":{client_ports[0] if port[0] == ':2379' else peer_ports[ordinal]}",
-            spec["args"][0],
+    first, second = containers(), containers()
+    hosts = ("kvorum-client", "kvorum-0.kvorum", "kvorum-1.kvorum")
+    for name, pod in (("kvorum-0", first), ("kvorum-1", second)):
+        ports = {"2379": str(first.port), "2380": str(pod.peer_port)}
+        pod.run(
+            *(f"--add-host={host}:127.0.0.1" for host in hosts),
+            f"--env=HOSTNAME={name}",
+            f"--env=ETCD_NAME={name}",
+            f"--env=ETCD_LISTEN_CLIENT_URLS=http://{pod.address}",
+            f"--env=ETCD_ADVERTISE_CLIENT_URLS=http://{name}.kvorum:{pod.port}",
+            f"--env=ETCD_LISTEN_PEER_URLS=http://127.0.0.1:{pod.peer_port}",
+            f"--env=ETCD_INITIAL_ADVERTISE_PEER_URLS=http://{name}.kvorum:{pod.peer_port}",
+            f"--env=ETCD_INITIAL_CLUSTER=kvorum-0=http://kvorum-0.kvorum:{first.peer_port}",
+            f"--entrypoint={json.dumps(spec['command'])}",
+            image,
+            "".join(ports.get(part, part) for part in re.split(r"(\d+)", spec["args"][0])),
         )
-        env = {
-            "HOSTNAME": name,
-            "ETCD_NAME": name,
-            "ETCD_LISTEN_CLIENT_URLS": f"http://127.0.0.1:{client_ports[ordinal]}",
-            "ETCD_ADVERTISE_CLIENT_URLS": f"http://{name}.kvorum:{client_ports[ordinal]}",
-            "ETCD_LISTEN_PEER_URLS": f"http://127.0.0.1:{peer_ports[ordinal]}",
-            "ETCD_INITIAL_ADVERTISE_PEER_URLS": f"http://{name}.kvorum:{peer_ports[ordinal]}",
-            "ETCD_INITIAL_CLUSTER": f"kvorum-0=http://kvorum-0.kvorum:{peer_ports[0]}",
-        }
-        return run_container(tmp_path / name, image | env, script, entrypoint=spec["command"])
+        first.wait_for_log("ready to serve client requests")
+    first.wait_for_log("promote member")
+    second.execute("sleep", "0")  # the script would hide the error if this program were missing
 
-    with run_pod(0) as first:
-        wait_for(
-            lambda: accepts_writes(first, f"127.0.0.1:{client_ports[0]}"),
-            "successful write",
-            timeout=60,
+
+def test_cluster_serves_heavy_clients(cluster: list[Container]) -> None:
+    # A thousand hashes would take too long once the other loads have filled the database.
+    loads = sorted(LOADS, key=lambda load: not load.startswith("hashes"))
+    for load, member in zip(loads, itertools.cycle(cluster)):
+        print(load)
+        scenario, *flags = load.split()
+        flags += [f"--cacert={member.ca_file}", f"--token={member.log_in().token}"]
+        with assert_survives(cluster):
+            run_command(build_heavyload(), scenario, f"https://{member.address}", *flags)
+
+
+def send_floods(cluster: list[Container], floods: Iterable[FloodCase]) -> None:
+    """Fill the database, and flood the members in turn."""
+    with cluster[0].connect_grpc() as client:
+        populate_keys(client, [("token", cluster[0].log_in().token)])
+    for flood, member in zip(floods, itertools.cycle(cluster)):
+        print(flood)
+        login = member.log_in()
+        server = SimpleNamespace(
+            port=member.port,
+            peer_port=member.peer_port,
+            cluster_id=login.header.cluster_id,
+            tokens={"root": login.token},
         )
-        with run_pod(1) as second:
-            wait_for(
-                first.make_log_probe("promote member"), f"promotion: see {second.log}", timeout=60
-            )
-            exec_in_container(second, image, "sleep", "0")
+        with assert_survives(cluster):
+            flood.run(server, member.create_tls_context())
+
+
+def test_cluster_survives_floods_that_fill_the_budget(cluster: list[Container]) -> None:
+    """Most random floods need little memory. These are known to need the most."""
+    read = pb.RangeRequest(key=LARGE_PREFIX + b"000000").SerializeToString()
+    watch = pb.WatchRequest(create_request=pb.WatchCreateRequest(key=b"a")).SerializeToString()
+    flood = partial(FloodCase, user="root", connections=300, repeats=1000, seconds=30)
+    floods = (
+        flood(RANGE.path, read, behavior=FloodClientBehavior.IGNORES),
+        flood(RANGE.path, read, behavior=FloodClientBehavior.STOPS_SHORT),
+        flood(WATCH_PATH, watch),
+    )
+    send_floods(cluster, floods)
+
+
+def test_cluster_survives_random_floods(cluster: list[Container], seed: int) -> None:
+    rng = random.Random(seed)
+    generators = [ClientFloodTarget().generate_case] * 30 + [PeerFloodTarget().generate_case] * 9
+    send_floods(cluster, (generate(ReplayableRandomSource(rng)) for generate in generators))
+
+
+def test_killed_containers_are_restarted(cluster: list[Container]) -> None:
+    """The engine repeats the original command, including a join token that has been used."""
+    with assert_no_write_is_lost(cluster):
+        for member in cluster:
+            os.kill(member.pid, signal.SIGKILL)  # `podman kill` would disable the restart policy
+            wait_for(lambda member=member: member.inspect()["RestartCount"] == 1, "the restart")
+            member.wait_until_serving()
+
+
+def test_member_with_lost_volume_is_replaced(cluster: list[Container], image: str) -> None:
+    lost, survivor, _ = cluster
+    with assert_no_write_is_lost(cluster):
+        lost.destroy()
+        survivor.wait_until_serving()
+        token = survivor.execute("kvorumctl", "member", "token")
+        lost.up(image, "--join", token, "--replace", lost.name)
+    with connect(lost) as db:
+        assert [member.learner for member in db.cluster.members()] == [False] * 3
+
+
+def test_cluster_is_upgraded_and_rolled_back(
+    containers: ContainerFactory, image: str, previous_image: str
+) -> None:
+    cluster = start_cluster(containers, previous_image)
+    with assert_no_write_is_lost(cluster) as load:
+        for target in (image, previous_image):
+            for member in cluster:
+                member.stop_and_remove()
+                member.run(target, "up")
+                member.execute("kvorumctl", "endpoint", "health", "--cluster", "--wait", "1m")
+                load.wait_for_writes(100)
