@@ -1,6 +1,7 @@
 package main
 
 import (
+	"bufio"
 	"bytes"
 	"crypto/sha256"
 	"fmt"
@@ -68,10 +69,20 @@ func commitNestedTxn(client *clientv3.Client) {
 func downloadSnapshots(client *clientv3.Client) {
 	putLargeValues(client)
 	allAtOnce(*size, func(int) {
-		snapshot := must(io.ReadAll(must(connect().Snapshot(ctx))))
-		end := len(snapshot) - sha256.Size
-		digest := sha256.Sum256(snapshot[:end])
-		require(bytes.Equal(digest[:], snapshot[end:]), "a snapshot has the wrong checksum")
+		// Keep only the checksum at the end. Collecting large snapshots would stall this client.
+		snapshot := bufio.NewReaderSize(must(connect().Snapshot(ctx)), 1<<16)
+		digest := sha256.New()
+		for {
+			data, err := snapshot.Peek(snapshot.Size())
+			require(err == nil || err == io.EOF, "a snapshot failed: %v", err)
+			end := len(data) - sha256.Size
+			digest.Write(data[:end])
+			if err == io.EOF {
+				require(bytes.Equal(digest.Sum(nil), data[end:]), "a snapshot has the wrong checksum")
+				return
+			}
+			must(snapshot.Discard(end))
+		}
 	})
 }
 
