@@ -68,7 +68,6 @@ def test_url_credentials_are_redacted_in_errors() -> None:
     )
 
 
-@pytest.mark.skipif(not Path("/proc/self/stat").exists(), reason="requires Linux's /proc")
 def test_short_process_status_is_ignored(monkeypatch: pytest.MonkeyPatch) -> None:
     """Under QEMU, /proc/self/stat ends before the position of the command line."""
     stat = io.BytesIO(b"1 (python) R" + b" 0" * 41)
@@ -77,6 +76,7 @@ def test_short_process_status_is_ignored(monkeypatch: pytest.MonkeyPatch) -> Non
     assert stat.closed
 
 
+@pytest.mark.skipif(not Path("/proc/self/stat").exists(), reason="requires Linux's /proc")
 def test_secrets_are_hidden_from_process_list() -> None:
     script = """
 import sys
