@@ -202,13 +202,13 @@ class Store(StoreReader):
         """Save the hash of a compaction. If there are too many, drop the oldest one."""
         self.hashes = sorted([*self.hashes, value], key=lambda h: h.rev)[-MAX_HASHES:]
 
-    async def hash_kv(self, rev: int = 0) -> tuple[KeyValueHash, Revision]:
+    async def hash_kv(self, rev: int = 0, *, repair: bool = True) -> tuple[KeyValueHash, Revision]:
         """Return the hash of all revisions up to `rev` (0: now), and the store's revision.
 
         If the hash of a compaction at `rev` is saved, this returns it. Its ``compact_rev`` is
         the revision of the previous compaction. Raises errors.Compacted if `rev` is lower than the
         compaction revision, errors.FutureRev if it is higher than the newest revision, and
-        errors.CorruptRecord.
+        errors.CorruptRecord. Without `repair`, a corrupt record raises CorruptRecordError at once.
         """
         while True:
             try:
@@ -216,6 +216,8 @@ class Store(StoreReader):
             except ViewClosedError:
                 continue  # the file had to grow; its size doubles each time, so this ends
             except CorruptRecordError as error:
+                if not repair:
+                    raise
                 await self.backend.observer.wait_for_repair(error)
 
     async def _hash_kv(self, rev: int) -> tuple[KeyValueHash, Revision]:

@@ -121,10 +121,7 @@ class Scrubber:
 
     async def scrub(self, *, is_urgent: bool = False) -> bool:
         """Scrub once. Return whether that was complete, and showed no differences."""
-        while corrupt_revisions := await self._check_files(is_urgent):
-            await self.record_repairer.wait_for_repair(CorruptRecordError(corrupt_revisions))
-            await self.store.backend.commit()
-        result = await self._compare_and_confirm()
+        result = await self._repair_and_compare(is_urgent)
         await self.divergence.on_scrub_result(result)
         if result.outcome is not ComparisonOutcome.UNKNOWN:
             self._backoff.reset()
@@ -135,6 +132,18 @@ class Scrubber:
         is_copy = self.manifest.data.is_copy and not is_confirmed
         await run_in_thread_to_completion(self.manifest.update, last_scrub=now, is_copy=is_copy)
         return True
+
+    async def _repair_and_compare(self, is_urgent: bool) -> ComparisonResult:
+        while True:
+            corrupt_revisions = await self._check_files(is_urgent)
+            if not corrupt_revisions:
+                try:
+                    return await self._compare_and_confirm()
+                except CorruptRecordError as error:
+                    # The check finds all new damage at once. The hash would start over each time.
+                    corrupt_revisions, is_urgent = list(error.revisions), True
+            await self.record_repairer.wait_for_repair(CorruptRecordError(corrupt_revisions))
+            await self.store.backend.commit()
 
     # This member's files
 
@@ -219,7 +228,7 @@ class Scrubber:
         values: dict[MemberID, Hashable] = {}
         if others:
             is_empty = not await self.store.has_keys_at(self.store.rev)
-            local_hash, _ = await self.store.hash_kv()
+            local_hash, _ = await self.store.hash_kv(repair=False)
             timeout = HASH_TIMEOUT_SECONDS + self.store.backend.size() / HASH_BYTES_PER_SECOND
             hashes = PeerHashClient(self.cluster, self.peers.http, timeout)
             # At the revision of a compaction, members would return the hash that they stored then.
