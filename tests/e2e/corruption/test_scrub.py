@@ -9,14 +9,15 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from pathlib import Path
 from threading import Event
-from unittest.mock import patch
+from unittest.mock import Mock, patch
 
 import pytest
 
 from kvorum import Client
 from kvorum.client.errors import Error
+from kvorum.common import errors
 from kvorum.common.worker_processes import Worker
-from kvorum.member.backend import CorruptDatabaseError
+from kvorum.member.backend import CorruptDatabaseError, CorruptRecordError
 from kvorum.member.backend.integrity_check import BadPageError
 from kvorum.member.server.errors import UnverifiedDatabaseError
 from tests.harness.embedded_member import async_test, run_embedded_member
@@ -50,6 +51,23 @@ async def test_bad_pages_are_confirmed_on_closed_files(tmp_path: Path) -> None:
     async with run_embedded_member(tmp_path) as (member, _):
         assert member.server.health.is_running
         assert not member.server.health.manifest.data.last_repair
+
+
+@pytest.mark.interpreted_only
+@async_test
+async def test_damage_in_the_hash_leads_to_another_check(tmp_path: Path) -> None:
+    """Otherwise, the hash would find damaged records one by one, and start over for each."""
+    async with run_embedded_member(tmp_path) as (member, _):
+        scrubber = member.server.repair.scrubber
+        scrubber.cluster = Mock()  # a member without peers computes no hash
+        hash_errors = [CorruptRecordError([bytes(17)]), errors.Compacted]
+        with (
+            patch.object(Worker, "call", return_value=[]) as check,
+            patch.object(scrubber.store, "_hash_kv", side_effect=hash_errors),
+            pytest.raises(errors.Compacted),
+        ):
+            await scrubber.scrub()
+        assert [call.kwargs["is_urgent"] for call in check.call_args_list] == [False, True]
 
 
 def write_until(stopped: Event, cluster: Cluster) -> None:
