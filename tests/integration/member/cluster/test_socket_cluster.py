@@ -82,8 +82,9 @@ async def test_lagging_member_receives_snapshot_over_socket(tmp_path: Path) -> N
 async def test_entries_stay_in_memory_until_all_members_have_them(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    for module in ("server", "repair.service"):
-        monkeypatch.setattr(f"kvorum.member.server.{module}.COMPARE_INTERVAL_SECONDS", 0.05)
+    monkeypatch.setattr("kvorum.member.server.server.COMPARE_INTERVAL_SECONDS", 0.05)
+    # A peer's delayed comparison would load the evicted entries again, which pauses evictions.
+    monkeypatch.setattr("kvorum.member.server.repair.service.COMPARE_INTERVAL_SECONDS", 3600)
     async with run_three_member_cluster(tmp_path) as cluster:
         server = cluster.members["a"].server
         storage = server.maintenance.snapshots.storage
@@ -102,6 +103,7 @@ async def test_entries_stay_in_memory_until_all_members_have_them(
         async with asyncio.timeout(30):
             while count_large_entries():
                 await cluster.clients["c"].put(b"more")
+                await server.repair.divergence.compare_checkpoints()
         assert server.maintenance.snapshots.get_entries_since_snapshot() is not None
         storage.entries(storage.first_index(), storage.last_index(), 0)
         assert count_large_entries() == 3
