@@ -294,6 +294,8 @@ def collect_run_context(
     context["versions"] = {program.label: program.get_version() for program in programs}
     if options.clients or not options.kvorum:
         context["compiled"] = is_compiled()
+    elif "Compiled:" in (version := context["versions"].get("kvorum", "")):
+        context["compiled"] = version.endswith("Compiled: yes")
     for name, value in context.items():
         print_progress(f"{name}: {value}")
     if context.get("compiled") is False:
