@@ -27,6 +27,9 @@ if TYPE_CHECKING:
 
 DRAIN_TIMEOUT_SECONDS: Final = 0.5
 """Seconds that running requests have to finish when a member stops."""
+MAX_KERNEL_UNSENT_BYTES: Final = 64 << 10
+"""Otherwise, Linux keeps 4 MB for each client that does not read, which counts toward a container's
+memory limit but not toward the memory budget. Data in flight is not limited."""
 _NO_IPV6_ERRNOS: Final = (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT)
 """Errors on systems without IPv6."""
 _DUAL_STACK_ADDRESSES: Final = {
@@ -134,6 +137,7 @@ class ListenerGroup:
         self._sockets.append(sock)
         if is_tcp:
             enable_tcp_keepalive(sock)
+            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, MAX_KERNEL_UNSENT_BYTES)
             # As in Go. Otherwise, connections of a member that has just stopped would block the
             # address.
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
