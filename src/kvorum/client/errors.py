@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from kvorum.common.errors import Code
+from kvorum.common.errors import Code, MemoryBudgetExhausted
 from kvorum.http2.core.grpc_headers import RpcError
 
 
@@ -139,6 +139,7 @@ def is_transient(error: RpcError) -> bool:
     return (
         error.code in _TRANSIENT_CODES
         or error.message in _CONTEXT_ERROR_MESSAGES
+        or error.message == MemoryBudgetExhausted.message
         or was_not_applied(error)
     )
 

@@ -13,7 +13,7 @@ from typing import Any, Final
 
 import grpc
 
-from kvorum.client import Client, Error
+from kvorum.client import Client, OutcomeUnknown, Unavailable
 from kvorum.provisioning.member_dir import AdminConnectionSettings, MemberDir
 from tests.e2e.deploy.container_images import run_podman
 from tests.harness.free_ports import find_free_port_pair
@@ -67,10 +67,10 @@ class Container:
         wait_for(lambda: text in self.log.read_text(), f"{text!r} in {self.log}")
 
     def wait_until_serving(self) -> None:
-        """Wait for a write to succeed. Right after a flood, the member may still refuse it."""
+        """Wait for a write to succeed."""
 
         def try_write() -> int | None:
-            with connect(self) as db, suppress(Error):
+            with connect(self) as db, suppress(Unavailable, OutcomeUnknown):
                 return db.put("greeting", "hello")
             return None
 

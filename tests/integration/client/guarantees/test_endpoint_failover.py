@@ -15,7 +15,7 @@ from kvorum import AccessDenied, AsyncClient, Client, OutcomeUnknown, Unavailabl
 from kvorum.client.rpc_methods import AUTHENTICATE, MEMBER_LIST, RANGE, STATUS, WATCH
 from kvorum.client.session import Endpoint, Plan, RpcAttemptStep, SharedConnectionState
 from kvorum.client.settings import ClientSettings, parse_endpoint
-from kvorum.common.errors import Code
+from kvorum.common.errors import Code, MemoryBudgetExhausted
 from kvorum.http2.core.grpc_headers import RpcError
 from kvorum.pb import etcdserverpb as pb
 from kvorum.testing import Cluster, Factory
@@ -229,3 +229,10 @@ def test_tokens_are_renewed_transparently(kvorum_factory: Factory) -> None:
 async def read_with_async_client(endpoint: str) -> None:
     async with AsyncClient(endpoint, user="root", password="secret") as db:
         assert await db.get("a") is not None
+
+
+def test_read_is_retried_if_member_has_no_memory_for_it() -> None:
+    session = SharedConnectionState(ClientSettings((parse_endpoint("localhost", secure=False),)))
+    plan = session.call(STATUS, pb.StatusRequest(), 60)
+    next(plan)
+    assert plan.throw(RpcError(MemoryBudgetExhausted.code, MemoryBudgetExhausted.message))
