@@ -100,7 +100,9 @@ function PrefixTable({ response, bySize }) {
       { name: "growth", text: "Growth", to: buildUrlWithParams({ sort: "growth" }) },
     ]}
   />`;
-  return html`<${Section} title="By prefix" note=${response?.estimated ? "Estimated" : undefined} more=${sorts}>
+  // The growth of the total can be based on a shorter time, so that it warns early enough.
+  const note = response?.estimated ? "Estimated; growth as in the last hour" : "Growth as in the last hour";
+  return html`<${Section} title="By prefix" note=${note} more=${sorts}>
     <${Table}
       label="By prefix"
       columns=${columns}
