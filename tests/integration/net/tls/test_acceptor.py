@@ -493,11 +493,12 @@ async def test_handshakes_per_iteration_are_limited(
 
     monkeypatch.setattr(acceptor.PendingHandshakeConnection, "perform_handshake", count_handshake)
     loop = asyncio.get_running_loop()
+    hello = build_client_hello(ca)  # this is slow, so do it before the handshake timeouts start
     async with run_tls_echo_server(ca, monkeypatch) as echo_server:
         clients = [await echo_server.open_tcp_connection() for _ in range(40)]
         record_iteration()
         for _, writer in clients:
-            writer.write(build_client_hello(ca))
+            writer.write(hello)
         for reader, writer in clients:
             assert await reader.read(1)
             writer.transport.abort()
