@@ -30,6 +30,8 @@ DRAIN_TIMEOUT_SECONDS: Final = 0.5
 MAX_KERNEL_UNSENT_BYTES: Final = 64 << 10
 """Otherwise, Linux keeps 4 MB for each client that does not read, which counts toward a container's
 memory limit but not toward the memory budget. Data in flight is not limited."""
+TCP_NOTSENT_LOWAT: Final = getattr(socket, "TCP_NOTSENT_LOWAT", 25)
+"""Portable builds of Python use old Linux headers, which lack this name."""
 _NO_IPV6_ERRNOS: Final = (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT)
 """Errors on systems without IPv6."""
 _DUAL_STACK_ADDRESSES: Final = {
@@ -137,7 +139,7 @@ class ListenerGroup:
         self._sockets.append(sock)
         if is_tcp:
             enable_tcp_keepalive(sock)
-            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, MAX_KERNEL_UNSENT_BYTES)
+            sock.setsockopt(socket.IPPROTO_TCP, TCP_NOTSENT_LOWAT, MAX_KERNEL_UNSENT_BYTES)
             # As in Go. Otherwise, connections of a member that has just stopped would block the
             # address.
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)

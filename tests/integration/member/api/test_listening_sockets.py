@@ -13,7 +13,7 @@ import pytest
 import uvloop
 
 from kvorum.http2.server import GrpcServer
-from kvorum.member.api.listeners import MAX_KERNEL_UNSENT_BYTES, ListenerGroup
+from kvorum.member.api.listeners import MAX_KERNEL_UNSENT_BYTES, TCP_NOTSENT_LOWAT, ListenerGroup
 from kvorum.net import keepalive
 from kvorum.net.urls import URL, parse_url
 from tests.harness.async_runner import async_test, poll_until, run_async
@@ -57,7 +57,7 @@ def test_accepted_connections_have_keepalive_and_nodelay(loop: Any) -> None:
             assert accepted.getsockopt(tcp, socket.TCP_KEEPINTVL) == keepalive.IDLE_SECONDS
             assert accepted.getsockopt(tcp, socket.TCP_KEEPCNT) == keepalive.MAX_PROBES
             assert accepted.getsockopt(tcp, socket.TCP_NODELAY) == 1
-            assert accepted.getsockopt(tcp, socket.TCP_NOTSENT_LOWAT) == MAX_KERNEL_UNSENT_BYTES
+            assert accepted.getsockopt(tcp, TCP_NOTSENT_LOWAT) == MAX_KERNEL_UNSENT_BYTES
             writer.close()
 
     run_async(run_scenario(), loop=loop)
