@@ -293,18 +293,17 @@ async def hit_async(name: str) -> None:
 
 
 class FailpointDelay:
-    """Delays a step that the event loop will retry.
+    """Delays a step that the event loop will retry."""
 
-    ``on_resume`` is called when the time has passed. The next attempt can then complete the step.
-    """
-
-    def __init__(self, on_resume: Callable[[], None]) -> None:
-        self._on_resume = on_resume
+    def __init__(self) -> None:
         self.is_waiting = False
         self._elapsed = False
 
-    def should_wait(self, *names: str) -> bool:
-        """Execute the failpoints before a step, if necessary. Return whether the step must wait."""
+    def should_wait(self, on_resume: Callable[[], None], *names: str) -> bool:
+        """Execute the failpoints before a step, if necessary. Return whether the step must wait.
+
+        If so, ``on_resume`` is called when the time has passed, and the next attempt can proceed.
+        """
         # An earlier attempt has already executed the failpoints.
         if self.is_waiting or self._elapsed:
             self._elapsed = False
@@ -312,13 +311,13 @@ class FailpointDelay:
         delay = sum(evaluate(name).delay for name in names)
         if delay:
             self.is_waiting = True
-            asyncio.get_running_loop().call_later(delay, self._on_elapsed)
+            asyncio.get_running_loop().call_later(delay, self._on_elapsed, on_resume)
         return self.is_waiting
 
-    def _on_elapsed(self) -> None:
+    def _on_elapsed(self, on_resume: Callable[[], None]) -> None:
         # Allow the next attempt without executing the failpoints again.
         self.is_waiting, self._elapsed = False, True
-        self._on_resume()
+        on_resume()
 
 
 def hit(name: str) -> str | None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import json
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -15,10 +16,11 @@ from kvorum.common import errors
 from kvorum.config import ConfigError
 from kvorum.embed import Member
 from kvorum.http2.client.calls import StreamCall
+from kvorum.http2.server import ServerCall
 from kvorum.http2.server.memory_budget import MemoryAccount, MemoryBudget
 from kvorum.member.server.responses import chunked_reads
 from kvorum.pb import etcdserverpb as pb
-from kvorum.pb import v3electionpb
+from kvorum.pb import v3electionpb, v3lockpb
 from kvorum.pb.wire_encoding import encode_delimited
 from tests.harness.async_runner import poll_until
 from tests.harness.embedded_member import (
@@ -106,6 +108,42 @@ def test_budget_must_fit_largest_request(tmp_path: Path) -> None:
         make_member_config(tmp_path, memory_budget_bytes=BUDGET_BYTES)
     assert make_member_config(tmp_path).memory_budget == 256 << 20
     assert make_member_config(tmp_path, max_request_bytes=10 << 20).memory_budget == 672 << 20
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("path", "message"),
+    [
+        (LOCK.path, v3lockpb.LockRequest(name=b"held")),
+        ("/v3electionpb.Election/Campaign", v3electionpb.CampaignRequest(name=b"held")),
+        ("/v3electionpb.Election/Observe", v3electionpb.LeaderRequest(name=b"held")),
+        ("/etcdserverpb.KV/RangeStream", pb.RangeRequest(**ALL_KEYS)),
+        (RANGE.path, pb.RangeRequest(**ALL_KEYS)),
+    ],
+)
+@async_test
+async def test_canceled_call_is_freed_without_gc(tmp_path: Path, path: str, message: Any) -> None:
+    """In a reference cycle, its memory would be unavailable to other calls."""
+    async with start_populated_member(tmp_path, len(LARGE_VALUES)) as (member, client, budget):
+
+        def is_call_alive() -> bool:
+            return any(
+                issubclass(type(item), ServerCall)
+                and item.account.budget is budget
+                and item.path == path
+                for item in gc.get_objects()
+            )
+
+        await client.put(b"held/owner")
+        gc.disable()
+        try:
+            stream = await start_call(client, path, message, read_responses=False)
+            await poll_until(lambda: member.server.state.hub.streams or budget.buffered > 1 << 20)
+            assert is_call_alive()
+            stream.rpc.cancel()
+            await asyncio.wait_for(poll_until(lambda: not is_call_alive()), 30)
+        finally:
+            gc.enable()
 
 
 @pytest.mark.slow

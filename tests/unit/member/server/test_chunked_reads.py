@@ -17,7 +17,7 @@ from kvorum.member.backend import Backend
 from kvorum.member.mvcc.index import layered_index
 from kvorum.member.mvcc.store import Store
 from kvorum.member.server.kv import range_requests
-from kvorum.member.server.kv.range_requests import read_range
+from kvorum.member.server.kv.range_requests import ReadSteps, read_range
 from kvorum.member.server.kv.response_header import ResponseHeaderEncoder
 from kvorum.member.server.responses import chunked_reads
 from kvorum.member.server.responses.chunked_reads import ChunkedReadScheduler
@@ -286,5 +286,22 @@ def test_burst_of_long_reads_wastes_few_steps(
         assert short.message, "a short read must still overtake the long ones"
         await asyncio.gather(*(call.ended.wait() for call in calls))
         assert all(call.message for call in calls)
+
+    run_scenario(scenario, tmp_path)
+
+
+def test_reply_follows_last_step_at_once(tmp_path: Path) -> None:
+    """Otherwise, any number of RangeStreams could wait in the queue with a chunk in memory."""
+
+    async def scenario(harness: ChunkedReadHarness) -> None:
+        call, was_done = FakeCall(), harness.loop.create_future()
+
+        def read(_: object) -> ReadSteps:
+            yield None
+            harness.loop.call_soon(lambda: was_done.set_result(call.done))
+            return []
+
+        harness.reads.submit_read(call, read)
+        assert await was_done
 
     run_scenario(scenario, tmp_path)

@@ -224,6 +224,7 @@ class KeyChangeWaiter:
 
     def __exit__(self, *_: object) -> None:
         self._stream.close()
+        del self._stream  # it refers to this object, and a cycle would keep the call in memory
         self._messages.clear()
         self._adjust_buffered_bytes(-self._buffered_bytes)
         self._call.on_writable = None

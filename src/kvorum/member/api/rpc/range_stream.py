@@ -108,7 +108,7 @@ class _RangeStream:
         self._revision = Revision(0)
         # The auth revision at which the caller was checked, or 0 if authentication is disabled.
         self._auth_revision = 0
-        self._failpoint_delay = failpoint.FailpointDelay(self._schedule_next_chunk)
+        self._failpoint_delay = failpoint.FailpointDelay()
         self._is_busy = False  # the next chunk is scheduled, or is being read
         # The chunk that was read: its pairs, whether more follow, and how many, if it is the last.
         self._kvs: list[bytes] = []
@@ -142,7 +142,10 @@ class _RangeStream:
     def step(self) -> bool:
         """Start to read the next chunk, if it can be sent."""
         self._is_busy = self._call.can_write(self._chunk_size) and not (
-            failpoint.active and self._failpoint_delay.should_wait("beforeRangeStreamChunk")
+            failpoint.active
+            and self._failpoint_delay.should_wait(
+                self._schedule_next_chunk, "beforeRangeStreamChunk"
+            )
         )
         if self._is_busy:
             if self._auth_revision and self._auth_revision != self._state.auth.revision:

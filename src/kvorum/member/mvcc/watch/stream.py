@@ -170,8 +170,8 @@ class WatchStream:
         The watch then waits, as if the client was not reading.
         """
         if self._failpoint_delay is None:
-            self._failpoint_delay = failpoint.FailpointDelay(self.on_writable)
-        return self._failpoint_delay.should_wait("beforeSendWatchResponse")
+            self._failpoint_delay = failpoint.FailpointDelay()
+        return self._failpoint_delay.should_wait(self.on_writable, "beforeSendWatchResponse")
 
     @property
     def is_delayed_by_failpoint(self) -> bool:

@@ -207,8 +207,8 @@ class RaftNode:
         clients are served. There is no limit at startup, when there are no clients yet."""
         self._batch: list[Entry] = []  # committed entries that Raft has handed over
         self._unapplied_bytes = 0  # bytes written to the log while `_batch` has been waiting
-        self._consensus_delay = failpoint.FailpointDelay(self.wake)
-        self._apply_delay = failpoint.FailpointDelay(self.wake)
+        self._consensus_delay = failpoint.FailpointDelay()
+        self._apply_delay = failpoint.FailpointDelay()
 
     # Public interface
 
@@ -426,7 +426,7 @@ class RaftNode:
         """Whether a failpoint delays the next step of consensus. Everything that needs no consensus
         is still served."""
         send_failpoint = "raftBeforeLeaderSend" if self.is_leader else "raftBeforeFollowerSend"
-        return self._consensus_delay.should_wait("raftBeforeAdvance", send_failpoint)
+        return self._consensus_delay.should_wait(self.wake, "raftBeforeAdvance", send_failpoint)
 
     def _confirm_reads(self) -> None:
         for state in self._node.take_read_states():
@@ -649,7 +649,7 @@ class RaftNode:
         """Whether a failpoint delays applying this entry. Consensus continues meanwhile."""
         is_normal = entry.type is EntryType.NORMAL
         return self._apply_delay.should_wait(
-            "beforeApplyOneEntryNormal" if is_normal else "beforeApplyOneConfChange"
+            self.wake, "beforeApplyOneEntryNormal" if is_normal else "beforeApplyOneConfChange"
         )
 
     def _adjust_unapplied_bytes(self, delta: int) -> None:

@@ -28,14 +28,17 @@ class AttributePublisher:
     def __post_init__(self) -> None:
         self.published = False
         self._publishing = self._is_outdated = False
-        self._failpoint_delay = failpoint.FailpointDelay(self.publish_if_needed)
+        self._failpoint_delay = failpoint.FailpointDelay()
 
     def publish_if_needed(self) -> None:
         """Propose the entry, unless it has been applied or is being proposed. This must be called
         when a leader is elected, and periodically, because a proposal may be lost."""
         if (self.published and not self._is_outdated) or self._publishing:
             return
-        if not (failpoint.active and self._failpoint_delay.should_wait("beforePublishing")):
+        if not (
+            failpoint.active
+            and self._failpoint_delay.should_wait(self.publish_if_needed, "beforePublishing")
+        ):
             self._propose_attributes()
 
     def republish(self) -> None:

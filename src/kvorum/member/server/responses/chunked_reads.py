@@ -395,9 +395,9 @@ class ChunkedReadScheduler:
             # store.
             if response.reads is not self._store.active_reads:
                 self._start_read(response)
-            if response.send_steps is None:
-                step: object = self._run_read_step(response)
-            else:
+            step: object = self._run_read_step(response) if response.send_steps is None else None
+            # Without a pause, because the result of an `InternalRead` is not in the memory budget.
+            if response.send_steps is not None:
                 step = next(response.send_steps)
         except StopIteration:
             return True
