@@ -6,13 +6,20 @@ from collections.abc import Callable
 from enum import Enum
 from typing import Any, Final, TypeAlias, TypeVar
 
-from kvorum.client.errors import INVALID_TOKEN_MESSAGES, AccessDenied, Compacted, InvalidRequest
+from kvorum.client.errors import (
+    INVALID_TOKEN_MESSAGES,
+    AccessDenied,
+    Compacted,
+    InvalidRequest,
+    Unavailable,
+)
 from kvorum.client.namespace import RequestRange
 from kvorum.client.operations.kv import SessionWithOptions
 from kvorum.client.results import WatchEvent
 from kvorum.client.rpc_methods import WATCH
 from kvorum.client.session import Plan
 from kvorum.client.validation import INT64_MAX, check_int
+from kvorum.common.errors import MemoryBudgetExhausted
 from kvorum.pb import etcdserverpb as pb
 
 T = TypeVar("T")
@@ -141,6 +148,8 @@ class WatchPositionTracker:
             raise Compacted(message, "OUT_OF_RANGE", response.compact_revision)
         if "permission denied" in reason or reason in INVALID_TOKEN_MESSAGES:
             raise AccessDenied(reason, "PERMISSION_DENIED")
+        if reason == MemoryBudgetExhausted.message:
+            raise Unavailable(reason, "RESOURCE_EXHAUSTED")
         raise InvalidRequest(reason or "the server ended the watch")
 
     def _decode_events(self, response: pb.WatchResponse) -> WatchBatch[WatchEvent]:
