@@ -139,7 +139,8 @@ class ListenerGroup:
         self._sockets.append(sock)
         if is_tcp:
             enable_tcp_keepalive(sock)
-            sock.setsockopt(socket.IPPROTO_TCP, TCP_NOTSENT_LOWAT, MAX_KERNEL_UNSENT_BYTES)
+            with suppress(OSError):  # a sandbox may lack the option, which only saves memory
+                sock.setsockopt(socket.IPPROTO_TCP, TCP_NOTSENT_LOWAT, MAX_KERNEL_UNSENT_BYTES)
             # As in Go. Otherwise, connections of a member that has just stopped would block the
             # address.
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
