@@ -12,6 +12,7 @@ from typing import Any
 
 import pytest
 
+from kvorum import AsyncClient, Unavailable
 from kvorum.common import errors
 from kvorum.config import ConfigError
 from kvorum.embed import Member
@@ -320,6 +321,19 @@ async def test_watches_are_rejected_when_watch_budget_is_exhausted(tmp_path: Pat
         await stream.send(create)
         assert (await read_stream_message(stream, pb.WatchResponse)).watch_id == 1
         assert not (await read_stream_message(stream, pb.WatchResponse)).canceled
+
+
+@async_test
+async def test_client_reports_rejected_watch_as_temporary(tmp_path: Path) -> None:
+    async with (
+        start_populated_member(tmp_path, 0) as (member, _, budget),
+        AsyncClient(member.client_url) as db,
+    ):
+        budget.retained += BUDGET_BYTES * 3 // 4
+        with pytest.raises(Unavailable, match="memory for requests is used up"):
+            async with db.watch("k" * 100_000):
+                pass
+        budget.retained -= BUDGET_BYTES * 3 // 4
 
 
 @async_test
