@@ -43,7 +43,7 @@ def run_doctor_json(endpoints: list[str]) -> tuple[dict[str, Any], int]:
 def test_doctor_reports_healthy_degraded_and_failing_cluster(kvorum_cluster: Cluster) -> None:
     Client(kvorum_cluster.endpoints[0]).put("a", "b")
     lines, code = run_ctl(kvorum_cluster.endpoints, "doctor")
-    assert code == 0
+    assert code == 0, lines
     assert lines[0].startswith("ok       Writes work")
     assert lines[1] == "ok       Survives one failure: 3 of 3 members up to date"
     assert lines[-1].startswith("ok       No problems found: ")
