@@ -198,17 +198,18 @@ class InvariantChecker:
             self._check_one_vote_per_term(message.from_, message.term, message.from_)
         elif kind is MsgType.HEARTBEAT_RESP:
             self._confirmed_at[message.from_, message.term] = self._cluster.scheduler.now
-        elif kind is MsgType.READ_INDEX_RESP:
-            self._check_read_quorum(message.from_, message.term, message.entries[0].data)
 
     def _instrument_read_requests(self, raft: Any) -> None:
-        """Record requests as they are queued: the term may change before they are sent."""
+        """Observe requests and responses as they are queued, because the term and the
+        configuration may change before they are sent."""
         send = raft.send
 
         def send_and_record(message: Message) -> None:
             send(message)
             if message.type is MsgType.READ_INDEX and message.entries:
                 self._record_read_request(message)
+            elif message.type is MsgType.READ_INDEX_RESP:
+                self._check_read_quorum(raft.id, raft.term, message.entries[0].data)
 
         raft.send = send_and_record
 

@@ -18,6 +18,7 @@ from kvorum.member.raft.errors import ProposalDroppedError
 from kvorum.member.raft.rawnode import RawNode
 from kvorum.member.raft.types import (
     ConfChange,
+    ConfChangeType,
     ConfState,
     Entry,
     HardState,
@@ -396,6 +397,31 @@ def test_single_member_holds_reads_during_slow_write(harness: RaftNodeHarness) -
     assert harness.events == ["read early", "apply a", "read late", "apply b"]
 
 
+def test_leader_holds_other_members_reads_during_slow_write(harness: RaftNodeHarness) -> None:
+    """Heartbeats continue, so a slow disk does not cause an election."""
+    learner = MemberID(6)
+    harness.node.apply_conf_change(
+        ConfChange(type=ConfChangeType.ADD_LEARNER_NODE, node_id=learner)
+    )
+
+    def get_confirmed_reads() -> list[bytes]:
+        return [m.entries[0].data for m in harness.sent if m.type is MsgType.READ_INDEX_RESP]
+
+    harness.propose_put("a")
+    harness.loop.run_once()
+    for context in (b"read-one", b"read-two"):
+        harness.raft.tick()
+        entries = [Entry(data=context)]
+        harness.raft.receive(Message(MsgType.READ_INDEX, LOCAL_ID, learner, entries=entries))
+        harness.loop.run_until_idle()
+    assert get_confirmed_reads() == [b"read-one"]
+    assert sum(m.type is MsgType.HEARTBEAT for m in harness.sent) == 2
+    harness.propose_put("b")  # a disk that is always busy must not starve the reads
+    harness.disk.complete_write()
+    assert harness.disk.pending_jobs
+    assert get_confirmed_reads() == [b"read-one", b"read-two"]
+
+
 def test_reads_block_while_disk_is_stalled(harness: RaftNodeHarness) -> None:
     """If reads were still served, health checks would pass even though the member cannot accept
     writes."""
@@ -405,16 +431,14 @@ def test_reads_block_while_disk_is_stalled(harness: RaftNodeHarness) -> None:
     timeout_ticks = raftnode.STALL_ELECTION_TIMEOUTS * harness.node.raft.config.election_tick
     for _ in range(timeout_ticks):
         harness.raft.tick()
-    harness.request_read("early")
-    harness.loop.run_until_idle()
-    assert (harness.raft.is_wal_stalled, harness.events) == (False, ["read early"])
+    assert not harness.raft.is_wal_stalled
     harness.raft.tick()
     harness.request_read("late")
     harness.loop.run_until_idle()
-    assert (harness.raft.is_wal_stalled, harness.events) == (True, ["read early"])
+    assert (harness.raft.is_wal_stalled, harness.events) == (True, [])
     harness.run_until_idle()
     assert (harness.raft.is_wal_stalled, caller.message) == (False, b"a")
-    assert harness.events == ["read early", "apply a", "read late"]
+    assert harness.events == ["apply a", "read late"]
 
 
 def test_read_after_startup_waits_for_first_entry_of_term() -> None:

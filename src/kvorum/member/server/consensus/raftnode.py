@@ -64,7 +64,9 @@ STALL_ELECTION_TIMEOUTS: Final = 2
 time is counted in ticks, not by the clock: after the whole process was suspended, the clock has
 advanced, but this member has not yet been notified of the writes that finished meanwhile."""
 SLOW_WRITE_TICKS: Final = 2
-"""A write of the log that spans this many ticks has taken at least one whole tick."""
+"""A write of the log that spans this many ticks has taken at least one whole tick. Linearizable
+reads then wait for it, as they always do in etcd. Otherwise, a client whose write has timed out
+would read the old revision again, and queue one conflicting transaction after another."""
 # Messages that are dropped while this member cannot apply the entries it already has.
 _TYPES_WITH_ENTRIES: Final = (MsgType.APP, MsgType.PROP)
 # Messages showing that a client is waiting at their sender.
@@ -153,8 +155,7 @@ class RaftNode:
         self._quorum_checks: dict[bytes, float] = {}  # the start times, by ReadIndex context
         self.committed = Index(0)
         self.is_wal_stalled = False
-        """Whether a write of the log has taken more than `STALL_ELECTION_TIMEOUTS`. During that
-        time, writes cannot complete, and linearizable reads are held back as well."""
+        """Whether a write of the log has taken more than `STALL_ELECTION_TIMEOUTS`."""
         # Set while the next entry waits for records.
         self.blocked_by: CorruptRecordError | None = None
         # Set while that takes so long that another member should lead.
@@ -183,7 +184,7 @@ class RaftNode:
         self._last_writes: list[PendingStorageWrite] = []
         # Several batches may be synced together, but are reported one by one. Their messages and
         # their size in bytes are collected until the last one.
-        self._released_messages: list[Message] = []
+        self._messages_after_write: list[Message] = []
         self._logged_bytes = 0
         # A hard state that must still be written.
         self._unwritten_hard_state: HardState | None = None
@@ -411,16 +412,8 @@ class RaftNode:
             elif not self._apply_committed_entries():
                 break
         # This comes last, because the entries applied above may have made reads ready.
-        if self._wal_wait_ticks < SLOW_WRITE_TICKS or not self._should_hold_reads():
+        if self._wal_wait_ticks < SLOW_WRITE_TICKS:
             self._reads.serve_ready_reads(self._applier.index)
-
-    def _should_hold_reads(self) -> bool:
-        """Whether linearizable reads wait for a slow write of the log, as they always do in etcd.
-
-        A single member commits nothing in the meantime. A client whose write has timed out would
-        read the old revision again, and queue one conflicting transaction after another.
-        """
-        return self.is_wal_stalled or self._is_only_member()
 
     def _is_delayed_by_failpoint(self) -> bool:
         """Whether a failpoint delays the next step of consensus. Everything that needs no consensus
@@ -455,6 +448,10 @@ class RaftNode:
         """Send Raft's messages, then start its write, so that the disks of the other members work
         at the same time as this member's (thesis, section 10.2.1)."""
         messages, write = self._node.take_messages(), self._node.take_unstable()
+        if self._wal_wait_ticks >= SLOW_WRITE_TICKS:
+            # The followers' writes wait for the leader's log, so their reads do too.
+            self._messages_after_write += [m for m in messages if m.type is MsgType.READ_INDEX_RESP]
+            messages = [m for m in messages if m.type is not MsgType.READ_INDEX_RESP]
         if messages:
             self._outbox.send(_defer_vote_requests_until_persisted(messages, write))
         if write is not None:
@@ -579,10 +576,10 @@ class RaftNode:
             if write.snapshot is not None:
                 self._begin_snapshot_install(write.snapshot)
             self._storage.append(write.entries)
-            self._released_messages += self._node.on_persisted(write)
+            self._messages_after_write += self._node.on_persisted(write)
         self._logged_bytes += size
         if times is not None:
-            released, self._released_messages = self._released_messages, []
+            released, self._messages_after_write = self._messages_after_write, []
             if released:
                 self._outbox.send(released)
             self._observer.on_wal_write(times, self._logged_bytes)
