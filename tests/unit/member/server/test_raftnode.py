@@ -409,13 +409,13 @@ def test_leader_holds_other_members_reads_during_slow_write(harness: RaftNodeHar
 
     harness.propose_put("a")
     harness.loop.run_once()
-    for context in (b"read-one", b"read-two"):
+    for context in (b"read-one", b"replaced", b"read-two"):
         harness.raft.tick()
         entries = [Entry(data=context)]
         harness.raft.receive(Message(MsgType.READ_INDEX, LOCAL_ID, learner, entries=entries))
         harness.loop.run_until_idle()
     assert get_confirmed_reads() == [b"read-one"]
-    assert sum(m.type is MsgType.HEARTBEAT for m in harness.sent) == 2
+    assert sum(m.type is MsgType.HEARTBEAT for m in harness.sent) == 3
     harness.propose_put("b")  # a disk that is always busy must not starve the reads
     harness.disk.complete_write()
     assert harness.disk.pending_jobs

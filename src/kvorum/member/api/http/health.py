@@ -166,7 +166,7 @@ class HealthCheckHandler:
         server = self._server
         try:
             # In etcd, all linearizable reads wait for the current write to the log, so this check
-            # fails as soon as the disk hangs. Kvorum's reads do not wait, except for this one.
+            # fails as soon as the disk hangs. Kvorum's other reads only wait for a slow write.
             async with asyncio.timeout(server.config.request_timeout):
                 await server.consensus.writer.wait_for_progress()
         except TimeoutError as error:

@@ -54,6 +54,7 @@ class RaftOutbox:
         self._timer: asyncio.TimerHandle | None = None
         self._last_ack: tuple[MemberID, Term, Index] | None = None
         """The last acknowledgement sent since the last response to a heartbeat."""
+        self._read_responses: dict[MemberID, Message] = {}
 
     def send(self, messages: Sequence[Message]) -> None:
         """Send the messages, except those that are redundant or can wait."""
@@ -82,6 +83,22 @@ class RaftOutbox:
             self.stop()  # nothing is held back, so there is no reason to wake an idle member
         if outgoing:
             self._deliver(outgoing)
+
+    def hold_read_responses(self, messages: list[Message]) -> list[Message]:
+        """Keep the read indexes among ``messages`` until `release_read_responses`, and return the
+        other messages. A member only needs the response to its newest request."""
+        others: list[Message] = []
+        for message in messages:
+            if message.type is MsgType.READ_INDEX_RESP:
+                self._read_responses[message.to] = message
+            else:
+                others.append(message)
+        return others
+
+    def release_read_responses(self) -> None:
+        if self._read_responses:
+            held, self._read_responses = self._read_responses, {}
+            self._deliver(list(held.values()))
 
     def record_forwarded_request(self, member: MemberID) -> None:
         """Record that a member has forwarded a client's request. From now on, it receives new

@@ -184,7 +184,7 @@ class RaftNode:
         self._last_writes: list[PendingStorageWrite] = []
         # Several batches may be synced together, but are reported one by one. Their messages and
         # their size in bytes are collected until the last one.
-        self._messages_after_write: list[Message] = []
+        self._released_messages: list[Message] = []
         self._logged_bytes = 0
         # A hard state that must still be written.
         self._unwritten_hard_state: HardState | None = None
@@ -450,8 +450,7 @@ class RaftNode:
         messages, write = self._node.take_messages(), self._node.take_unstable()
         if self._wal_wait_ticks >= SLOW_WRITE_TICKS:
             # The followers' writes wait for the leader's log, so their reads do too.
-            self._messages_after_write += [m for m in messages if m.type is MsgType.READ_INDEX_RESP]
-            messages = [m for m in messages if m.type is not MsgType.READ_INDEX_RESP]
+            messages = self._outbox.hold_read_responses(messages)
         if messages:
             self._outbox.send(_defer_vote_requests_until_persisted(messages, write))
         if write is not None:
@@ -558,6 +557,7 @@ class RaftNode:
         self.is_wal_stalled = False
         try:
             self._mark_writes_persisted(writes, size, result)
+            self._outbox.release_read_responses()
         except Exception as error:  # as in `_step_and_process_ready`
             self._observer.on_fatal_error(error)
             return
@@ -576,10 +576,10 @@ class RaftNode:
             if write.snapshot is not None:
                 self._begin_snapshot_install(write.snapshot)
             self._storage.append(write.entries)
-            self._messages_after_write += self._node.on_persisted(write)
+            self._released_messages += self._node.on_persisted(write)
         self._logged_bytes += size
         if times is not None:
-            released, self._messages_after_write = self._messages_after_write, []
+            released, self._released_messages = self._released_messages, []
             if released:
                 self._outbox.send(released)
             self._observer.on_wal_write(times, self._logged_bytes)
