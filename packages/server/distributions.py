@@ -33,7 +33,7 @@ CLIENT_FILES: Final = {
     "pb": "__init__ authpb descriptors etcdserverpb mvccpb",
     # The client includes just enough of these packages to report that the server is not installed.
     "embed": "__init__",
-    "testing": "__init__ members fork_server_client pytest_plugin",
+    "testing": "__init__ pytest_plugin",
 }
 """The client's files. Maps each directory to patterns that match file names without their
 extension."""

@@ -22,7 +22,7 @@ SERVER_DIR = ROOT / "packages" / "server"
 ETCD3_DIR = ROOT / "packages" / "etcd3"
 is_client_file = run_path(str(SERVER_DIR / "distributions.py"))["is_client_file"]
 
-GUARDED_MODULES = {"kvorum.embed", "kvorum.entry_points", "kvorum.testing.members"}
+GUARDED_MODULES = {"kvorum.embed", "kvorum.entry_points", "kvorum.testing"}
 """Client modules that check whether the server is installed before they import it."""
 
 INSTALL_HINT = "In your clone of Kvorum, run: pip install '.[server]'"
@@ -117,6 +117,12 @@ def test_embed_reports_missing_server_only_when_used(client_install: Path) -> No
     assert output.endswith(
         f"embed.run needs the Kvorum server, which is not installed. {INSTALL_HINT}\n"
     )
+
+
+@pytest.mark.slow
+def test_factory_reports_missing_server(client_install: Path) -> None:
+    output = run_failing_python(client_install, "-c", "from kvorum.testing import Factory")
+    assert output.endswith(f"needs the Kvorum server, which is not installed. {INSTALL_HINT}\n")
 
 
 @pytest.mark.slow

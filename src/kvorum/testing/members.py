@@ -13,7 +13,6 @@ from itertools import count
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, Self, Unpack
 
-from kvorum.server_install_check import require_server_installed
 from kvorum.testing.fork_server_client import ForkedMemberProcess, ForkServerClient, MemberError
 
 if TYPE_CHECKING:
@@ -286,12 +285,10 @@ class Factory:
     """Creates members and clusters. Each is new, and is removed at the end of its ``with`` block.
 
     Use the factory itself in a ``with`` block, too. It always starts some members in advance, so
-    that tests need not wait for them. Raises ImportError if the server is not installed, and
-    MemberError if members cannot run on this machine.
+    that tests need not wait for them. Raises MemberError if members cannot run on this machine.
     """
 
     def __enter__(self) -> Self:
-        require_server_installed("kvorum.testing")
         self._fork_server = ForkServerClient()
         self._directory_ids = count(1)
         self._prestarted: deque[Member] = deque()

@@ -10,30 +10,30 @@ from collections.abc import Iterator
 
 import pytest
 
+from kvorum import testing
 from kvorum.server_install_check import require_server_installed
-from kvorum.testing.members import Cluster, Factory, Member
 
 
 @pytest.fixture(scope="session")
-def kvorum_factory() -> Iterator[Factory]:
+def kvorum_factory() -> Iterator[testing.Factory]:
     """Creates members and clusters with your own settings, or for fixtures of another scope."""
     try:
         require_server_installed("This fixture")
     except ImportError as error:
         raise pytest.fail.Exception(str(error), pytrace=False) from None
-    with Factory() as factory:
+    with testing.Factory() as factory:
         yield factory
 
 
 @pytest.fixture
-def kvorum(kvorum_factory: Factory) -> Iterator[Member]:
+def kvorum(kvorum_factory: testing.Factory) -> Iterator[testing.Member]:
     """A server with an empty store, for this test only. Clients connect to its ``endpoint``."""
     with kvorum_factory.member() as member:
         yield member
 
 
 @pytest.fixture
-def kvorum_cluster(kvorum_factory: Factory) -> Iterator[Cluster]:
+def kvorum_cluster(kvorum_factory: testing.Factory) -> Iterator[testing.Cluster]:
     """A cluster of three members with an empty store, for this test only. You can kill, pause or
     isolate its members."""
     with kvorum_factory.cluster() as cluster:
