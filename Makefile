@@ -81,8 +81,7 @@ arm: $(VENV)/.ready ## Test on emulated ARM: a mixed cluster, then the quick tes
 	INSTALLED=1 KVORUM_NO_EXTENSIONS= build/arm/venv/bin/python -m pytest -n 0 -m quick -k "not ($(NOT_EMULATED))" $(ARGS)
 # docs/operations/support.md says why these cannot run under QEMU.
 arm: NOT_EMULATED = fit_address_space_limit or hidden_from_process_list or process_metrics_are_accurate \
-	or cluster_has_complete_reports or same_signals_as_etcd or blocking_client_is_up_to_date \
-	or only_inbound_connections
+	or cluster_has_complete_reports or same_signals_as_etcd or blocking_client_is_up_to_date
 
 docs: $(VENV)/.ready ## Build the documentation in build/site
 	$(BIN)/python -m scripts.ui.copy_mermaid

@@ -267,12 +267,12 @@ class ServerSocketProtocol(asyncio.Protocol):
 
     def _is_retransmitting(self) -> bool:
         """Whether TCP is retransmitting data. The third byte of Linux's TCP_INFO is the number of
-        retransmissions."""
+        retransmissions. QEMU only returns it if at least four bytes are requested."""
         if not _TCP_INFO or self.transport.is_closing():
             return False
         socket = self.transport.get_extra_info("socket")
         try:
-            return bool(socket.getsockopt(sockets.IPPROTO_TCP, _TCP_INFO, 3)[2])
+            return bool(socket.getsockopt(sockets.IPPROTO_TCP, _TCP_INFO, 4)[2])
         except OSError:  # a Unix socket
             return False
 
