@@ -42,7 +42,7 @@ from kvorum.member.server.responses.latency_metrics import (
 )
 from kvorum.member.server.server import Server
 from kvorum.pb import etcdserverpb as pb
-from kvorum.pb.varint import encode_varint
+from kvorum.pb.varint import varint_size
 from kvorum.pb.wire_encoding import encode_delimited, encode_delimited_header, encode_int64_field
 
 FIRST_CHUNK_PAIRS: Final = 10
@@ -196,7 +196,7 @@ class _RangeStream:
             header = self._state.header.encode(self._revision)
             count = encode_int64_field(4, self._sent_pairs + self._remaining_count)
             trailer = MORE_FIELD + count if self._has_more else count
-        size = sum(1 + len(encode_varint(len(kv))) + len(kv) for kv in kvs)
+        size = sum(1 + varint_size(len(kv)) + len(kv) for kv in kvs)
         prefix = encode_delimited_header(1, len(header) + size + len(trailer))
         self._call.send(encode_kvs(kvs, before=prefix + header, after=trailer))
         if is_last:
