@@ -120,6 +120,7 @@ def test_budget_must_fit_largest_request(tmp_path: Path) -> None:
         ("/v3electionpb.Election/Observe", v3electionpb.LeaderRequest(name=b"held")),
         ("/etcdserverpb.KV/RangeStream", pb.RangeRequest(**ALL_KEYS)),
         (RANGE.path, pb.RangeRequest(**ALL_KEYS)),
+        ("/etcdserverpb.Watch/Watch", pb.WatchRequest(create_request=ALL_KEYS)),
     ],
 )
 @async_test
