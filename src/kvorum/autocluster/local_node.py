@@ -308,6 +308,8 @@ class LocalNode:
         """Stop the outdated member. Its data may have writes that the recovered cluster lacks, so
         the node only joins that cluster once an operator has taken the data away."""
         state, token = self.state, successor.state.cluster
+        if not is_successor(token, state.cluster):
+            return  # this node has joined that cluster since it received the status
         if state.stage is not NodeLifecycleStage.STANDBY or self.has_wal():
             stage, latest = NodeLifecycleStage.STANDBY, max(state.successor, token, key=len)
             self.save_state(PersistentNodeState(state.name, stage, state.cluster, None, latest))

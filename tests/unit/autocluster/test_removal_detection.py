@@ -7,6 +7,13 @@ from unittest.mock import Mock
 import pytest
 
 from kvorum.autocluster import membership_controller
+from kvorum.autocluster.bootstrap_protocol import (
+    NodeLifecycleStage,
+    NodeStatusMessage,
+    PersistentNodeState,
+    make_successor_token,
+)
+from kvorum.autocluster.local_node import LocalNode
 from kvorum.client.results import Member
 
 
@@ -26,3 +33,13 @@ def test_only_member_is_not_considered_removed_while_starting(
     monkeypatch.setattr(membership_controller, "explain_unavailable_cluster", Mock())
     membership_controller.MembershipController(node)._reconcile()
     assert node.enter_stage.called is is_removed
+
+
+@pytest.mark.parametrize("has_joined", [False, True])
+def test_recovery_stops_only_members_of_the_old_cluster(has_joined: bool) -> None:
+    """A standby hears of a recovery, joins the new cluster, and still has that status message."""
+    stage, recovered = NodeLifecycleStage.MEMBER, make_successor_token("old", "new")
+    node = Mock(state=PersistentNodeState("a", stage, recovered if has_joined else "old"))
+    status = NodeStatusMessage("b:1", PersistentNodeState("b", stage, recovered))
+    LocalNode._follow_successor(node, status)
+    assert node.save_state.called == node.restart.called == (not has_joined)
