@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from time import perf_counter
 
 from kvorum.common.errors import Code, EtcdError
@@ -53,10 +54,8 @@ class WatchService:
 
     def watch(self, call: ServerCall) -> None:
         call.has_priority = True
-        stream = self._hub.open_stream(
-            _GrpcWatchSink(call),
-            lambda key, end: self._get_denial_reason(call, (False, key, end, NO_LEASE)),
-        )
+        # A compiled lambda would share `on_message`'s variables, and form a cycle with the stream.
+        stream = self._hub.open_stream(_GrpcWatchSink(call), partial(self._get_denial_reason, call))
 
         def on_message(message: bytes) -> None:
             request = parse_stream_message(call, pb.WatchRequest, message)
@@ -78,11 +77,12 @@ class WatchService:
         # There is no ``on_end``: a client that has sent all its requests still receives events.
         # grpcio half-closes the stream immediately if its requests are given as a list.
 
-    def _get_denial_reason(self, call: ServerCall, access: KeyAccess) -> str | None:
+    def _get_denial_reason(self, call: ServerCall, key: bytes, end: bytes) -> str | None:
         """Return why a client may not watch these keys, in etcd's words, or None if it may. As in
         etcd, an existing watch continues even if its user loses the permission."""
         if not self._auth.enabled:
             return None
+        access: KeyAccess = (False, key, end, NO_LEASE)
         try:
             self._permissions.check_key_accesses(
                 (access,), self._authenticator.identify_caller(call)
