@@ -379,6 +379,23 @@ class CorruptionInjector:
         return is_reachable and is_running and backend.get_revision_if_intact(revision) is not None
 
 
+def is_majority_beyond_repair(members: list[SimMember]) -> bool:
+    """Whether a majority refuses to start, each member for a record that is intact in no database.
+
+    Records are only corrupted if another member has them. But that member may compact them, or be
+    killed before it has committed them. docs/operations/damage.md describes this limit.
+    """
+    refusing = [m for m in members if "If they cannot start either" in m.repair_error]
+    if 2 * len(refusing) <= len(members):
+        return False
+    records = {
+        m: _get_lmdb_tables(m.disk.root, DB_FILE_NAME).get(b"key", FakeLmdbTable({})).items
+        for m in members
+    }
+    intact = {rev for rows in records.values() for rev in rows if checksum_matches(rev, rows[rev])}
+    return all(records[m].keys() - intact for m in refusing)
+
+
 def get_learner_flags(member: SimMember) -> dict[str, bool]:
     """Return a dict that maps each member's peer URL to True if the member is a learner."""
     assert member.server is not None

@@ -27,7 +27,7 @@ from sim.cluster_setup import set_up_cluster
 from sim.cpu_time_limit import CpuLimitExceeded, limit_cpu_time
 from sim.dial_faults import DialFault
 from sim.disk import PowerLossInterrupt
-from sim.disk_corruption import CorruptionInjector, get_learner_flags
+from sim.disk_corruption import CorruptionInjector, get_learner_flags, is_majority_beyond_repair
 from sim.fault_injector import FaultInjector
 from sim.grpc_calls import CallResult
 from sim.kv_clients import (
@@ -243,12 +243,12 @@ class Simulation:
     # Recovery and final checks
 
     def _has_unrecoverable_data_loss(self) -> bool:
-        """Return whether a single-member cluster has lost data. In that case, the member must
+        """Return whether no member can supply data that was lost. In that case, the cluster must
         refuse to serve clients, so only the history up to this point can be checked."""
         members = self.cluster.members
-        return len(members) == 1 and (
-            bool(members[0].repair_error) or self._has_lost_records(members[0])
-        )
+        if len(members) > 1:
+            return is_majority_beyond_repair(members)
+        return bool(members[0].repair_error) or self._has_lost_records(members[0])
 
     def _has_lost_records(self, member: SimMember) -> bool:
         return (
