@@ -8,6 +8,10 @@ import resource
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
+from typing import Final
+
+LIBC: Final = ctypes.CDLL(None, use_errno=True)
+"""The C library. Each `ctypes.CDLL` defines a class, which only the garbage collector can free."""
 
 _is_dedicated = False
 
@@ -80,6 +84,6 @@ def release_memory_to_os() -> None:
 
     This can take about 10 ms, so run it in a thread.
     """
-    trim = getattr(ctypes.CDLL(None), "malloc_trim", None)
+    trim = getattr(LIBC, "malloc_trim", None)
     if trim is not None:
         trim(0)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import ctypes
 import gc
 import logging
 import os
@@ -16,7 +15,7 @@ import time
 from typing import Any, Final
 
 from kvorum.common import log
-from kvorum.common.current_process import mark_process_dedicated
+from kvorum.common.current_process import LIBC, mark_process_dedicated
 
 SWITCH_INTERVAL_SECONDS: Final = 0.0005
 """How long a thread waits for the interpreter, in seconds, before it asks the event loop's thread
@@ -109,7 +108,7 @@ def raise_file_limit() -> None:
 
 def tune_malloc() -> None:
     """Make the C library keep `MALLOC_RETAIN_BYTES` bytes of freed memory, if it is glibc."""
-    mallopt = getattr(ctypes.CDLL(None), "mallopt", None)
+    mallopt = getattr(LIBC, "mallopt", None)
     if mallopt is not None:
         mallopt(_M_TRIM_THRESHOLD, MALLOC_RETAIN_BYTES)
         mallopt(_M_MMAP_THRESHOLD, MALLOC_RETAIN_BYTES)

@@ -17,6 +17,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 from typing import Final
 
+from kvorum.common.current_process import LIBC
 from kvorum.member.backend.errors import DatabaseOpenError
 
 PROC_MAPS_PATH = "/proc/self/maps"
@@ -38,8 +39,7 @@ def lock_memory() -> None:
     # If the limit is 0, only a privileged process can lock memory, and the limit does not apply to
     # it.
     resource.setrlimit(resource.RLIMIT_MEMLOCK, (hard if hard == _UNLIMITED else 0, hard))
-    libc = ctypes.CDLL(None, use_errno=True)
-    if not libc.mlockall(_MCL_CURRENT | _MCL_FUTURE | _MCL_ONFAULT):
+    if not LIBC.mlockall(_MCL_CURRENT | _MCL_FUTURE | _MCL_ONFAULT):
         return
     reason = os.strerror(ctypes.get_errno())
     resource.setrlimit(resource.RLIMIT_MEMLOCK, (soft, hard))
@@ -56,7 +56,7 @@ def release_mapped_pages(inode: int) -> None:
     this does nothing.
     """
     with suppress(OSError, AttributeError):
-        madvise = ctypes.CDLL(None).madvise
+        madvise = LIBC.madvise
         for start, length in _iter_file_mappings(inode):
             madvise(ctypes.c_void_p(start), ctypes.c_size_t(length), mmap.MADV_DONTNEED)
 

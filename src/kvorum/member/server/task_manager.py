@@ -36,8 +36,7 @@ class TaskManager:
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
-        self._timers: dict[Callable[[], None], asyncio.TimerHandle] = {}
-        """The pending timers, by the function that each of them calls."""
+        self._timers: dict[object, asyncio.TimerHandle] = {}
         self._jobs: list[_PeriodicJob] = []
         self._jobs_due = 0
         # Not 0, because members on one machine would then tick, and campaign, at the same moments.
@@ -82,12 +81,14 @@ class TaskManager:
         """Call ``callback`` once, after ``seconds``, unless the timers have been canceled."""
         if self._timers_canceled:
             return
+        # A function that is its own key forms a cycle, and garbage is rarely collected.
+        key = object()
 
         def on_timer() -> None:
-            del self._timers[on_timer]
+            del self._timers[key]
             callback()
 
-        self._timers[on_timer] = self._loop.call_later(seconds, on_timer)
+        self._timers[key] = self._loop.call_later(seconds, on_timer)
 
     def spawn(self, coroutine: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
         """Run a coroutine until it finishes or the server stops. On a stopped server, the coroutine
