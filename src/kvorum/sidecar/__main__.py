@@ -4,7 +4,6 @@ the server."""
 from __future__ import annotations
 
 import asyncio
-import ctypes
 import os
 import resource
 import signal
@@ -14,6 +13,7 @@ from contextlib import suppress
 from typing import Final
 
 from kvorum.common import log
+from kvorum.common.current_process import LIBC, release_memory_to_os
 from kvorum.member.ipc.connection import ProcessConnection
 from kvorum.sidecar.ipc_handlers import SidecarIpcHandlers
 
@@ -24,6 +24,8 @@ STARTUP_CPU_SECONDS: Final = 1.0
 most of its modules for the first request, and an operator may be waiting for that."""
 MAX_MEMORY_BYTES: Final = 1 << 30
 """The memory limit of this process. Mapped files do not count."""
+TRIM_INTERVAL_SECONDS: Final = 15.0
+"""How often freed memory is returned to the system. The C library would keep it."""
 _PR_SET_PDEATHSIG: Final = 1
 """The option PR_SET_PDEATHSIG of prctl(2)."""
 
@@ -48,9 +50,15 @@ async def _run_sidecar(fd: int) -> None:
     sidecar.server = connection
     await loop.create_connection(lambda: connection, sock=socket.socket(fileno=fd))
     log.redirect_log(_LogForwarder(connection))
+    _trim_periodically()
     await closed.wait()
     # Nothing here has to be finished, and a thread could delay the exit.
     os._exit(0)
+
+
+def _trim_periodically() -> None:
+    release_memory_to_os()
+    asyncio.get_running_loop().call_later(TRIM_INTERVAL_SECONDS, _trim_periodically)
 
 
 def _lower_session_priority(*_: object) -> None:
@@ -65,7 +73,7 @@ def main(fd: str) -> None:
     os.nice(NICENESS)
     if sys.platform == "linux":
         # If this process loops forever, it does not notice that the server has exited.
-        ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
+        LIBC.prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
         signal.signal(signal.SIGPROF, _lower_session_priority)
         signal.setitimer(signal.ITIMER_PROF, STARTUP_CPU_SECONDS)
         # macOS rejects a limit this low, because it counts the whole address space.

@@ -76,6 +76,7 @@ class MemberDatabaseReader:
         # A defragmentation, or a snapshot from the leader, replaces the file.
         while self._reader is None or not self._reader.is_database_current():
             await self._server.request("open files")
+        self._refreshed_at = -inf  # a failed refresh leaves nothing to read
         self._reader.refresh()
         self._refreshed_at = self._loop.time()
         return self._reader.store

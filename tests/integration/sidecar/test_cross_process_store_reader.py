@@ -105,3 +105,19 @@ def test_large_values_are_not_all_in_memory_at_once(member: Member) -> None:
         assert tracemalloc.get_traced_memory()[1] < 10 << 20
     finally:
         tracemalloc.stop()
+
+
+def test_reload_frees_old_changes_before_it_reads_new_ones(member: Member) -> None:
+    with Client(member.endpoint) as db:
+        db.put_many((b"%d" % number, b"") for number in range(3000))
+        revision = db.put("last", "")
+    reader = open_readonly_store(member)
+    tracemalloc.start()
+    try:
+        wait_for_revision(reader, revision)
+        one_copy = tracemalloc.get_traced_memory()[0]
+        reader._index_version = -1  # force a full reload
+        reader.refresh()
+        assert tracemalloc.get_traced_memory()[1] < 1.5 * one_copy
+    finally:
+        tracemalloc.stop()

@@ -4,7 +4,7 @@ pages while the sidecar is reading."""
 from __future__ import annotations
 
 from pathlib import Path
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, patch
 
 import pytest
 
@@ -17,16 +17,21 @@ from kvorum.sidecar.member_db_reader import MemberDatabaseReader
 from tests.harness.embedded_member import async_test
 
 
+def open_database_with_one_key(directory: Path) -> MemberDatabaseReader:
+    backend = Backend(directory / DB_FILE_NAME)
+    Store(backend).put(b"a", b"1", LeaseID(0))
+    backend.commit_now()
+    backend.close()
+    files = MemberDatabaseReader(directory, AsyncMock())
+    files.open()
+    return files
+
+
 @async_test
 async def test_files_are_released_after_background_work_but_not_after_request(
     tmp_path: Path,
 ) -> None:
-    backend = Backend(tmp_path / DB_FILE_NAME)
-    Store(backend).put(b"a", b"1", LeaseID(0))
-    backend.commit_now()
-    backend.close()
-    files = MemberDatabaseReader(tmp_path, AsyncMock())
-    files.open()
+    files = open_database_with_one_key(tmp_path)
     files.open()  # as with two concurrent refreshes
     store = await files.get_recent_store()
     files.release_if_unused()
@@ -36,3 +41,19 @@ async def test_files_are_released_after_background_work_but_not_after_request(
     store = await files.refresh()
     files.release_if_unused()
     assert store.reader.count_revisions() == 1
+
+
+@async_test
+async def test_partial_index_is_not_used_after_failed_refresh(tmp_path: Path) -> None:
+    files = open_database_with_one_key(tmp_path)
+    store = await files.refresh()
+    reader = files._require_reader()
+    reader._index_version = -1  # force a full reload
+    with (
+        patch.object(reader, "_replay_new_records", side_effect=MemoryError),
+        pytest.raises(MemoryError),
+    ):
+        await files.refresh()
+    with pytest.raises(BackendError):
+        store.reader.get_revision(rev_lower_bound(2))
+    assert len((await files.get_recent_store()).index) == 1

@@ -69,26 +69,35 @@ class CrossProcessStoreReader:
         if version == self._index_version:
             if store.index.disk is not None:
                 store.index.disk = disk  # the same content in another transaction
-            self._replay_new_records(store.index)
+            self._replay_new_records()
         else:
-            checkpoints = [] if disk is None else disk.read_checkpoints()
-            index, self._last_rev = LayeredIndex(), b""
-            if checkpoints:
-                index = LayeredIndex(disk, partial_flush_rev=checkpoints[-1].last_rev)
-                self._last_rev = checkpoints[0].last_rev
-            self._replay_new_records(index)
-            store.index.replace_contents(index)
+            self._reload_index(disk)
             self._index_version = version
         scheduled = store.load_compaction_markers()[1]
         # A compaction may have deleted some records already.
         store.compact_rev = Revision(max(store.compact_rev, scheduled))
 
-    def _replay_new_records(self, index: LayeredIndex) -> None:
+    def _reload_index(self, disk: DiskIndex | None) -> None:
+        """Start again from another state of the index file."""
+        checkpoints = [] if disk is None else disk.read_checkpoints()
+        index, self._last_rev, self._index_version = LayeredIndex(), b"", -1
+        if checkpoints:
+            index = LayeredIndex(disk, partial_flush_rev=checkpoints[-1].last_rev)
+            self._last_rev = checkpoints[0].last_rev
+        # Free the old changes first. Python rarely returns the memory of small objects.
+        self.store.index.replace_contents(index)
+        try:
+            self._replay_new_records()
+        except BaseException:
+            self.end_transactions()  # reads that are under way must not use a partial index
+            raise
+
+    def _replay_new_records(self) -> None:
         """Add the records that the index lacks."""
         store = self.store
         records = store.reader.scan(Bucket.KEY, self._last_rev + b"\0" if self._last_rev else b"")
         while chunk := take_size_limited_chunk(records, _RECORDS_PER_CHUNK):
-            index.replay_records(chunk)
+            store.index.replay_records(chunk)
             self._last_rev = chunk[-1][0]
 
     def end_transactions(self) -> None:
