@@ -82,7 +82,7 @@ def collect_garbage() -> None:
 def release_memory_to_os() -> None:
     """Return freed memory to the system, if the C library is glibc.
 
-    This can take about 10 ms, so run it in a thread.
+    This can take about 10 ms, so the server runs it in a thread.
     """
     trim = getattr(LIBC, "malloc_trim", None)
     if trim is not None:

@@ -109,6 +109,8 @@ def test_large_values_are_not_all_in_memory_at_once(member: Member) -> None:
 
 def test_reload_frees_old_changes_before_it_reads_new_ones(member: Member) -> None:
     with Client(member.endpoint) as db:
+        db.put("first", "")
+        member.compact()  # creates the index file
         db.put_many((b"%d" % number, b"") for number in range(3000))
         revision = db.put("last", "")
     reader = open_readonly_store(member)

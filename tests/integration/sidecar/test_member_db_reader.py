@@ -3,6 +3,7 @@ pages while the sidecar is reading."""
 
 from __future__ import annotations
 
+from contextlib import suppress
 from pathlib import Path
 from unittest.mock import AsyncMock, patch
 
@@ -17,9 +18,14 @@ from kvorum.sidecar.member_db_reader import MemberDatabaseReader
 from tests.harness.embedded_member import async_test
 
 
-def open_database_with_one_key(directory: Path) -> MemberDatabaseReader:
+def open_database(directory: Path, *, has_index_file: bool = False) -> MemberDatabaseReader:
     backend = Backend(directory / DB_FILE_NAME)
-    Store(backend).put(b"a", b"1", LeaseID(0))
+    store = Store(backend)
+    store.put(b"a", b"1", LeaseID(0))
+    backend.commit_now()
+    if has_index_file:
+        store.index_manager.flush_blocking()
+    store.put(b"b", b"2", LeaseID(0))
     backend.commit_now()
     backend.close()
     files = MemberDatabaseReader(directory, AsyncMock())
@@ -31,21 +37,22 @@ def open_database_with_one_key(directory: Path) -> MemberDatabaseReader:
 async def test_files_are_released_after_background_work_but_not_after_request(
     tmp_path: Path,
 ) -> None:
-    files = open_database_with_one_key(tmp_path)
+    files = open_database(tmp_path)
     files.open()  # as with two concurrent refreshes
     store = await files.get_recent_store()
     files.release_if_unused()
     with pytest.raises(BackendError):
         store.reader.get_revision(rev_lower_bound(2))
-    assert (await files.get_recent_store()).reader.count_revisions() == 1
+    assert (await files.get_recent_store()).reader.count_revisions() == 2
     store = await files.refresh()
     files.release_if_unused()
-    assert store.reader.count_revisions() == 1
+    assert store.reader.count_revisions() == 2
 
 
+@pytest.mark.parametrize("has_index_file", [False, True])
 @async_test
-async def test_partial_index_is_not_used_after_failed_refresh(tmp_path: Path) -> None:
-    files = open_database_with_one_key(tmp_path)
+async def test_failed_refresh_leaves_no_partial_index(tmp_path: Path, has_index_file: bool) -> None:
+    files = open_database(tmp_path, has_index_file=has_index_file)
     store = await files.refresh()
     reader = files._require_reader()
     reader._index_version = -1  # force a full reload
@@ -54,6 +61,6 @@ async def test_partial_index_is_not_used_after_failed_refresh(tmp_path: Path) ->
         pytest.raises(MemoryError),
     ):
         await files.refresh()
-    with pytest.raises(BackendError):
-        store.reader.get_revision(rev_lower_bound(2))
-    assert len((await files.get_recent_store()).index) == 1
+    with suppress(BackendError):  # an error is fine, but a wrong count is not
+        assert store.index.count(b"a", b"z") == 2
+    assert len((await files.get_recent_store()).index) == 2

@@ -69,7 +69,7 @@ class CrossProcessStoreReader:
         if version == self._index_version:
             if store.index.disk is not None:
                 store.index.disk = disk  # the same content in another transaction
-            self._replay_new_records()
+            self._replay_new_records(store.index)
         else:
             self._reload_index(disk)
             self._index_version = version
@@ -84,20 +84,22 @@ class CrossProcessStoreReader:
         if checkpoints:
             index = LayeredIndex(disk, partial_flush_rev=checkpoints[-1].last_rev)
             self._last_rev = checkpoints[0].last_rev
-        # Free the old changes first. Python rarely returns the memory of small objects.
-        self.store.index.replace_contents(index)
+            # Free the old changes first, because Python rarely returns the memory of small objects.
+            # An index without a file has to wait: ending the transactions would not close it.
+            self.store.index.replace_contents(index)
         try:
-            self._replay_new_records()
+            self._replay_new_records(index)
         except BaseException:
             self.end_transactions()  # reads that are under way must not use a partial index
             raise
+        self.store.index.replace_contents(index)
 
-    def _replay_new_records(self) -> None:
+    def _replay_new_records(self, index: LayeredIndex) -> None:
         """Add the records that the index lacks."""
         store = self.store
         records = store.reader.scan(Bucket.KEY, self._last_rev + b"\0" if self._last_rev else b"")
         while chunk := take_size_limited_chunk(records, _RECORDS_PER_CHUNK):
-            store.index.replay_records(chunk)
+            index.replay_records(chunk)
             self._last_rev = chunk[-1][0]
 
     def end_transactions(self) -> None:
