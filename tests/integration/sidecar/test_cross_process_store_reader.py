@@ -108,12 +108,18 @@ def test_large_values_are_not_all_in_memory_at_once(member: Member) -> None:
 
 
 def test_reload_frees_old_changes_before_it_reads_new_ones(member: Member) -> None:
+    reader = open_readonly_store(member)
+
+    def has_index_file() -> bool:
+        reader.refresh()
+        return reader.store.index.disk is not None
+
     with Client(member.endpoint) as db:
         db.put("first", "")
-        member.compact()  # creates the index file
+        member.compact()
+        wait_for(has_index_file, "the index file")
         db.put_many((b"%d" % number, b"") for number in range(3000))
         revision = db.put("last", "")
-    reader = open_readonly_store(member)
     tracemalloc.start()
     try:
         wait_for_revision(reader, revision)
