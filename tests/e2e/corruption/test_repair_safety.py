@@ -695,6 +695,9 @@ def test_initial_member_detects_rollback_after_removing_peer(
     mistyped = call_member(
         first, MEMBER_ADD, peerURLs=["http://127.0.0.1:1"], isLearner=True
     ).member
+    first.stop()
+    copy_sparse_directory(first.data_dir / "member/snap", first.directory / "with-learner")
+    first.start()
     call_member(first, MEMBER_REMOVE, ID=mistyped.ID)
     with pause_members(first):
         copy_sparse_directory(first.data_dir, first.directory / "older")
@@ -706,6 +709,8 @@ def test_initial_member_detects_rollback_after_removing_peer(
     first.spawn()
     assert "lost or rolled back" in wait_for_fatal_error(first)
     starts = first.log_text().count("ready to serve client requests")
+    # The member may stop before it commits its database, which then still lists the learner.
+    copy_sparse_directory(first.directory / "with-learner", first.data_dir / "member/snap")
     first.spawn()
     assert "lost or rolled back" in wait_for_fatal_error(first)
     assert first.log_text().count("ready to serve client requests") == starts

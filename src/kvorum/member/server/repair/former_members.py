@@ -85,7 +85,7 @@ class FormerMemberDetector:
         member has forgotten its cluster."""
         with suppress(errors.EtcdError, RequestFailedError):
             view = await self._fetch_view(url)
-            is_outvoted = view is not None and await self._is_outvoted_by(view)
+            is_outvoted = view is not None and self._is_alone() and await self._is_outvoted_by(view)
             await wait_for_read_index(self.reads)  # the sender may just have been added
             if view is not None and sender not in (*self.cluster.members, *self.cluster.removed):
                 self.record(url)
@@ -100,6 +100,7 @@ class FormerMemberDetector:
         """Repeat the error of `check_sender` for as long as it holds. Otherwise, each restart by a
         supervisor would serve old data until the other member connects again."""
         if url := self.manifest.data.former_peer:
+            # Do not ask `_is_alone` again: the member list is outdated until the log is applied.
             view = await self._fetch_view(url)
             if view is not None and await self._is_outvoted_by(view):
                 raise self._make_error(view)
@@ -110,10 +111,11 @@ class FormerMemberDetector:
         return view if view is not None and view.cluster_id == self.cluster.id else None
 
     async def _is_outvoted_by(self, view: ClusterView) -> bool:
-        """Whether this member is alone by accident, while its cluster has a quorum."""
+        """Whether this member, which is alone, is so by accident, while its cluster has a
+        quorum."""
         is_restored = self.lineage.get_history_id().first_revision > 1
         is_forced = any(member.id in self.cluster.removed for member in view.members)
-        if is_restored or is_forced or not self._is_alone():
+        if is_restored or is_forced:
             return False
         return await self.peers.is_up_to_date([view.url])
 
