@@ -719,6 +719,24 @@ def test_initial_member_detects_rollback_after_removing_peer(
     assert_same_data([first.start()])
 
 
+def test_initial_member_starts_once_its_log_and_database_are_back(
+    members: MemberFactory, kvorum: Path
+) -> None:
+    [first] = start_populated_cluster(
+        [members(kvorum, name="first")], "--strict-reconfig-check=false"
+    )
+    second = join_cluster(members(kvorum, name="second"), [first])
+    third = join_cluster(members(kvorum, name="third"), [first, second])
+    first.stop()
+    wait_for_leader([second, third])
+    saved = first.data_dir.rename(first.directory / "saved")
+    first.spawn()
+    assert "lost or rolled back" in wait_for_fatal_error(first)
+    for name in ("member/snap", "member/wal"):  # the manifest stays, with the verdict
+        copy_sparse_directory(saved / name, first.data_dir / name)
+    assert_same_data([first.start(), second, third])
+
+
 def test_member_rolled_back_to_sole_voter_does_not_elect_itself(
     members: MemberFactory, kvorum: Path
 ) -> None:

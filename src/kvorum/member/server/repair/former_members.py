@@ -111,11 +111,12 @@ class FormerMemberDetector:
         return view if view is not None and view.cluster_id == self.cluster.id else None
 
     async def _is_outvoted_by(self, view: ClusterView) -> bool:
-        """Whether this member, which is alone, is so by accident, while its cluster has a
-        quorum."""
+        """Whether this member has forgotten the members in ``view``, which have a quorum."""
         is_restored = self.lineage.get_history_id().first_revision > 1
         is_forced = any(member.id in self.cluster.removed for member in view.members)
-        if is_restored or is_forced:
+        peer_ids = self.cluster.members.keys() - {self.cluster.local}
+        knows_peer = any(member.id in peer_ids for member in view.members)
+        if is_restored or is_forced or knows_peer:
             return False
         return await self.peers.is_up_to_date([view.url])
 
