@@ -5,7 +5,9 @@ from __future__ import annotations
 
 import ssl
 from collections.abc import Mapping
+from threading import Lock
 from typing import Any, Final, NamedTuple
+from weakref import WeakSet
 
 from kvorum.net.tls.certificate_files import (
     load_key_pair,
@@ -29,6 +31,8 @@ from kvorum.net.tls.ssl_contexts import (
 )
 
 ALPN_PROTOCOLS: Final = ["h2", "http/1.1"]
+_http2_contexts: Final[WeakSet[ssl.SSLContext]] = WeakSet()
+_http2_lock: Final = Lock()
 
 
 class CertificateRejectedError(ConnectionAbortedError):
@@ -62,6 +66,18 @@ class TlsCredentials:
     def context(self) -> ssl.SSLContext:
         """The TLS context for a new connection."""
         return self._loaded.context
+
+    def prepare_http2_context(self) -> ssl.SSLContext:
+        """Make `context` offer HTTP/2, and return it. Otherwise, etcd would expect HTTP/1.1."""
+        context = self.context
+        # Only once: OpenSSL frees the previous list, which another thread may be copying for its
+        # connection. Several clients can share a context.
+        if context not in _http2_contexts:
+            with _http2_lock:
+                if context not in _http2_contexts:
+                    context.set_alpn_protocols(["h2"])
+                    _http2_contexts.add(context)
+        return context
 
     def check_peer_certificate(self, connection: ssl.SSLObject) -> None:
         """Raise CertificateRejectedError if the other side's certificate was revoked, or does not

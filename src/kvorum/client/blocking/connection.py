@@ -337,9 +337,7 @@ def _open_socket(url: URL, credentials: TlsCredentials | None, deadline: float) 
             enable_tcp_keepalive(sock)
         if credentials is None:
             return sock
-        context = credentials.context
-        # Without this, etcd would treat the connection as HTTP/1.1.
-        context.set_alpn_protocols(["h2"])
+        context = credentials.prepare_http2_context()
         name = credentials.config.server_name or url.host or "localhost"
         return context.wrap_socket(sock, server_hostname=name)
     except BaseException:

@@ -313,5 +313,5 @@ class Channel:
     async def _open_connection(self) -> _ChannelProtocol:
         # Set before each connection, because the context is replaced when certificate files change.
         if self._credentials is not None:
-            self._credentials.context.set_alpn_protocols(["h2"])
+            self._credentials.prepare_http2_context()
         return await Dialer(self._credentials).connect(self._url, lambda: _ChannelProtocol(self))
