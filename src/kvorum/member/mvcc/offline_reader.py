@@ -44,17 +44,21 @@ def hash_at_revision(view: DatabaseView, rev: int, compact_rev: int) -> KeyValue
 
     This can be a later compaction than the last one in the database. -1 means no compaction.
     """
-    superseded = _find_superseded_revisions(view, rev, compact_rev) if compact_rev >= 0 else None
+    superseded = None
+    if compact_rev >= 0:
+        superseded, has_keys = _find_superseded_revisions(view, rev, compact_rev)
+        if not has_keys:  # then everything counts that the compaction has left: see hash.py
+            superseded, _ = _find_superseded_revisions(view, compact_rev, compact_rev)
     return hash_records(view, HashRevisionScope(rev, compact_rev, superseded=superseded), iter)
 
 
 def _find_superseded_revisions(
     view: DatabaseView, rev: int, compact_rev: int
-) -> RevisionSorter | None:
-    """Return the revisions up to ``compact_rev`` that a compaction at ``rev`` would delete.
+) -> tuple[RevisionSorter, bool]:
+    """Return the revisions up to ``compact_rev`` that a compaction at ``rev`` would delete, and
+    whether there are any keys at ``rev``.
 
-    These are all revisions except the latest one of each key that exists. Returns None if there are
-    no keys at ``rev``.
+    These are all revisions except the latest one of each key that exists.
     """
     latest_by_key: dict[bytes, bytes] = {}
     superseded = RevisionSorter()
@@ -72,7 +76,7 @@ def _find_superseded_revisions(
                 batch.append(RevKey(revision))
         superseded.add(batch)
     superseded.sort(iter)
-    return superseded if latest_by_key else None
+    return superseded, bool(latest_by_key)
 
 
 def read_live_records(view: DatabaseView, prefix: bytes = b"") -> dict[bytes, bytes]:

@@ -37,7 +37,6 @@ from kvorum.member.mvcc.index.layered_index import (
 )
 from kvorum.member.mvcc.kv_codec import encode_key_value, encode_tombstone
 from kvorum.member.mvcc.revision import (
-    FINISHED_COMPACT_KEY,
     REV_SEPARATOR,
     SCHEDULED_COMPACT_KEY,
     encode_rev_key,
@@ -131,7 +130,8 @@ class Store(StoreReader):
         finished, scheduled = self.load_compaction_markers()
         self.index_manager.restore(finished, scheduled)
         if scheduled > max(finished, 0):  # etcd does not resume a compaction at 0
-            self.compact(scheduled)
+            # Some of the records that its hash must cover may already be deleted.
+            self.compact(scheduled, save_hash=False)
 
     # Writing
 
@@ -169,7 +169,7 @@ class Store(StoreReader):
 
     # Compaction
 
-    def compact(self, rev: int) -> Compaction:
+    def compact(self, rev: int, *, save_hash: bool = True) -> Compaction:
         """Make everything before `rev` unreadable immediately, and schedule its deletion.
 
         Raises errors.Compacted if `rev` has already been compacted, and errors.FutureRev if it is
@@ -180,12 +180,9 @@ class Store(StoreReader):
         if rev > self.rev:
             raise errors.FutureRev
         backend = self.backend
-        # As in etcd, the hash of a compaction is saved only if the previous compaction has
-        # finished.
-        previous_finished = backend.get(Bucket.META, SCHEDULED_COMPACT_KEY) == backend.get(
-            Bucket.META, FINISHED_COMPACT_KEY
-        )
-        job = Compaction(self, rev, self.compact_rev, save_hash=previous_finished)
+        # etcd saves no hash while the previous compaction is running, so a slower member's HashKV
+        # differs. Compactions run in order, so this one will find the same records on all members.
+        job = Compaction(self, rev, self.compact_rev, save_hash=save_hash)
         # From here on, reads are refused, although the records still exist.
         self.compact_rev = Revision(rev)
         backend.put(Bucket.META, SCHEDULED_COMPACT_KEY, encode_rev_key(rev))

@@ -113,10 +113,8 @@ class ConcurrentWorkload:
             await asyncio.sleep(0)
 
     def check_compaction_hash(self, previous: int, rev: int) -> None:
-        for value in self.store.hashes:
-            if value.rev == rev:
-                assert value == (self.history.compute_hash(previous, rev), previous, rev)
-                self.checked += 1
+        assert self.store.hashes[-1] == (self.history.compute_hash(previous, rev), previous, rev)
+        self.checked += 1
 
     async def run_hash_checker(self) -> None:
         store, rng = self.store, self.rng

@@ -14,12 +14,14 @@ from kvorum.member.backend import Backend, BackendError, ReadView
 from kvorum.member.mvcc import hash
 from kvorum.member.mvcc.hash import KeyValueHash
 from kvorum.member.mvcc.kv_codec import encode_key_value, encode_tombstone
+from kvorum.member.mvcc.offline_reader import hash_at_revision
 from kvorum.member.mvcc.revision import encode_rev_key, encode_tombstone_key
 from kvorum.member.mvcc.store import MAX_HASHES, Store
 from tests.harness.async_runner import async_test
 from tests.harness.compaction_runner import run_compaction, run_compaction_sync
 from tests.harness.store_steps import (
     count_keys,
+    delete_range,
     list_records,
 )
 
@@ -189,17 +191,39 @@ class TestHashes:
         store.backend.close()
 
     @async_test
-    async def test_hash_is_not_saved_if_previous_compaction_was_unfinished(
+    async def test_hash_is_the_same_if_previous_compaction_was_still_running(
         self, tmp_path: Path
     ) -> None:
-        store = Store(Backend(tmp_path / "kvorum.mdb", loop=asyncio.get_running_loop()))
-        for _ in range(9):
-            store.put(b"a", b"", NO_LEASE)
-        for job in (store.compact(4), store.compact(6)):
+        loop = asyncio.get_running_loop()
+        fast, slow = (Store(Backend(tmp_path / name, loop=loop)) for name in ("fast", "slow"))
+        for store in (fast, slow):
+            for _ in range(9):
+                store.put(b"a", b"", NO_LEASE)
+        for rev in (4, 6):
+            await run_compaction(fast.compact(rev), sleep=0)
+        for job in (slow.compact(4), slow.compact(6)):
             await run_compaction(job, sleep=0)
-        assert [value.rev for value in store.hashes] == [4]
-        await run_compaction(store.compact(8), sleep=0)
-        assert [value.rev for value in store.hashes] == [4, 8]
+        assert await slow.hash_kv(6) == await fast.hash_kv(6)
+        for store in (fast, slow):
+            store.backend.close()
+
+    @pytest.mark.parametrize("compact_rev", [3, 4, 6])
+    @async_test
+    async def test_backup_from_before_compaction_has_hash_of_emptied_store(
+        self, tmp_path: Path, compact_rev: int
+    ) -> None:
+        store = Store(Backend(tmp_path / "kvorum.mdb", loop=asyncio.get_running_loop()))
+        for _ in range(2):
+            store.put(b"a", b"1", NO_LEASE)
+            store.put(b"a", b"2", NO_LEASE)
+            txn = store.begin_write()
+            delete_range(txn, b"a", b"")
+            txn.end()
+        await store.backend.commit()
+        with store.backend.read_view() as backup:
+            backup_hash = hash_at_revision(backup, store.rev, compact_rev)
+        await run_compaction(store.compact(compact_rev), sleep=0)
+        assert await store.hash_kv() == (backup_hash, store.rev)
         store.backend.close()
 
     @async_test

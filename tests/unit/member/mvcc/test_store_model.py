@@ -227,10 +227,7 @@ class StoreModelChecker:
             with pytest.raises(errors.FutureRev):
                 self.store.compact(rev)
         else:
-            finished = not self.pending_compactions
-            job = self.store.compact(rev)
-            result = naive.compact(rev)
-            self.pending_compactions.append((job, result if finished else (0, 0, 0)))
+            self.pending_compactions.append((self.store.compact(rev), naive.compact(rev)))
 
     async def finish_compactions(self, *, stop_early: bool = False) -> None:
         """Run the scheduled compactions, or interrupt the first one if `stop_early` is set."""
