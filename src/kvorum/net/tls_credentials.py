@@ -3,9 +3,10 @@ connections are open."""
 
 from __future__ import annotations
 
+import os
 import ssl
 from collections.abc import Mapping
-from threading import Lock
+from threading import RLock
 from typing import Any, Final, NamedTuple
 from weakref import WeakSet
 
@@ -32,7 +33,16 @@ from kvorum.net.tls.ssl_contexts import (
 
 ALPN_PROTOCOLS: Final = ["h2", "http/1.1"]
 _http2_contexts: Final[WeakSet[ssl.SSLContext]] = WeakSet()
-_http2_lock: Final = Lock()
+_http2_lock = RLock()  # a signal handler may connect, too
+
+
+def _reset_lock_after_fork() -> None:
+    global _http2_lock  # a thread of the parent may hold the old one
+    _http2_lock = RLock()
+
+
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(after_in_child=_reset_lock_after_fork)
 
 
 class CertificateRejectedError(ConnectionAbortedError):

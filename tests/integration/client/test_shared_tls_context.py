@@ -3,13 +3,19 @@
 from __future__ import annotations
 
 import asyncio
+import os
+import signal
 import ssl
+import threading
 from pathlib import Path
 from unittest.mock import patch
 
 from kvorum import AsyncClient, Client
+from kvorum.net.tls.config import TlsConfig
+from kvorum.net.tls_credentials import TlsCredentials
 from tests.harness.certificates import CertificateAuthority
 from tests.harness.free_ports import free_port
+from tests.harness.hide_nonportable_apis import posix_only
 from tests.harness.member_process import MemberFactory
 
 
@@ -31,3 +37,28 @@ def test_only_the_first_connection_changes_the_context(
             db.put("key", "1")
         asyncio.run(put_with_async_client())
     setter.assert_called_once_with(["h2"])
+
+
+@posix_only("fork")
+def test_forked_child_does_not_wait_for_thread_that_was_changing_a_context() -> None:
+    busy, other = TlsCredentials(TlsConfig()), TlsCredentials(TlsConfig())
+    started, forked = threading.Event(), threading.Event()
+
+    def wait_for_fork(protocols: list[str]) -> None:
+        started.set()
+        forked.wait()
+
+    with patch.object(busy.context, "set_alpn_protocols", wait_for_fork):
+        thread = threading.Thread(target=busy.prepare_http2_context)
+        thread.start()
+        started.wait()
+        if not (child := os.fork()):
+            try:
+                signal.alarm(10)  # kill the child if it hangs
+                other.prepare_http2_context()
+                os._exit(0)
+            finally:
+                os._exit(1)
+        forked.set()
+        thread.join()
+    assert os.waitpid(child, 0)[1] == 0
