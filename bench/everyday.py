@@ -22,7 +22,7 @@ from tests.harness.free_ports import free_port
 from tests.interop.heavy_clients.deployment import run_relay
 
 OVERVIEW_METRICS: Final = ("member_percent", "member_mib", "p50_ms", "read_p50_ms")
-_DATA_FLAGS: Final = ("--keys=5000", "--value-bytes=2000")
+DATA_FLAGS: Final = ("--keys=5000", "--value-bytes=2000")
 
 
 class EverydayCluster(Cluster):
@@ -109,7 +109,7 @@ class EverydayWorkload:
     ) -> RoundMetrics:
         assert isinstance(server, EverydayCluster)
         load = (f"--total={round(self.rate * settings.seconds)}", f"--duration={settings.seconds}s")
-        flags = (*_DATA_FLAGS, *load, *server.client_flags, "--pause")
+        flags = (*DATA_FLAGS, *load, *server.client_flags, "--pause")
         with start_go_program("kubeload", server.ports, "everyday", *flags) as generator:
             generator.read_message()
             wait_for_deferred_work(server.pids)
