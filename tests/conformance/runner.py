@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import os
 import shutil
 import time
 from collections.abc import Iterator
@@ -49,6 +50,8 @@ class ConformanceRun:
                 await self._run_job(job, bin_dir / job.suite)
 
         remaining = [job for job in self._jobs if job.name not in self.outcomes]
+        # Otherwise, the kernel writes back the build's files during a test, and delays its syncs.
+        os.sync()
         await work(job for job in remaining if job.is_timing_sensitive)
         shared_queue = (job for job in remaining if not job.is_timing_sensitive)
         async with asyncio.TaskGroup() as tasks:
