@@ -40,6 +40,9 @@ class SimHttpClient(HttpClient):
         self._network = network
         self._process = process
 
+    def count_idle_connections(self, url: str) -> int:
+        return 0
+
     async def request(
         self,
         method: str,

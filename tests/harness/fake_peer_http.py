@@ -26,6 +26,9 @@ class FakePeerHttpClient:
         self._cluster = cluster
         self._name = name
 
+    def count_idle_connections(self, url: str) -> int:
+        return 0
+
     async def request(
         self,
         method: str,

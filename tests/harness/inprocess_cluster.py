@@ -51,6 +51,9 @@ class FutureBackedCaller:
 class UnreachableHttpClient:
     """An HTTP client whose connections are always refused."""
 
+    def count_idle_connections(self, url: str) -> int:
+        return 0
+
     async def request(self, *_: object, **__: object) -> Any:
         raise ConnectionRefusedError
 

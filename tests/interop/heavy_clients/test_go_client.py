@@ -16,7 +16,8 @@ from tests.harness.certificates import CertificateAuthority
 from tests.harness.free_ports import free_port
 from tests.harness.member_process import MemberFactory, MemberProcess
 from tests.harness.prerequisites import require_prerequisite
-from tests.harness.server_binaries import is_kvorum_binary
+from tests.harness.process_cluster import move_leader
+from tests.harness.server_binaries import EtcdBinaries, is_kvorum_binary
 from tests.interop.heavy_clients.deployment import (
     CLIENT_TIMEOUT_SECONDS,
     assert_stable,
@@ -85,6 +86,9 @@ LONG_CLUSTER_LOADS = [
 ]
 """The round trip between members in milliseconds, and the load on a follower."""
 
+DISTANT_FLAGS = ["--heartbeat-interval=400", "--election-timeout=4000"]
+"""With the default election timeout, an overloaded CI machine would cause elections by itself."""
+
 MAX_READ_WAIT_FLAG = "--max-wait=3s"
 """Kvorum promises that serializable reads do not wait for a large delete. etcd does not."""
 
@@ -130,11 +134,21 @@ def test_member_serves_load_of_user_over_tls(
 
 
 def test_distant_follower_renews_leases(members: MemberFactory, server: Path) -> None:
-    # With the default election timeout, an overloaded CI machine would cause elections by itself.
-    flags = ["--heartbeat-interval=400", "--election-timeout=4000"]
-    planned = [members(server, name=name, flags=flags) for name in "abc"]
+    planned = [members(server, name=name, flags=DISTANT_FLAGS) for name in "abc"]
     with start_distant_cluster(planned, 400) as cluster, assert_stable(*cluster):
         run_load("leases-on-own-streams --size=600", cluster[-1])
+
+
+def test_follower_renews_leases_at_distant_etcd_leader(
+    members: MemberFactory, kvorum: Path, etcd37: EtcdBinaries
+) -> None:
+    """etcd accepts no batches, so each renewal in flight needs its own connection."""
+    follower = members(kvorum, name="a", flags=DISTANT_FLAGS)
+    leader = members(etcd37.etcd, name="b", flags=DISTANT_FLAGS)
+    with start_distant_cluster([follower, leader], 400) as cluster:
+        move_leader(cluster, leader)
+        with assert_stable(follower):
+            run_load("leases-on-own-streams --size=600", follower)
 
 
 @pytest.mark.long

@@ -95,6 +95,11 @@ class HttpClient:
                 raw_headers, body, max_body, retryable=retryable
             )
 
+    def count_idle_connections(self, url: str) -> int:
+        """Return how many requests could start now without opening a connection."""
+        pool = self._pools.get(_parse_url_cached(url))
+        return 0 if pool is None else pool.count_idle_connections()
+
     async def close(self) -> None:
         """Close all connections. Requests that wait for a response fail."""
         self._closed = True
@@ -163,14 +168,20 @@ class _ConnectionPool:
         finally:
             self._active_requests -= 1
 
-    def _pop_idle_connection(self) -> HttpConnection | None:
-        # Use the most recently used connection, so that the others can time out.
-        while self._idle:
-            conn, timer = self._idle.popitem()
+    def count_idle_connections(self) -> int:
+        """Drop closed connections until the newest is open, and count the rest."""
+        while self._idle and next(reversed(self._idle)).closed:
+            _, timer = self._idle.popitem()
             timer.cancel()
-            if not conn.closed:
-                return conn
-        return None
+        return len(self._idle)
+
+    def _pop_idle_connection(self) -> HttpConnection | None:
+        if not self.count_idle_connections():
+            return None
+        # Use the most recently used connection, so that the others can time out.
+        conn, timer = self._idle.popitem()
+        timer.cancel()
+        return conn
 
     async def _connect(self) -> HttpConnection:
         conn = await self._dialer.connect(self._url, lambda: HttpConnection(self._loop))

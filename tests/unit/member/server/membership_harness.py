@@ -76,6 +76,9 @@ class FakeHttpClient:
             ConnectionRefusedError()
         )
 
+    def count_idle_connections(self, url: str) -> int:
+        return 0
+
     async def request(
         self,
         method: str,

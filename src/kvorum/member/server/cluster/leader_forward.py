@@ -20,18 +20,18 @@ from kvorum.common.types import MemberID
 from kvorum.member.lease.lessor import NotPrimaryError
 from kvorum.member.peer.http_client import HttpClient
 from kvorum.member.server.leadership.tracker import LeaderTracker
+from kvorum.net.urls import parse_url
 
 RETRY_INTERVAL_SECONDS: Final = 0.05
 """Seconds to wait after all of the leader's URLs have failed, as in etcd."""
 
 MAX_CONNECTIONS: Final = 4096
-"""Number of connections to the leader that clients' requests can use, if this is at most a quarter
-of the file descriptors. Further requests wait."""
+"""Number of connections to a URL of the leader that clients' requests can use, if this is at most a
+quarter of the file descriptors. Further requests wait."""
 CONNECT_INTERVAL_SECONDS: Final = 0.002
-"""Seconds between two new connections, which is about the CPU time of a TLS handshake. Thousands at
-once would delay the heartbeats."""
+"""Average seconds between two new connections. Thousands at once would delay the heartbeats."""
 CONNECT_BURST: Final = 32
-"""Number of connections that can be opened without waiting for that interval."""
+"""Number of connections without TLS that can be opened without waiting for that interval."""
 
 T = TypeVar("T")
 
@@ -51,51 +51,63 @@ is passed to the caller."""
 
 
 class ConnectionPacer:
-    """Lets the number of requests in flight grow gradually, to what their rate and the round trip
-    require. Clients that have to wait take turns.
+    """Lets the number of connections to a URL grow gradually, to what the request rate and the
+    round trip require. Clients that have to wait take turns.
 
-    A request needs a token to start. A completed request returns its token, because the next one
-    can reuse its connection. Another token is added every `CONNECT_INTERVAL_SECONDS`.
+    A request needs an idle connection, or a token for a new one. A token is added every
+    `CONNECT_INTERVAL_SECONDS`.
     """
 
-    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
+    def __init__(self, http: HttpClient, url: str, loop: asyncio.AbstractEventLoop) -> None:
         fds = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
         self._free_slots = min(fds // 4, MAX_CONNECTIONS) if fds > 0 else MAX_CONNECTIONS
         self._loop = loop
-        self._tokens = float(CONNECT_BURST)
+        self._url = url
+        self._http = http
+        # The turns that were given an idle connection, but have not taken it yet.
+        self._reserved: set[asyncio.Future[None]] = set()
+        # Handshakes make an iteration of the event loop longer. If tokens accumulated meanwhile,
+        # the next iteration would start even more handshakes, until heartbeats time out.
+        self._max_tokens = 1 if parse_url(url).is_tls else CONNECT_BURST
+        self._tokens = float(self._max_tokens)
         self._refilled_at = loop.time()
         self._timer: asyncio.TimerHandle | None = None
         self._waiting: FairQueue[asyncio.Future[None]] = FairQueue()
 
-    async def run(self, attempt: ForwardAttempt[T], url: str, client: object) -> T:
+    async def run(self, attempt: ForwardAttempt[T], client: object) -> T:
         """Wait for the client's turn, and then make the attempt."""
         turn = self._loop.create_future()
         self._waiting.put(client, turn)
         self._start_waiting_requests()
         try:
             await turn
-            result = await attempt(url)
-            self._tokens += 1
-            return result
+            self._reserved.discard(turn)
+            return await attempt(self._url)
         finally:
             if turn.cancelled():
                 self._waiting.discard(client, turn)
             else:
+                self._reserved.discard(turn)
                 self._free_slots += 1
                 self._start_waiting_requests()
 
     def _start_waiting_requests(self) -> None:
         now = self._loop.time()
         refill = (now - self._refilled_at) / CONNECT_INTERVAL_SECONDS
-        self._tokens, self._refilled_at = min(self._tokens + refill, CONNECT_BURST), now
+        self._tokens, self._refilled_at = min(self._tokens + refill, self._max_tokens), now
         while self._waiting and self._free_slots:
-            if self._tokens < 1:
+            reuse = self._http.count_idle_connections(self._url) > len(self._reserved)
+            # Rounded, because the refill for one interval can be slightly less than 1.
+            if not reuse and round(self._tokens) < 1:
                 if self._timer is None:
                     self._timer = self._loop.call_later(CONNECT_INTERVAL_SECONDS, self._on_timer)
                 return
             turn = self._waiting.pop()
             if not turn.cancelled():
-                self._tokens -= 1
+                if reuse:
+                    self._reserved.add(turn)
+                else:
+                    self._tokens -= 1
                 self._free_slots -= 1
                 turn.set_result(None)
 
@@ -115,7 +127,8 @@ class LeaderForwarder:
     loop: asyncio.AbstractEventLoop
 
     def __post_init__(self) -> None:
-        self._pacer = ConnectionPacer(self.loop)
+        self._pacers: dict[str, ConnectionPacer] = {}
+        self._last_working_url = ""
         # The timeouts of the attempts that have no response yet, with the member that is asked.
         self._in_flight: dict[asyncio.Timeout, MemberID] = {}
 
@@ -147,7 +160,7 @@ class LeaderForwarder:
             errors.NoLeader, errors.Timeout: the leader could not be reached in time.
         """
         deadline = self.new_deadline()
-        attempt = partial(self._pacer.run, forward, client=client) if paced else forward
+        attempt = partial(self._run_paced, forward, client) if paced else forward
         while True:
             with suppress(NotPrimaryError, errors.NotLeader):
                 return await serve()
@@ -164,18 +177,26 @@ class LeaderForwarder:
                 await self.leadership.wait_for_leader(deadline)
                 raise
 
+    async def _run_paced(self, attempt: ForwardAttempt[T], client: object, url: str) -> T:
+        if url not in self._pacers:
+            self._pacers[url] = ConnectionPacer(self.http, url, self.loop)
+        return await self._pacers[url].run(attempt, client)
+
     async def _forward_with_retries(self, attempt: ForwardAttempt[T], deadline: float) -> T:
         while True:
             leader = await self.leadership.wait_for_leader(deadline)
             if leader.id == self.leadership.cluster.local:
                 raise LocalMemberIsLeaderError
-            # Another URL may reach the same member through a network that works.
-            for url in leader.peer_urls:
+            # Another URL may reach the same member through a network that works. That one comes
+            # first afterwards, or every request would wait for its turn to dial the broken one.
+            for url in sorted(leader.peer_urls, key=lambda url: url != self._last_working_url):
                 if self.loop.time() >= deadline:
                     raise errors.Timeout
                 if leader.id == self.leadership.raft.leader:
                     with suppress(OSError, RetryableForwardError):
-                        return await self._run_attempt(attempt(url), leader.id, deadline)
+                        result = await self._run_attempt(attempt(url), leader.id, deadline)
+                        self._last_working_url = url
+                        return result
             await asyncio.sleep(RETRY_INTERVAL_SECONDS)
 
     async def _run_attempt(self, request: Awaitable[T], target: MemberID, deadline: float) -> T:

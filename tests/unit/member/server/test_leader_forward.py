@@ -1,0 +1,153 @@
+"""Tests how quickly a follower opens connections to its leader."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+import time
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager, closing, suppress
+from functools import partial
+from typing import TypeVar
+from unittest.mock import patch
+
+from kvorum.common import errors
+from kvorum.member.membership import ClusterMember
+from kvorum.member.peer.http_client import HttpClient
+from kvorum.member.server.cluster.leader_forward import CONNECT_INTERVAL_SECONDS, ConnectionPacer
+from kvorum.net.dialer import Dialer
+from kvorum.net.urls import URL
+from tests.harness.async_runner import poll_until
+from tests.unit.member.server.membership_harness import (
+    LOCAL_ID,
+    SECOND_ID,
+    MembershipHarness,
+    make_member,
+    run_in_new_loop,
+)
+
+P = TypeVar("P", bound=asyncio.BaseProtocol)
+
+REQUESTS = 10
+TLS_URL = "https://leader:2380"
+
+
+class FakeLeaderDialer(Dialer):
+    """Connects to a leader that responds once `REQUESTS` requests are in flight."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.dials = 0
+        self._barrier = asyncio.Barrier(REQUESTS)
+        self._connections: dict[asyncio.BaseTransport, asyncio.Task[None]] = {}
+
+    async def connect(self, url: URL, protocol_factory: Callable[[], P]) -> P:
+        self.dials += 1
+        if url.host != "leader":
+            raise ConnectionRefusedError
+        near, far = socket.socketpair()
+        loop = asyncio.get_running_loop()
+        transport, protocol = await loop.create_connection(protocol_factory, sock=near)
+        self._connections[transport] = loop.create_task(self._serve(far))
+        return protocol
+
+    async def _serve(self, sock: socket.socket) -> None:
+        reader, writer = await asyncio.open_connection(sock=sock)
+        with closing(writer), suppress(asyncio.IncompleteReadError):
+            while await reader.readuntil(b"\r\n\r\n"):
+                await self._barrier.wait()
+                writer.write(b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n")
+
+    async def disconnect(self) -> None:
+        """Close the leader's end of each connection, and wait until the follower has noticed."""
+        for task in self._connections.values():
+            task.cancel()
+        await poll_until(lambda: all(transport.is_closing() for transport in self._connections))
+
+
+class SlowFollower(MembershipHarness):
+    def __init__(self, urls: tuple[str, ...]) -> None:
+        super().__init__([make_member(LOCAL_ID), ClusterMember(SECOND_ID, urls, "b")], timeout=30)
+        self.set_leader(SECOND_ID)
+        self.dialer = FakeLeaderDialer()
+        self.leader_forwarder.http = HttpClient(self.dialer, idle_timeout=60)
+
+    async def measure_largest_burst(self) -> int:
+        """Forward `REQUESTS` requests. Return the most attempts in one iteration of the loop."""
+        forwarder, bursts = self.leader_forwarder, [0]
+
+        async def serve() -> None:
+            raise errors.NotLeader
+
+        async def forward(url: str) -> None:
+            bursts[-1] += 1
+            await forwarder.http.request("POST", url, "/", timeout=None)
+
+        requests = asyncio.gather(
+            *(forwarder.serve_or_forward(serve, forward) for _ in range(REQUESTS))
+        )
+        while not requests.done():
+            time.sleep(5 * CONNECT_INTERVAL_SECONDS)  # noqa: ASYNC251 - as a handshake does
+            # As in uvloop, the clock only advances between iterations.
+            with patch.object(self.loop, "time", return_value=self.loop.time()):
+                await asyncio.sleep(0)
+            bursts.append(0)
+        await requests
+        return max(bursts)
+
+
+@asynccontextmanager
+async def follow(*urls: str) -> AsyncIterator[SlowFollower]:
+    follower = SlowFollower(urls)
+    try:
+        yield follower
+    finally:
+        await follower.dialer.disconnect()
+        await follower.leader_forwarder.http.close()
+
+
+@run_in_new_loop
+async def test_handshakes_start_one_at_a_time_but_reuse_does_not_wait() -> None:
+    """A burst of handshakes would block the event loop, and cause an election."""
+    async with follow(TLS_URL) as follower:
+        assert await follower.measure_largest_burst() == 1
+        assert await follower.measure_largest_burst() == REQUESTS
+        assert follower.dialer.dials == REQUESTS
+        await follower.dialer.disconnect()
+        assert await follower.measure_largest_burst() == 1
+
+
+@run_in_new_loop
+async def test_connections_without_tls_open_in_a_burst() -> None:
+    async with follow("http://leader:2380") as follower:
+        assert await follower.measure_largest_burst() == REQUESTS
+
+
+@run_in_new_loop
+async def test_broken_url_does_not_slow_later_requests() -> None:
+    async with follow("https://broken:2380", TLS_URL) as follower:
+        await follower.measure_largest_burst()
+        assert await follower.measure_largest_burst() == REQUESTS
+        assert follower.dialer.dials == 2 * REQUESTS
+
+
+@run_in_new_loop
+async def test_request_keeps_its_turn_if_another_takes_its_idle_connection() -> None:
+    """Otherwise, tokens are spent without dialing, and a busy follower's pool does not grow."""
+    idle, started = 0, []
+
+    class Pool(HttpClient):
+        def count_idle_connections(self, url: str) -> int:
+            return idle
+
+    async def attempt(number: int, url: str) -> None:
+        nonlocal idle
+        idle = max(idle - 1, 0)
+        started.append(number)
+        await asyncio.sleep(5 * CONNECT_INTERVAL_SECONDS)
+        idle += 1
+        time.sleep(CONNECT_INTERVAL_SECONDS)  # noqa: ASYNC251 - responses now arrive together
+
+    pacer = ConnectionPacer(Pool(), TLS_URL, asyncio.get_running_loop())
+    await asyncio.gather(*(pacer.run(partial(attempt, n), "client") for n in range(50)))
+    assert started == list(range(50))
