@@ -14,6 +14,7 @@ from unittest.mock import patch
 from kvorum.common import errors
 from kvorum.member.membership import ClusterMember
 from kvorum.member.peer.http_client import HttpClient
+from kvorum.member.server.cluster import leader_forward
 from kvorum.member.server.cluster.leader_forward import CONNECT_INTERVAL_SECONDS, ConnectionPacer
 from kvorum.net.dialer import Dialer
 from kvorum.net.urls import URL
@@ -132,22 +133,24 @@ async def test_broken_url_does_not_slow_later_requests() -> None:
 
 
 @run_in_new_loop
-async def test_request_keeps_its_turn_if_another_takes_its_idle_connection() -> None:
-    """Otherwise, tokens are spent without dialing, and a busy follower's pool does not grow."""
-    idle, started = 0, []
+async def test_idle_connection_goes_to_one_waiting_request_in_order() -> None:
+    idle, dials, started = 0, 0, []
 
     class Pool(HttpClient):
         def count_idle_connections(self, url: str) -> int:
             return idle
 
     async def attempt(number: int, url: str) -> None:
-        nonlocal idle
-        idle = max(idle - 1, 0)
+        nonlocal idle, dials
+        if idle:
+            idle -= 1
+        else:
+            dials += 1
         started.append(number)
-        await asyncio.sleep(5 * CONNECT_INTERVAL_SECONDS)
+        await asyncio.sleep(0)
         idle += 1
-        time.sleep(CONNECT_INTERVAL_SECONDS)  # noqa: ASYNC251 - responses now arrive together
 
     pacer = ConnectionPacer(Pool(), TLS_URL, asyncio.get_running_loop())
-    await asyncio.gather(*(pacer.run(partial(attempt, n), "client") for n in range(50)))
-    assert started == list(range(50))
+    with patch.object(leader_forward, "CONNECT_INTERVAL_SECONDS", 3600):
+        await asyncio.gather(*(pacer.run(partial(attempt, n), "client") for n in range(REQUESTS)))
+    assert (dials, started) == (1, list(range(REQUESTS)))
