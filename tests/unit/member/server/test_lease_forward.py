@@ -12,6 +12,7 @@ import pytest
 from kvorum.common import errors
 from kvorum.common.types import Index, LeaseID, MemberID
 from kvorum.member.lease.lessor import Lessor
+from kvorum.member.membership import ClusterMember
 from kvorum.member.server.cluster import leader_forward, lease_forward
 from kvorum.member.server.cluster.lease_forward import (
     BATCH_PATH,
@@ -273,6 +274,23 @@ async def test_leader_change_abandons_request_to_partitioned_leader() -> None:
         assert not task.done()
         harness.set_leader(leader)
     assert await task == 30
+
+
+@run_in_new_loop
+async def test_url_that_hangs_is_no_longer_preferred() -> None:
+    harness = make_follower()
+    first, second = "http://first:2380", "http://second:2380"
+    harness.cluster.add(ClusterMember(THIRD_ID, (first, second), "c"))
+    harness.set_leader(THIRD_ID)
+    responses = [FakeHttpResponse(400), *[make_batch_response(30)] * 3]
+    harness.http.handler = lambda request: responses.pop(0)
+    await harness.leases.renew(LEASE_ID)
+    released, harness.leader_forwarder.timeout = hold_responses(harness), 1
+    with pytest.raises(errors.Timeout):
+        await harness.leases.renew(LEASE_ID)
+    released.set()
+    await harness.leases.renew(LEASE_ID)
+    assert [request.url for request in harness.http.requests] == [first, second, second, first]
 
 
 @run_in_new_loop

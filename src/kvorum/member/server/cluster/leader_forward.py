@@ -197,6 +197,8 @@ class LeaderForwarder:
                         result = await self._run_attempt(attempt(url), leader.id, deadline)
                         self._last_working_url = url
                         return result
+                    if url == self._last_working_url:
+                        self._last_working_url = ""
             await asyncio.sleep(RETRY_INTERVAL_SECONDS)
 
     async def _run_attempt(self, request: Awaitable[T], target: MemberID, deadline: float) -> T:
