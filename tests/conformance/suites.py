@@ -24,6 +24,7 @@ TIMING_SENSITIVE_PREFIXES: Final = (
     "robustness/",
     "e2e/TestWatchDelay",
     "e2e/TestFailoverOnDefrag",
+    "e2e/TestCtlV3AuthCertCNWithWithConcurrentOperation",
     "e2e/TestCtlV3AuthFromKeyPerm",
     "e2e/TestGrpcProxyAutoSync",
     "e2e/TestRecoverSnapshotBackend",
