@@ -1,6 +1,7 @@
 """``python -m bench.everyday_soak``: watch the memory of three members at 200 updates per second.
 
 The load is that of ``everyday-200``. As in Kubernetes, compactions keep one interval of history.
+Use a quiet machine, because a single request that times out ends the run.
 """
 
 from __future__ import annotations
