@@ -154,3 +154,27 @@ async def test_idle_connection_goes_to_one_waiting_request_in_order() -> None:
     with patch.object(leader_forward, "CONNECT_INTERVAL_SECONDS", 3600):
         await asyncio.gather(*(pacer.run(partial(attempt, n), "client") for n in range(REQUESTS)))
     assert (dials, started) == (1, list(range(REQUESTS)))
+
+
+@run_in_new_loop
+async def test_cancelled_request_gives_up_its_idle_connection() -> None:
+    idle = 0
+
+    class Pool(HttpClient):
+        def count_idle_connections(self, url: str) -> int:
+            return idle
+
+    async def attempt(url: str) -> None:
+        nonlocal idle
+        await asyncio.sleep(0)
+        idle = 1
+
+    pacer = ConnectionPacer(Pool(), TLS_URL, asyncio.get_running_loop())
+    with patch.object(leader_forward, "CONNECT_INTERVAL_SECONDS", 3600):
+        second, third = (asyncio.create_task(pacer.run(attempt, "client")) for _ in range(2))
+        await pacer.run(attempt, "client")
+        # The connection is now reserved for the second request, which has not resumed yet.
+        second.cancel()
+        await poll_until(third.done)
+    assert second.cancelled()
+    assert third.exception() is None
