@@ -122,6 +122,16 @@ class MemberProcess:
         ]
         return self
 
+    def enable_peer_tls(self, pair: CertKeyPair, ca: str) -> None:
+        """Use TLS between members, and require a certificate signed by ``ca``."""
+        self.peer_scheme = "https"
+        self.flags += [
+            f"--peer-cert-file={pair.cert}",
+            f"--peer-key-file={pair.key}",
+            f"--peer-trusted-ca-file={ca}",
+            "--peer-client-cert-auth",
+        ]
+
     def spawn(self, extra_env: Mapping[str, str] | None = None) -> None:
         """Start the process without waiting for it to be ready.
 

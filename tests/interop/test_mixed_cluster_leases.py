@@ -51,15 +51,8 @@ def test_renewals_continue_while_leadership_moves_between_kvorum_and_etcd(
     pair = ca.issue("peer")
     cluster = [members(kvorum, name="a"), members(kvorum, name="b"), members(etcd37.etcd, name="c")]
     for member in cluster:
-        member.peer_scheme = "https"
-    start_cluster(
-        cluster,
-        f"--peer-cert-file={pair.cert}",
-        f"--peer-key-file={pair.key}",
-        f"--peer-trusted-ca-file={ca.ca_file}",
-        "--peer-client-cert-auth",
-        "--bcrypt-cost=4",
-    )
+        member.enable_peer_tls(pair, ca.ca_file)
+    start_cluster(cluster, "--bcrypt-cost=4")
     ids = [get_member_id(member) for member in cluster]
     move_leader(cluster, cluster[0])
     for lease in GRANTED_LEASES:

@@ -46,7 +46,7 @@ def start_distant_cluster(
 ) -> Iterator[list[MemberProcess]]:
     """Start members that reach each other through delaying relays. Yield them, leader first."""
     relays = {member: free_port() for member in cluster}
-    urls = {member: f"http://127.0.0.1:{port}" for member, port in relays.items()}
+    urls = {member: f"{member.peer_scheme}://127.0.0.1:{port}" for member, port in relays.items()}
     with ExitStack() as stack:
         for member, port in relays.items():
             stack.enter_context(run_relay(port, member.peer_port, round_trip_ms))

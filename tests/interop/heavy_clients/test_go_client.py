@@ -139,12 +139,17 @@ def test_distant_follower_renews_leases(members: MemberFactory, server: Path) ->
         run_load("leases-on-own-streams --size=600", cluster[-1])
 
 
+@pytest.mark.parametrize("peer_scheme", ["http", "https"])
 def test_follower_renews_leases_at_distant_etcd_leader(
-    members: MemberFactory, kvorum: Path, etcd37: EtcdBinaries
+    members: MemberFactory, kvorum: Path, etcd37: EtcdBinaries, tmp_path: Path, peer_scheme: str
 ) -> None:
     """etcd accepts no batches, so each renewal in flight needs its own connection."""
     follower = members(kvorum, name="a", flags=DISTANT_FLAGS)
     leader = members(etcd37.etcd, name="b", flags=DISTANT_FLAGS)
+    if peer_scheme == "https":
+        ca = CertificateAuthority(tmp_path)
+        for member in (follower, leader):
+            member.enable_peer_tls(ca.issue(member.name), ca.ca_file)
     with start_distant_cluster([follower, leader], 400) as cluster:
         move_leader(cluster, leader)
         with assert_stable(follower):
