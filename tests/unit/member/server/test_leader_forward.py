@@ -33,6 +33,13 @@ REQUESTS = 10
 TLS_URL = "https://leader:2380"
 
 
+class FakePool(HttpClient):
+    idle = 0
+
+    def count_idle_connections(self, url: str) -> int:
+        return self.idle
+
+
 class FakeLeaderDialer(Dialer):
     """Connects to a leader that responds once `REQUESTS` requests are in flight."""
 
@@ -134,23 +141,19 @@ async def test_broken_url_does_not_slow_later_requests() -> None:
 
 @run_in_new_loop
 async def test_idle_connection_goes_to_one_waiting_request_in_order() -> None:
-    idle, dials, started = 0, 0, []
-
-    class Pool(HttpClient):
-        def count_idle_connections(self, url: str) -> int:
-            return idle
+    pool, dials, started = FakePool(), 0, []
 
     async def attempt(number: int, url: str) -> None:
-        nonlocal idle, dials
-        if idle:
-            idle -= 1
+        nonlocal dials
+        if pool.idle:
+            pool.idle -= 1
         else:
             dials += 1
         started.append(number)
         await asyncio.sleep(0)
-        idle += 1
+        pool.idle += 1
 
-    pacer = ConnectionPacer(Pool(), TLS_URL, asyncio.get_running_loop())
+    pacer = ConnectionPacer(pool, TLS_URL, asyncio.get_running_loop())
     with patch.object(leader_forward, "CONNECT_INTERVAL_SECONDS", 3600):
         await asyncio.gather(*(pacer.run(partial(attempt, n), "client") for n in range(REQUESTS)))
     assert (dials, started) == (1, list(range(REQUESTS)))
@@ -158,18 +161,13 @@ async def test_idle_connection_goes_to_one_waiting_request_in_order() -> None:
 
 @run_in_new_loop
 async def test_cancelled_request_gives_up_its_idle_connection() -> None:
-    idle = 0
-
-    class Pool(HttpClient):
-        def count_idle_connections(self, url: str) -> int:
-            return idle
+    pool = FakePool()
 
     async def attempt(url: str) -> None:
-        nonlocal idle
         await asyncio.sleep(0)
-        idle = 1
+        pool.idle = 1
 
-    pacer = ConnectionPacer(Pool(), TLS_URL, asyncio.get_running_loop())
+    pacer = ConnectionPacer(pool, TLS_URL, asyncio.get_running_loop())
     with patch.object(leader_forward, "CONNECT_INTERVAL_SECONDS", 3600):
         second, third = (asyncio.create_task(pacer.run(attempt, "client")) for _ in range(2))
         await pacer.run(attempt, "client")
