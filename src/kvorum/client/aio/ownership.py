@@ -10,6 +10,8 @@ import asyncio
 import dis
 import sys
 from collections.abc import Sequence
+from functools import lru_cache
+from types import CodeType
 
 from kvorum.client.aio.resource_lifecycle import current_task_or_thread
 
@@ -30,11 +32,7 @@ class Caller:
 
     def is_with_statement(self) -> bool:
         """Whether a ``with`` statement has made the call, and not an exit stack or a pool."""
-        instructions = list(dis.get_instructions(self._invocation[1]))
-        call = [each for each in instructions if each.offset <= self._instruction][-1]
-        return self.is_block and any(
-            "WITH" in each.opname for each in instructions if each.positions == call.positions
-        )
+        return self.is_block and _is_with_statement(self._invocation[1], self._instruction)
 
     def continues(self, earlier: Caller) -> bool:
         """Whether this is the same invocation of a function. The loop of a worker thread does not
@@ -44,6 +42,13 @@ class Caller:
             and self._instruction != earlier._instruction
             and (earlier._frame is not None or earlier.is_with_statement())
         )
+
+
+@lru_cache  # the acquisitions of a shared object come from a few places
+def _is_with_statement(code: CodeType, offset: int) -> bool:
+    instructions = list(dis.get_instructions(code))
+    call = [each for each in instructions if each.offset <= offset][-1]
+    return any("WITH" in each.opname for each in instructions if each.positions == call.positions)
 
 
 def find_owner(owners: Sequence[Caller], caller: Caller, *, is_lock: bool) -> int:

@@ -1,2 +1,1 @@
-"""The logic of each client method, shared by the async and blocking clients (see
-`session.Plan`)."""
+"""The logic of each client method, shared by the async and blocking clients (see `plan.Plan`)."""
