@@ -25,6 +25,7 @@ class FlakyProxy:
         self.clients: set[socket.socket] = set()
         """The open connections."""
         self._silenced: set[socket.socket] = set()
+        self._first_requests: dict[socket.socket, bytes] = {}
         self._target_port = target_port
         self._rng = random.Random(seed)
         self._listener = socket.create_server(("127.0.0.1", 0))
@@ -48,6 +49,8 @@ class FlakyProxy:
     def clear_faults(self) -> None:
         self.delay = self.request_delay = self.disconnect_rate = 0.0
         self.is_down = False
+        self.blocked: list[bytes] = []
+        """Connections whose first request contains one of these carry no data."""
 
     def silence_connections(self) -> None:
         """Discard everything on the open connections from now on, like a firewall that has
@@ -81,6 +84,7 @@ class FlakyProxy:
                 self._forward_data(server, client, is_response=True)
                 request_thread.join()
                 self.clients.remove(client)
+                self._first_requests.pop(client, None)
 
     def _forward_data(
         self, source: socket.socket, target: socket.socket, *, is_response: bool = False
@@ -88,6 +92,10 @@ class FlakyProxy:
         client = target if is_response else source
         with suppress(OSError):
             while data := source.recv(_CHUNK_BYTES):
+                if not is_response:
+                    self._first_requests.setdefault(client, data)
+                if any(text in self._first_requests.get(client, b"") for text in self.blocked):
+                    break
                 if delay := self.delay if is_response else self.request_delay:
                     self._closed.wait(delay)
                 if client in self._silenced:

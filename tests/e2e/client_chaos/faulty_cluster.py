@@ -24,7 +24,7 @@ MAX_FAULT_SECONDS: Final = 4.0
 REVISION_BUMP: Final = 1_000_000
 """How far a restore goes back. Clients can only notice it until the store has caught up."""
 FAULTS: Final = (
-    *("kill", "pause", "lag", "late requests", "late responses", "lost responses"),
+    *("kill", "pause", "isolation", "lag", "late requests", "late responses", "lost responses"),
     *("dead connections", "slow lookups", "compaction", "revoked tokens"),
 )
 _FLAGS: Final = ("--bcrypt-cost=4", "--auth-token-ttl=3", "--unsafe-no-fsync")
@@ -132,6 +132,15 @@ class FaultyCluster:
         else:
             member.resume()
 
+    def _isolate(self, number: int) -> Callable[[], object]:
+        """Cut a member off from its peers, but not from clients. Its requests contain its URL."""
+        stack = ExitStack()
+        for index, relay in enumerate(self._peer_relays):
+            text = b"" if index == number else self._peer_urls[number].encode()
+            relay.blocked.append(text)
+            stack.callback(relay.blocked.remove, text)
+        return stack.close
+
     def _is_possible(self, kind: str, number: int) -> bool:
         if kind in ("kill", "pause"):
             return self.members[number].serving
@@ -147,6 +156,8 @@ class FaultyCluster:
             case "pause":
                 member.pause()
                 return partial(self._end_pause, member)
+            case "isolation":
+                return self._isolate(number)
             case "lag":
                 return _set_temporarily(self._peer_relays[number], "delay", strength)
             case "late requests":

@@ -87,10 +87,14 @@ def test_login_that_hangs_affects_no_other_call(member: Member, form: str) -> No
 
 
 @pytest.mark.slow
-def test_login_may_take_longer_than_any_call(kvorum_factory: Factory, form: str) -> None:
+@pytest.mark.parametrize("hosts", [["127.0.0.1"], ["127.0.0.1", "localhost"]])
+def test_login_may_take_longer_than_any_call(
+    kvorum_factory: Factory, form: str, hosts: list[str]
+) -> None:
     with kvorum_factory.member(bcrypt_cost=12) as member:
         enable_auth(member)
-        with ClientRunner(form, member.endpoint, timeout=0.1, **LOGIN) as client:
+        endpoints = [f"{host}:{member.port}" for host in hosts]
+        with ClientRunner(form, endpoints, timeout=0.1, **LOGIN) as client:
             wait_for(lambda: not client.submit(client.db.revision).exception(), "a response")
 
 
