@@ -6,21 +6,20 @@ import os
 import sys
 import time
 
+from kvorum.autocluster import monitors
 from kvorum.autocluster.attached_app_processes import AttachedAppProcesses
 from kvorum.autocluster.bootstrap_protocol import NodeLifecycleStage
-from kvorum.autocluster.founding import found_cluster
-from kvorum.autocluster.local_node import AlreadyRunningError, ClusterLostError, LocalNode
+from kvorum.autocluster.founding import STORING_FIRST_BACKUP, found_cluster
+from kvorum.autocluster.local_node import ClusterLostError, LocalNode
 from kvorum.autocluster.membership_controller import REMOVED_MESSAGE, MembershipController
 from kvorum.autocluster.node_addresses import peer_url_for
-from kvorum.autocluster.standby import (
-    find_or_create_cluster,
-    wait_for_majority,
-    wait_until_added_as_learner,
-)
+from kvorum.autocluster.node_directory import AlreadyRunningError
+from kvorum.autocluster.standby import Standby
 from kvorum.common.exit_codes import EXIT_LOG_LOST
 from kvorum.common.supervision import start_thread_with_restarts
 from kvorum.daemon import process_setup
 from kvorum.daemon.startup import start_from_args
+from kvorum.embed import peer_locator
 from kvorum.embed.join_ipc import RETRY_SECONDS
 from kvorum.member.ipc.exit_report import MemberExitReport
 from kvorum.provisioning.default_settings import build_join_settings
@@ -42,15 +41,29 @@ def main() -> int:
         apps.report("refused", str(setup_error))
     except OSError as error:
         apps.report("refused", f"{error.filename or apps.options.data_dir}: {error.strerror}")
+    except Exception as error:
+        apps.report("failed", f"the member's process has failed: {error!r}")
+        raise
     return 1
 
 
 def _run_node(node: LocalNode) -> int:
+    start_thread_with_restarts("data-dir-monitor", monitors.watch_directory, node)
+    start_thread_with_restarts("address-monitor", monitors.watch_addresses, node)
+    peer_locator.locate = node.locate_peers
     try:
-        node.write_member_config(build_join_settings(_become_member(node)))
+        initial_cluster = _become_member(node)
+        controller = MembershipController(node)
+        node.apps.is_member_needed = controller.is_member_needed
+        start_thread_with_restarts("membership-controller", controller.run)
+        if node.state.proposal is not None:
+            if not found_cluster(node, node.state.proposal):
+                node.rejoin(REMOVED_MESSAGE)
+            node.enter_stage(NodeLifecycleStage.MEMBER)
+        node.write_member_config(build_join_settings(initial_cluster))
         return _run_member(node)
     except Exception:  # without its files, any step can fail in any way
-        if not node.is_directory_deleted():
+        if not node.member_dir.is_deleted():
             raise
         node.report_directory_deleted()
         return 1
@@ -58,28 +71,38 @@ def _run_node(node: LocalNode) -> int:
 
 def _become_member(node: LocalNode) -> str:
     """Return ``--initial-cluster`` once the node has a member to run."""
-    find_or_create_cluster(node)
-    if node.state.proposal is not None:
-        found_cluster(node, node.state.proposal)
-    if node.state.stage is NodeLifecycleStage.MEMBER:
-        if not node.has_wal():
-            wait_for_majority(
-                node, "This instance's log is missing: if you put it back, restart the program"
+    standby = Standby(node)
+    while True:
+        state = node.state
+        if state.stage in (NodeLifecycleStage.EMPTY, NodeLifecycleStage.PREPARED):
+            standby.find_or_create_cluster()
+            continue
+        if not node.options.accepts_cluster(state.cluster):
+            raise ClusterLostError(
+                "this program's cluster was replaced by a new one: restart the program"
             )
-        if node.has_wal():
-            return f"{node.state.name}={peer_url_for(node.address)}"  # the log has the others
-    node.enter_stage(NodeLifecycleStage.STANDBY)
-    cluster = wait_until_added_as_learner(node)
-    node.enter_stage(NodeLifecycleStage.MEMBER)
-    return cluster
+        node.apps.report("cluster", state.cluster)
+        if state.stage is NodeLifecycleStage.STANDBY:
+            if initial_cluster := standby.wait_until_added_as_learner():
+                node.enter_stage(NodeLifecycleStage.MEMBER)
+                return initial_cluster
+        elif state.proposal or node.member_dir.has_wal():
+            standby.wait_until_no_conflict()
+            return f"{state.name}={peer_url_for(node.address)}"  # the log has the others
+        else:
+            standby.wait_for_majority(
+                "This instance's log is missing: if you put it back, restart the program"
+            )
+            if node.state.has_member and not node.member_dir.has_wal():
+                node.enter_stage(NodeLifecycleStage.STANDBY)
 
 
 def _run_member(node: LocalNode) -> int:
-    controller = MembershipController(node)
-    node.apps.is_member_needed = controller.is_member_needed
-    start_thread_with_restarts("membership-controller", controller.run)
-
     log_file, reasons = node.member_dir.log_file, []
+    if node.options.backup_to and node.member_dir.has_wal() and not node.member_dir.has_served():
+        node.begin(STORING_FIRST_BACKUP)
+    else:
+        node.begin(f"the member is loading its data, and looking up the others (see {log_file})")
 
     def on_member_exit(exit_report: MemberExitReport) -> None:
         reasons.append(f"the member stopped: {exit_report.error} (see {log_file})")
@@ -89,20 +112,17 @@ def _run_member(node: LocalNode) -> int:
     if code == EXIT_LOG_LOST and not node.is_only_node():
         problem = f"This instance's log is lost or damaged (see {log_file})"
         node.apps.report("warning", f"{problem}. It joins again once a majority is running")
-        wait_for_majority(node, problem)
+        Standby(node).wait_for_majority(problem)
     elif code:
         # A new member fails to start if the member list has just changed. The node then retries.
-        if reasons and node.has_wal():
+        if reasons and node.member_dir.has_wal():
             # Keep telling the other nodes why, until the next attempt.
             node.start_problem = f"Here, {reasons[-1]}"
             node.apps.report("refused", reasons[-1])
             time.sleep(RETRY_SECONDS)
         return code
-    # Otherwise, only a removal stops the member. The next process moves its files aside once it
-    # sees the cluster serve, and joins as a learner.
-    node.enter_stage(NodeLifecycleStage.STANDBY)
-    node.apps.report("restart", "this instance joins as a new member" if code else REMOVED_MESSAGE)
-    return 0
+    # Otherwise, only a removal stops the member.
+    return node.rejoin("this instance joins as a new member" if code else REMOVED_MESSAGE)
 
 
 if __name__ == "__main__":

@@ -28,6 +28,7 @@ from kvorum.common.supervision import (
     start_thread_with_restarts,
 )
 from kvorum.embed.join_ipc import (
+    LONG_WAIT_SECONDS,
     STOP_TIMEOUT_SECONDS,
     JoinOptions,
     get_pid_namespace,
@@ -35,16 +36,18 @@ from kvorum.embed.join_ipc import (
     short_socket_path,
 )
 from kvorum.provisioning.errors import SetupError
+from kvorum.provisioning.member_dir import MemberDir
+from kvorum.provisioning.wait_reasons import save_wait_reason
 
 _POLL_SECONDS: Final = 0.05
 """The interval between two checks of whether a handover has finished."""
-_MIN_REPORTED_WAIT_SECONDS: Final = 3.0
-"""Waits that are shorter than this are normal, and are not reported."""
+_WAIT_CHECK_SECONDS: Final = 1.0
 _REPLAYED_REPORT_KINDS: Final = (
     "process",
     "address",
     "cluster",
     "access",
+    "activity",
     "reason",
     "waiting",
     "ready",
@@ -75,19 +78,16 @@ class AttachedAppProcesses:
         self._socket_cleanup = ExitStack()
         """Removes the Unix socket."""
         self._last_reports: dict[str, object] = {}
-        self._waiting_since = 0.0
+        self._reason, self._waiting_since = "", time.monotonic()
+        self._member_dir: MemberDir | None = None
         self.report("process", [os.getpid(), get_pid_namespace()])
         start_thread("program", self._wait_for_disconnect, first, lines, on_failure=exit_process)
+        start_thread_with_restarts("program", self._report_long_waits)
 
     @property
     def is_leaving(self) -> bool:
         """Whether the last application has left its ``with`` block, or has exited."""
         return self._all_left.is_set()
-
-    @property
-    def wait_reason(self) -> str:
-        """What the applications have last logged that they are waiting for."""
-        return str(self._last_reports.get("waiting", ""))
 
     def wait_until_all_left(self, timeout: float) -> None:
         self._all_left.wait(timeout)
@@ -95,6 +95,7 @@ class AttachedAppProcesses:
     def listen(self, check: Callable[[JoinOptions], None]) -> None:
         """Accept more applications, unless ``check`` raises `SetupError` for them. The directory
         must be locked."""
+        self._member_dir = MemberDir(self.options.data_dir)
         listener = socket.socket(socket.AF_UNIX)
         try:
             path = self._socket_cleanup.enter_context(short_socket_path(self.options.data_dir))
@@ -128,12 +129,32 @@ class AttachedAppProcesses:
 
     def report_waiting(self, reason: str) -> None:
         """Report what this node is waiting for; empty if it no longer waits."""
-        now = time.monotonic()
-        if reason != self._last_reports.get("reason"):
-            self._waiting_since = now
-        self.report("reason", reason)
-        if now - self._waiting_since >= _MIN_REPORTED_WAIT_SECONDS or not reason:
-            self.report("waiting", reason)
+        with self._lock:
+            self.report_activity(reason)
+            self.report("reason", reason)
+            if not reason:
+                self.report("waiting", reason)
+
+    def report_activity(self, activity: str) -> None:
+        """Report a step that may block. Unless it takes long, it hides no earlier reason, such as
+        the failure of the previous process."""
+        with self._lock:
+            if activity != self._reason:
+                self._reason, self._waiting_since = activity, time.monotonic()
+                self.report("activity", activity)
+
+    def _report_long_waits(self) -> NoReturn:
+        """Tell the applications' logs and ``doctor`` about a wait, even if its thread is stuck."""
+        saved = None
+        while True:
+            time.sleep(_WAIT_CHECK_SECONDS)
+            with self._lock:
+                if self._reason and time.monotonic() - self._waiting_since >= LONG_WAIT_SECONDS:
+                    self.report("reason", self._reason)
+                    self.report("waiting", self._reason)
+                reason = str(self._last_reports.get("waiting", ""))
+            if self._member_dir and (reason or reason != saved):
+                save_wait_reason(self._member_dir, saved := reason)
 
     def _accept_connections(
         self, listener: socket.socket, check: Callable[[JoinOptions], None]

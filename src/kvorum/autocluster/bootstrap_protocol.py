@@ -9,14 +9,16 @@ This is a two-phase commit, and the node with the first address is its coordinat
 
 A node writes each state to disk before it shows it to others. Only the coordinator can abort a
 `BootstrapProposal`, and only before it commits. The others stay prepared until they see the abort.
-A node that has committed, or has seen a node of any cluster, never prepares again. Therefore **no
-data directory is part of two committed proposals**. A second cluster would require a list with only
-empty nodes, none of which took part in the first one.
+A node that has committed, or has seen a node of any cluster, never agrees to an empty one again.
+A second cluster would require a list with only empty nodes, none of which took part in the first.
+
+Nodes that remember a cluster use the same steps to restore its backups, once all listed nodes and
+all known members say that they have no data. The result is a successor, like that of a recovery.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from enum import StrEnum
 from typing import Final, NamedTuple
 
@@ -25,6 +27,8 @@ from kvorum.provisioning.errors import SetupError
 BACKUP_UNKNOWN: Final = "?"
 """The `NodeStatusMessage.backup` of a node that has not listed its archive yet."""
 RECOVERY_ID_BYTES: Final = 8
+OTHER_SECRET: Final = "has a different secret, or a wrong clock"
+"""How the reason for a missing status begins if one side has rejected the other's certificate."""
 
 
 class NodeLifecycleStage(StrEnum):
@@ -49,17 +53,24 @@ class BootstrapProposal(NamedTuple):
     """How many of the first nodes become members."""
     backup: str = ""
     """Describes the backups that the members start with; empty for an empty cluster."""
+    password_hash: str = ""
+    """What restored members store for the machines' user. Their own secrets may differ."""
 
     @property
     def initial_members(self) -> tuple[tuple[str, str], ...]:
         return self.nodes[: self.members]
+
+    def find_member(self, directory: str) -> tuple[str, str] | None:
+        """Return the address and the name that an initial member had when this was proposed."""
+        matches = (one for one in self.initial_members if get_directory_id(one[1]) == directory)
+        return next(matches, None)
 
 
 class PersistentNodeState(NamedTuple):
     """What a node keeps on disk."""
 
     name: str
-    """The name of its member. The address, and a random part: see `get_directory_id`."""
+    """The name of its member. Its last address, and the ID of its directory."""
     stage: NodeLifecycleStage = NodeLifecycleStage.EMPTY
     cluster: str = ""
     """The token of the committed proposal. It only changes to that of a successor."""
@@ -67,6 +78,22 @@ class PersistentNodeState(NamedTuple):
     """Only set in the stages PREPARED and BOOTSTRAPPING."""
     successor: str = ""
     """The token of a recovered cluster that a standby does not join, because it has old data."""
+
+    @property
+    def address(self) -> str:
+        return self.name.rpartition("-")[0]
+
+    @property
+    def has_member(self) -> bool:
+        return self.stage in (NodeLifecycleStage.MEMBER, NodeLifecycleStage.BOOTSTRAPPING)
+
+
+class KnownMember(NamedTuple):
+    """A member, and where it was last seen. Until its first start, its directory is unknown."""
+
+    address: str
+    directory: str = ""
+    is_learner: bool = False
 
 
 class NodeStatusMessage(NamedTuple):
@@ -91,12 +118,24 @@ class NodeStatusMessage(NamedTuple):
     """Whether a standby still has the log of a former member."""
     has_space: bool = True
     """Whether a standby's disk can hold a member."""
-    member_addresses: tuple[str, ...] = ()
-    """The addresses of the members, when it last saw them."""
+    known_members: tuple[KnownMember, ...] = ()
+    cluster_id: int = 0
+    """See `identity.KnownCluster`."""
+    is_empty: bool | None = None
+    """Whether it has no database or log of any kind, and is not about to get one. Earlier releases
+    do not say."""
+
+    @property
+    def directory(self) -> str:
+        return get_directory_id(self.state.name)
 
 
 PeerStatuses = Mapping[str, NodeStatusMessage | str]
 """By address: the node's status, or why there is none, as in "is not responding"."""
+
+
+def list_responses(statuses: PeerStatuses) -> list[NodeStatusMessage]:
+    return [status for status in statuses.values() if not isinstance(status, str)]
 
 
 def get_directory_id(name: str) -> str:
@@ -120,67 +159,94 @@ def is_successor(cluster: str, predecessor: str) -> bool:
     return predecessor not in ("", cluster) and cluster.startswith(predecessor)
 
 
+def find_successor(cluster: str, others: PeerStatuses) -> NodeStatusMessage | None:
+    """Return a node that knows of a recovery of this cluster, preferably one that serves."""
+    found = [one for one in list_responses(others) if is_successor(one.state.cluster, cluster)]
+    return max(found, key=lambda one: one.serves, default=None)
+
+
+def find_latest_token(cluster: str, states: Iterable[PersistentNodeState]) -> str:
+    """Return the cluster's token after all recoveries that these nodes know of. Their results may
+    have been lost again."""
+    tokens = (token for state in states for token in (state.cluster, state.successor))
+    successors = (token for token in tokens if is_successor(token, cluster))
+    return max(successors, key=len, default=cluster)
+
+
+def follow_successor(
+    state: PersistentNodeState, token: str, *, has_wal: bool
+) -> PersistentNodeState:
+    """Return the state of a node whose cluster was recovered. Its data may have writes that the new
+    cluster lacks, so it only joins once an operator has taken the data away."""
+    if state.has_member or has_wal:
+        return _make_standby(state, state.cluster)._replace(
+            successor=max(state.successor, token, key=len)
+        )
+    return _make_standby(state, token)
+
+
 def advance_bootstrap(
     own: NodeStatusMessage, others: PeerStatuses, token: str
 ) -> tuple[PersistentNodeState, str]:
-    """Return the next state of a node without a cluster, and what it is waiting for.
+    """Return the next state of a node without a member, and what it is waiting for.
 
     ``others`` must have been fetched after ``own.state`` was written, from all addresses in the
-    node's view and proposal. ``token`` is a new random string. Raises `SetupError` if the others
-    belong to several clusters.
+    node's view, proposal and known members. ``token`` is a new random string. Raises `SetupError`
+    if an empty node cannot tell which cluster to join.
     """
-    state = own.state
-    responding = {
-        address: peer for address, peer in others.items() if isinstance(peer, NodeStatusMessage)
-    }
-    clusters = {
-        peer.state.cluster: address for address, peer in responding.items() if peer.state.cluster
-    }
-    if state.proposal is not None and state.proposal.token in clusters:
-        return _make_committed_state(state, state.proposal), ""
-    clusters = {
-        cluster: address
-        for cluster, address in clusters.items()
-        if not any(is_successor(other, cluster) for other in clusters)
-    }
-    if len(clusters) > 1:
-        raise SetupError(
-            f"{' and '.join(sorted(clusters.values()))} belong to different clusters: stop the"
-            " instances of the cluster that you do not need, and delete their data directories"
-        )
-    if clusters:
-        return PersistentNodeState(state.name, NodeLifecycleStage.STANDBY, next(iter(clusters))), ""
+    state, responses = own.state, list_responses(others)
+    if state.proposal and any(peer.state.cluster == state.proposal.token for peer in responses):
+        return _commit(own, state.proposal), ""
+    if not state.cluster and (cluster := _choose_cluster(responses)):
+        return _make_standby(state, cluster), ""
     if state.proposal is not None:
-        return _advance_prepared(own, state.proposal, responding)
-    if blocker := _find_bootstrap_blocker(own, others):
+        return _advance_prepared(own, state.proposal, others)
+    if blocker := find_blocker(own, others):
         return state, blocker
-    first = own.view[0]
-    if first == own.address:
-        names = {address: peer.state.name for address, peer in responding.items()} | {
-            first: state.name
-        }
-        nodes = tuple((address, names[address]) for address in own.view)
-        proposed = BootstrapProposal(token, nodes, own.members, own.backup)
-        return _make_prepared_state(state, proposed), ""
-    proposal = responding[first].state.proposal
-    if proposal is not None and (own.address, state.name) in proposal.nodes:
-        terms = tuple(dict(proposal.nodes)), proposal.members, proposal.backup
-        if terms == (own.view, own.members, own.backup):
-            return _make_prepared_state(state, proposal), ""
-    return state, f"{first} has not proposed a cluster yet"
+    responding = {peer.address: peer for peer in (*responses, own)}
+    listed = [responding[address] for address in own.view]
+    if difference := _compare_backups(own, listed):
+        return state, difference
+    nodes = tuple((peer.address, peer.state.name) for peer in listed)
+    if listed[0] is own:
+        if state.cluster:
+            latest = find_latest_token(state.cluster, (peer.state for peer in responding.values()))
+            token = make_successor_token(latest, token[: 2 * RECOVERY_ID_BYTES])
+        return _prepare(state, BootstrapProposal(token, nodes, own.members, own.backup)), ""
+    proposal = listed[0].state.proposal
+    terms = proposal and (proposal.nodes, proposal.members, proposal.backup)
+    if proposal and terms == (nodes, own.members, own.backup):
+        return _prepare(state, proposal), ""
+    return state, f"{own.view[0]} has not proposed a cluster yet"
 
 
-def _find_bootstrap_blocker(own: NodeStatusMessage, others: PeerStatuses) -> str:
-    """Return why the nodes in this node's view cannot create a cluster; empty if they can."""
+def _choose_cluster(responses: list[NodeStatusMessage]) -> str:
+    """Return the cluster for an empty node to join; empty if there is none."""
+    candidates = [peer for peer in responses if peer.serves] or responses
+    clusters = {peer.state.cluster: peer.address for peer in candidates if peer.state.cluster}
+    newest = [one for one in clusters if not any(is_successor(other, one) for other in clusters)]
+    if len(newest) > 1:
+        raise SetupError(
+            f"{' and '.join(sorted(clusters[one] for one in newest))} belong to different clusters:"
+            " stop the instances of the cluster that you do not need, and move their data"
+            " directories away"
+        )
+    return newest[0] if newest else ""
+
+
+def find_blocker(own: NodeStatusMessage, others: PeerStatuses) -> str:
+    """Return why the nodes in this node's view cannot create a cluster, whatever the archive has;
+    empty if they can."""
     if not own.may_found:
         return "no instance of an existing cluster is responding, and create=False"
     if len(own.view) < own.members:
         return f"the DNS name has {len(own.view)} of the {own.members} addresses for a new cluster"
     if own.address not in own.view:
         return f"no cluster is responding, and this instance ({own.address}) is not in the list"
-    directories, statuses = {get_directory_id(own.state.name)}, [own]
+    statuses = {**others, own.address: own}
+    directories = set()
     for address in own.view:
-        other = own if address == own.address else others[address]
+        other = statuses.get(address, "is not responding")
         if isinstance(other, str):
             return f"a new cluster requires all instances in the list, but {address} {other}"
         if other.view != own.view:
@@ -190,14 +256,43 @@ def _find_bootstrap_blocker(own: NodeStatusMessage, others: PeerStatuses) -> str
             )
         if other.members != own.members or not other.may_found:
             return f"{address} has different values for members= or create="
-        directory = get_directory_id(other.state.name)
-        if other is not own and directory in directories:
-            return f"the data directory of {address} is a duplicate of another instance's"
-        directories.add(directory)
-        statuses.append(other)
-    for other in statuses:
+        if other.state.cluster != own.state.cluster:
+            return f"{address} does not know of the same cluster"
+        if other.directory in directories:
+            return (
+                f"the data directory of {address} is a duplicate of another instance's. Give it an"
+                " empty directory"
+            )
+        directories.add(other.directory)
+    return _find_remaining_data(own, statuses)
+
+
+def _find_remaining_data(own: NodeStatusMessage, statuses: PeerStatuses) -> str:
+    for other in list_responses(statuses):
+        if other.is_empty is False:
+            return (
+                f"{other.address} still has a database or a log. If you do not need it, stop that"
+                " instance, and move its data directory away"
+            )
+        if other.is_empty is None and own.state.cluster:
+            return f"{other.address} runs an earlier release of Kvorum"
+    for member in own.known_members:
+        if isinstance(reason := statuses.get(member.address, "is not responding"), str):
+            return f"the member at {member.address} may still have data, but {reason}"
+    if own.state.cluster and not own.cluster_id:
+        return "this instance has never learned the cluster's ID"
+    return ""
+
+
+def _compare_backups(own: NodeStatusMessage, listed: list[NodeStatusMessage]) -> str:
+    """Return why the nodes would not start with the right data; empty if they would."""
+    if own.state.cluster and not own.backup:
+        return "a cluster has existed, and there are no backups to restore"
+    for other in (own, *listed):
         if other.backup == BACKUP_UNKNOWN:
             return f"{other.address} has not listed the backups yet"
+        if other.backup and other.is_empty is None:
+            return f"{other.address} must run the same release of Kvorum to restore the same data"
         if other.backup != own.backup:
             return (
                 f"{other.address} sees different backups. Give all instances the same restore_from"
@@ -207,42 +302,55 @@ def _find_bootstrap_blocker(own: NodeStatusMessage, others: PeerStatuses) -> str
 
 
 def _advance_prepared(
-    own: NodeStatusMessage, proposal: BootstrapProposal, responding: Mapping[str, NodeStatusMessage]
+    own: NodeStatusMessage, proposal: BootstrapProposal, others: PeerStatuses
 ) -> tuple[PersistentNodeState, str]:
     """Return the next state of a prepared node, while no node is known to have committed."""
-    state, empty = own.state, PersistentNodeState(own.state.name)
+    state, responses = own.state, list_responses(others)
+    aborted = (
+        _make_standby(state, state.cluster) if state.cluster else PersistentNodeState(state.name)
+    )
     # Another directory at the same address does not know what the original one has prepared.
-    by_name = {peer.state.name: peer for peer in responding.values()}
-    first, coordinator = proposal.nodes[0]
-    if coordinator != state.name:
-        if coordinator in by_name and by_name[coordinator].state.proposal != proposal:
-            return empty, ""
+    by_directory = {peer.directory: peer for peer in (*responses, own)}
+    coordinator, *participants = (
+        by_directory.get(get_directory_id(name)) for _, name in proposal.nodes
+    )
+    is_replaced = coordinator is None and not isinstance(others.get(proposal.nodes[0][0], ""), str)
+    if state.cluster and (is_replaced or any(peer.serves for peer in responses)):
+        # The proposal may have been committed. But its members are known members by now, so any
+        # other restore has to wait until they respond without data.
+        return aborted, ""
+    if coordinator is not own:
+        if coordinator is not None and coordinator.state.proposal != proposal:
+            return aborted, ""
         return state, (
-            f"{first} began to create the cluster, and must finish. Only if its data directory is"
-            " lost and the cluster has never run, delete the data directories of all instances"
+            f"{proposal.nodes[0][0]} began to create the cluster, and must finish. Only if its data"
+            " directory is lost, stop all instances, move their directories away, and start them"
+            " again"
         )
-    if own.backup != proposal.backup:  # there may be newer backups by now
-        return empty, ""
-    view = tuple(dict(proposal.nodes))
-    participants = [by_name.get(name) for _, name in proposal.nodes[1:]]
+    # There may be newer backups by now, or a volume may have returned.
+    if own.backup != proposal.backup or find_blocker(own, others):
+        return aborted, ""
     if all(peer is not None and peer.state.proposal == proposal for peer in participants):
-        return _make_committed_state(state, proposal), ""
-    if own.view != view or any(peer is None or peer.view != view for peer in participants):
-        return empty, ""
+        return _commit(own, proposal), ""
+    current = tuple(peer and (peer.address, peer.state.name) for peer in (own, *participants))
+    if current != proposal.nodes or own.view != tuple(dict(proposal.nodes)):
+        return aborted, ""
     return state, "not all instances have agreed to create the cluster yet"
 
 
-def _make_prepared_state(
-    state: PersistentNodeState, proposal: BootstrapProposal
-) -> PersistentNodeState:
-    return PersistentNodeState(state.name, NodeLifecycleStage.PREPARED, "", proposal)
+def _prepare(state: PersistentNodeState, proposal: BootstrapProposal) -> PersistentNodeState:
+    return PersistentNodeState(state.name, NodeLifecycleStage.PREPARED, state.cluster, proposal)
 
 
-def _make_committed_state(
-    state: PersistentNodeState, proposal: BootstrapProposal
-) -> PersistentNodeState:
-    if state.name in dict(proposal.initial_members).values():
-        return PersistentNodeState(
-            state.name, NodeLifecycleStage.BOOTSTRAPPING, proposal.token, proposal
-        )
-    return PersistentNodeState(state.name, NodeLifecycleStage.STANDBY, proposal.token)
+def _commit(own: NodeStatusMessage, proposal: BootstrapProposal) -> PersistentNodeState:
+    state = own.state
+    if state.cluster and not own.is_empty:  # an operator has put old data back
+        return follow_successor(state, proposal.token, has_wal=True)
+    if proposal.find_member(own.directory):
+        stage = NodeLifecycleStage.BOOTSTRAPPING
+        return PersistentNodeState(state.name, stage, proposal.token, proposal)
+    return _make_standby(state, proposal.token)
+
+
+def _make_standby(state: PersistentNodeState, cluster: str) -> PersistentNodeState:
+    return PersistentNodeState(state.name, NodeLifecycleStage.STANDBY, cluster)

@@ -7,10 +7,14 @@ import json
 import secrets
 from typing import TYPE_CHECKING, Final
 
-from kvorum.autocluster.bootstrap_protocol import BootstrapProposal, NodeLifecycleStage
+from kvorum.autocluster.bootstrap_protocol import (
+    BootstrapProposal,
+    PersistentNodeState,
+    get_directory_id,
+)
 from kvorum.autocluster.local_node import LocalNode
 from kvorum.autocluster.node_addresses import peer_url_for
-from kvorum.member.bootstrap.initial_cluster import build_initial_cluster
+from kvorum.member.bootstrap.initial_cluster import InitialCluster, build_initial_cluster
 from kvorum.member.server.errors import AlreadyBootstrappedError, MemberRemovedError
 from kvorum.provisioning.bootstrap import secure_new_cluster
 from kvorum.provisioning.cluster_settings import choose_initial_settings
@@ -20,6 +24,7 @@ from kvorum.provisioning.member_certificate import load_member_config
 if TYPE_CHECKING:
     from kvorum.sidecar.backup.archive import Archive
 
+STORING_FIRST_BACKUP: Final = "this instance is storing the cluster's first backup in backup_to"
 _KEY_ADVICE: Final = (
     "If they were taken with another secret, pass it in fallback_secrets. To start an empty"
     " cluster, choose another archive"
@@ -30,8 +35,22 @@ def choose_backup(node: LocalNode) -> str:
     """Return the `BootstrapProposal.backup` for the archive as it is now. Raises `SetupError`."""
     from kvorum.provisioning.archive_restore import plan_restore
 
-    plan = plan_restore(_open_archives(node), _KEY_ADVICE)
+    plan = plan_restore(_open_archives(node), _KEY_ADVICE, remembered=node.known.id)
     return "" if plan is None else json.dumps(plan)
+
+
+def complete_proposal(node: LocalNode, state: PersistentNodeState) -> PersistentNodeState:
+    """Add the password to a restore that this node has just proposed."""
+    proposal = state.proposal
+    if proposal is None or node.state.proposal or not proposal.backup or proposal.password_hash:
+        return state
+    return state._replace(proposal=proposal._replace(password_hash=_hash_password(node, proposal)))
+
+
+def _hash_password(node: LocalNode, proposal: BootstrapProposal) -> str:
+    from kvorum.provisioning.successor import hash_password
+
+    return hash_password(node.access.password, proposal.token)
 
 
 def _open_archives(node: LocalNode) -> list[Archive]:
@@ -43,57 +62,59 @@ def _open_archives(node: LocalNode) -> list[Archive]:
     return open_archives(node.options.restore_from, node.options.backup_to, keys)
 
 
-def found_cluster(node: LocalNode, proposal: BootstrapProposal) -> None:
-    """Create the member's data. This can be repeated after an interruption. Raises `SetupError`,
-    and the errors of the client and of `kvorum.embed.run`."""
-    if (node.address, node.state.name) not in proposal.initial_members:
-        raise SetupError(
-            "this instance's address has changed while the cluster was being created: delete"
-            f" {node.member_dir.path}, and the instance joins as a new member"
-        )
+def found_cluster(node: LocalNode, proposal: BootstrapProposal) -> bool:
+    """Create the member's data. This can be repeated after an interruption. Return False if the
+    member was down for too long, or has lost its data. Raises `SetupError`, and the errors of the
+    client and of `kvorum.embed.run`."""
+    # The IDs are computed from the proposed addresses, even if nodes have moved since.
+    proposed = proposal.find_member(get_directory_id(node.state.name))
+    assert proposed is not None
     urls = ",".join(f"{name}={peer_url_for(address)}" for address, name in proposal.initial_members)
+    cluster = build_initial_cluster(urls, proposed[1], proposal.token)
     try:
         if proposal.backup:
-            _restore(node, proposal, urls)
+            _restore(node, proposal, cluster)
         else:
-            _create_empty(node, proposal, urls)
-    # It was down for too long, or lost its data.
+            _create_empty(node, cluster)
     except (MemberRemovedError, AlreadyBootstrappedError):
-        node.enter_stage(NodeLifecycleStage.STANDBY)
-    else:
-        node.enter_stage(NodeLifecycleStage.MEMBER)
+        return False
+    return True
 
 
-def _create_empty(node: LocalNode, proposal: BootstrapProposal, urls: str) -> None:
+def _create_empty(node: LocalNode, cluster: InitialCluster) -> None:
     node.write_member_config(
         {
-            "initial-cluster": urls,
+            "name": cluster.name,
+            "initial-advertise-peer-urls": str(cluster.members[cluster.name][0]),
+            "initial-cluster": str(cluster),
             "initial-cluster-state": "new",
-            "initial-cluster-token": proposal.token,
+            "initial-cluster-token": cluster.token,
         }
     )
-    node.apps.report("reason", "the first members are starting")
+    node.begin("the first members are starting")
     settings = choose_initial_settings(node.member_dir) | node.options.settings
     # etcd requires the user root. Nobody needs its password, which an operator can change.
     secure_new_cluster(node.member_dir.config_file, node.access, secrets.token_hex(16), settings)
     if node.options.restore_from and node.options.backup_to:
         from kvorum.provisioning.archive_restore import store_first_backup
 
+        node.begin(STORING_FIRST_BACKUP)
         # Otherwise, a loss in the first seconds would leave changes without a full backup.
         asyncio.run(store_first_backup(load_member_config(node.member_dir.config_file)))
 
 
-def _restore(node: LocalNode, proposal: BootstrapProposal, urls: str) -> None:
+def _restore(node: LocalNode, proposal: BootstrapProposal, cluster: InitialCluster) -> None:
     from kvorum.provisioning.archive_restore import RestorePlan, restore
 
     plan = RestorePlan(*json.loads(proposal.backup))
-    if not node.has_wal():
-        node.apps.report("reason", "this instance is restoring the backups")
+    if not node.member_dir.has_wal():
+        node.begin("this instance is restoring the backups")
         restore(
             _open_archives(node),
             plan,
-            build_initial_cluster(urls, node.state.name, proposal.token),
+            cluster,
             node.member_dir.data_dir,
-            password=node.access.password,
+            # Earlier releases proposed none.
+            password_hash=proposal.password_hash or _hash_password(node, proposal),
         )
     node.apps.report("warning", f"restored {plan.describe()}")

@@ -2,81 +2,58 @@
 
 from __future__ import annotations
 
-import fcntl
 import os
 import secrets
-import shutil
+import socket
+import threading
 import time
+from collections.abc import Sequence
 from contextlib import suppress
-from pathlib import Path
-from typing import Any, Final, NoReturn
+from typing import TYPE_CHECKING, Any, Final, NoReturn
 
-from kvorum.autocluster import node_addresses
+from kvorum.autocluster import diagnosis, identity, node_addresses
 from kvorum.autocluster.attached_app_processes import AttachedAppProcesses
 from kvorum.autocluster.bootstrap_protocol import (
     BACKUP_UNKNOWN,
+    KnownMember,
     NodeLifecycleStage,
     NodeStatusMessage,
     PeerStatuses,
     PersistentNodeState,
+    find_successor,
+    follow_successor,
     get_directory_id,
     is_successor,
+    list_responses,
 )
 from kvorum.autocluster.derived_credentials import DerivedCredentials, install_ca
-from kvorum.autocluster.membership_policy import NodeJoinOptions
-from kvorum.autocluster.node_state import STATE_FILE, load_state, write_state
+from kvorum.autocluster.identity import KnownCluster
+from kvorum.autocluster.membership_policy import to_known_member
+from kvorum.autocluster.node_addresses import NodeAddressList, ResolvedAddress
+from kvorum.autocluster.node_directory import NodeDirectory
 from kvorum.autocluster.status_exchange import NodeStatusExchanger
 from kvorum.client import Client
 from kvorum.client.errors import AccessDenied, Error
 from kvorum.client.results import Member
 from kvorum.common.reserved_names import ADMIN_USER
-from kvorum.common.supervision import start_thread_with_restarts
-from kvorum.embed.join_ipc import (
-    JOIN_SOCKET_NAME,
-    STARTING_MESSAGE,
-    STOP_TIMEOUT_SECONDS,
-    JoinOptions,
-    connect_to_member_process,
-)
-from kvorum.member.wal.segment_names import wal_exists
-from kvorum.provisioning import default_settings
-from kvorum.provisioning.cluster_settings import find_generated_flags, has_old_config_file
+from kvorum.embed.join_ipc import JoinOptions
+from kvorum.provisioning.default_settings import build_member_settings
 from kvorum.provisioning.errors import SetupError
-from kvorum.provisioning.member_certificate import load_member_config, write_member_certificate
-from kvorum.provisioning.member_dir import (
-    AdminConnectionSettings,
-    MemberDir,
-    read_text_or_empty,
-    write_private_file,
-)
-from kvorum.provisioning.recovery_files import RecoveryFiles
-from kvorum.provisioning.wait_reasons import save_wait_reason
+from kvorum.provisioning.member_dir import AdminConnectionSettings
+
+if TYPE_CHECKING:
+    from kvorum.common.types import MemberID
+    from kvorum.member.membership import ClusterMember
 
 FAST_POLL_SECONDS: Final = 0.2
 """The polling interval while something is about to change."""
 POLL_SECONDS: Final = 1.0
 """The polling interval at other times."""
 _REQUEST_TIMEOUT_SECONDS: Final = 2.0
-_MEMBERS_FILE: Final = "members.txt"
-_REGENERATED_FILES: Final = (
-    STATE_FILE,
-    _MEMBERS_FILE,
-    JOIN_SOCKET_NAME,
-    "kvorum.log",
-    "kvorum.yaml",
-    "kvorumctl.env",
-    "tls",
-    "waiting",
-)
-"""Files without data, which a process may write again just after its directory was deleted."""
 
 
 class ClusterLostError(SetupError):
     """Raised when this node can never reach its cluster again."""
-
-
-class AlreadyRunningError(Exception):
-    """Raised when another process runs the member of this directory, and accepts applications."""
 
 
 class FixedEndpointClient(Client[bytes]):
@@ -98,71 +75,75 @@ class LocalNode:
     def __init__(self, apps: AttachedAppProcesses) -> None:
         self.apps = apps
         options = apps.options
-        self.member_dir = member_dir = MemberDir(options.data_dir)
-        _parse_address_list(options)
-        # Opening a directory would create it, which must not look like an empty archive.
-        if options.backup_to and not options.backup_to.startswith("file://"):
-            _check_archive(options.backup_to)
-        self._lock_fd = _lock_directory(member_dir.path, apps)
-        self._members_file = os.path.join(member_dir.path, _MEMBERS_FILE)
-        self._recovery = RecoveryFiles(member_dir)
-        self._recovery.finish()
-        self.state = self._load_or_create_state()
-        self._adopt_recovered_member()
+        self.member_dir = member_dir = NodeDirectory(options.data_dir)
         self.address = node_addresses.parse_address(options.address) if options.address else ""
-        apps.listen(self._check_compatible_options)
-        self.credentials = list(map(DerivedCredentials, options.secrets))
-        """One for each accepted secret, starting with the current one."""
-        install_ca(member_dir, self.credentials, is_bound=bool(self.state.cluster))
-        self.address = self._find_address()
-        apps.report("address", self.address)
-        if self.state.proposal is None:  # a proposal contains the names
-            name = f"{self.address}-{get_directory_id(self.state.name)}"
-            self.save_state(self.state._replace(name=name))
-        self.access = AdminConnectionSettings(
-            str(node_addresses.client_url_for(self.address)),
-            ADMIN_USER,
-            self.credentials[0].password,
-            member_dir.ca_cert_file,
-        )
-        others = (member_dir.load_access() or self.access).members
-        write_private_file(
-            member_dir.access_file, self.access._replace(members=others).format_env_file()
-        )
         self.view: tuple[str, ...] = ()
         self.is_serving = self.is_ready = self.has_space = False
         self.start_problem = ""
         """Why this node's member cannot start."""
+        self.name_problem = ""
+        """Why others may not reach this node under its name."""
         self.backup = BACKUP_UNKNOWN if options.restore_from else ""
-        self.login_error = ""
+        self._login_error = ""
         """Why the cluster has rejected the last request of `fetch_members`."""
         self._is_password_stored = not options.fallback_secrets
         self._client: FixedEndpointClient | None = None
-        self.member_addresses = (
-            read_text_or_empty(self._members_file).split() if self.state.cluster else []
+        self._statuses: PeerStatuses = {}
+        """The result of the last `poll_peers`, and this node's own status."""
+        self._local_cluster: KnownCluster | None = None
+        """The cluster according to this node's member, which needs no quorum."""
+        self._save_lock = threading.RLock()
+        _parse_address_list(options)
+        # Opening a directory would create it, which must not look like an empty archive.
+        if options.backup_to and not options.backup_to.startswith("file://"):
+            _check_archive(options.backup_to)
+        apps.report_activity(f"this instance is opening {member_dir.path}")
+        member_dir.lock(apps)
+        if member_dir.recovery.is_running():
+            apps.report_activity(f"`kvorumctl recover` is working on {member_dir.path}")
+        member_dir.recovery.finish()
+        self.state = self._load_or_create_state()
+        self.known = member_dir.load_cluster() if self.state.cluster else KnownCluster()
+        """It is saved because none of the members may be in the list after a deployment."""
+        self._adopt_recovered_member()
+        apps.listen(self._check_compatible_options)
+        self.credentials = list(map(DerivedCredentials, options.secrets))
+        """One for each accepted secret, starting with the current one."""
+        install_ca(member_dir, self.credentials, is_bound=bool(self.state.cluster))
+        self._take_address()
+        self.access = AdminConnectionSettings(
+            str(self._urls.advertise_url),
+            ADMIN_USER,
+            self.credentials[0].password,
+            member_dir.ca_cert_file,
         )
-        """The addresses of the members, when this node last saw them. They are saved because none
-        of them may be in the list after a deployment."""
-        self.exchanger = NodeStatusExchanger(member_dir, self.build_status)
-        start_thread_with_restarts("data-dir-monitor", self._watch_directory)
+        member_dir.save_access(self.access)
+        self.exchanger = NodeStatusExchanger(member_dir, self._urls.listen_url, self.build_status)
 
     @property
     def options(self) -> JoinOptions:
         return self.apps.options
 
     @property
-    def _address_list(self) -> node_addresses.NodeAddressList:
+    def address_list(self) -> NodeAddressList:
         return _parse_address_list(self.options)
+
+    @property
+    def has_started(self) -> bool:
+        """Whether the member has opened its files."""
+        return self._local_cluster is not None
+
+    def begin(self, activity: str) -> None:
+        """Say what the node is doing until its member has started."""
+        self._local_cluster = None
+        self.apps.report_activity(activity)
 
     def _check_compatible_options(self, options: JoinOptions) -> None:
         """Raise `SetupError` unless another application with these options can share this
         member."""
-        address_list, directory = _parse_address_list(options), self.member_dir.path
-        address = (
-            node_addresses.parse_address(options.address)
-            if options.address
-            else address_list.find_own_address()
-        )
+        _parse_address_list(options)
+        directory = self.member_dir.path
+        address = options.address and node_addresses.parse_address(options.address)
         if not secrets.compare_digest(" ".join(options.secrets), " ".join(self.options.secrets)):
             raise SetupError(
                 f"another process is using {directory} with a different secret or fallback_secrets"
@@ -177,9 +158,9 @@ class LocalNode:
 
     def _load_or_create_state(self) -> PersistentNodeState:
         member_dir, options = self.member_dir, self.options
-        state = load_state(member_dir)
+        state = member_dir.load_state()
         was_member = state.stage is NodeLifecycleStage.MEMBER if state else bool(options.cluster)
-        has_lost_data = was_member and not (state and self.has_wal())
+        has_lost_data = was_member and not (state and member_dir.has_wal())
         if has_lost_data and self.is_only_node():
             raise ClusterLostError(
                 f"the data of the cluster's only member is missing from {member_dir.path}: put it"
@@ -188,40 +169,24 @@ class LocalNode:
             )
         if state is None:
             if options.cluster:
-                self.quarantine_old_data()
+                member_dir.quarantine_data()
             else:
-                _check_directory_empty(member_dir)
+                member_dir.check_empty()
             state = PersistentNodeState(secrets.token_hex(4))
-            write_state(member_dir, state)
+            member_dir.save_state(state)
         return state
 
     def _adopt_recovered_member(self) -> None:
         """Continue with the cluster that ``kvorumctl recover`` has created here, if it has."""
-        if is_successor(token := self._recovery.read_token(), self.state.cluster):
-            write_private_file(self._members_file, "")
+        if is_successor(token := self.member_dir.recovery.read_token(), self.state.cluster):
+            self._remember(KnownCluster(self.known.id))
             self.save_state(PersistentNodeState(self.state.name, NodeLifecycleStage.MEMBER, token))
 
     def is_only_node(self) -> bool:
         """Whether the list has no other node that could have replaced this node's member."""
-        return self.options.members == 1 and self._address_list.resolve() == (self._find_address(),)
-
-    def has_wal(self) -> bool:
-        return wal_exists(Path(self.member_dir.data_dir, "member", "wal"))
-
-    def quarantine_old_data(self) -> None:
-        """Move the data of a former member out of the way. The most recent one is kept."""
-        data = self.member_dir.data_dir
-        if os.path.exists(data):
-            shutil.rmtree(f"{data}.removed", ignore_errors=True)
-            os.rename(data, f"{data}.removed")
-
-    def is_directory_deleted(self) -> bool:
-        """Whether the directory that this process has locked, or the state in it, is gone."""
-        try:
-            os.stat(os.path.join(self.member_dir.path, STATE_FILE))
-            return not os.path.samestat(os.stat(self.member_dir.path), os.fstat(self._lock_fd))
-        except OSError as error:
-            return isinstance(error, FileNotFoundError)
+        if self.options.members != 1 or len(listed := self._look_up_list()) != 1:
+            return False
+        return listed[0].address == self.address if self.address else bool(listed[0].local_ips)
 
     def report_directory_deleted(self) -> None:
         self.apps.report(
@@ -233,96 +198,193 @@ class LocalNode:
         self.apps.report("restart", reason)
         os._exit(0)
 
-    def _watch_directory(self) -> NoReturn:
-        """Exit if the directory is deleted or recovered, at any stage. The next process starts
-        over. Until then, tell ``doctor`` what this node waits for."""
-        saved = None
-        while not self.is_directory_deleted():
-            with suppress(OSError, ValueError):
-                recovery = self._recovery
-                if recovery.is_running() or is_successor(recovery.read_token(), self.state.cluster):
-                    self.restart("this instance is being recovered")
-                # A member that serves does not poll the others.
-                if self.is_serving and (successor := self.exchanger.successor):
-                    self._follow_successor(successor)
-            reason = self.apps.wait_reason
-            if reason or reason != saved:
-                save_wait_reason(self.member_dir, saved := reason)
-            time.sleep(POLL_SECONDS)
-        time.sleep(2 * POLL_SECONDS)  # a member notices it, too, and hands over its leadership
-        self.report_directory_deleted()
-        os._exit(1)
+    def rejoin(self, reason: str) -> NoReturn:
+        """Give up the member. The next process moves its files aside once it sees the cluster
+        serve, and joins as a learner."""
+        with self._save_lock:
+            if self.state.has_member:
+                self.enter_stage(NodeLifecycleStage.STANDBY)
+            self.restart(reason)
 
-    def _find_address(self) -> str:
-        if self.options.address:
-            return node_addresses.parse_address(self.options.address)
-        while not (address := self._address_list.find_own_address()):
+    # This node's address
+
+    def _look_up_list(self) -> list[ResolvedAddress]:
+        names = ", ".join(self.options.copies)
+        self.apps.report_activity(f"this instance is waiting for the DNS lookup of {names}")
+        return self.address_list.look_up()
+
+    def _take_address(self) -> None:
+        listed = self._look_up_list()
+        while not (address := self.address or self._choose_address(listed)):
             self.apps.report_waiting(f"cannot resolve or reach {', '.join(self.options.copies)}")
             time.sleep(POLL_SECONDS)
-        return address
+            listed = self.address_list.look_up()
+        own, *_ = [e for e in listed if e.address == address] or node_addresses.look_up([address])
+        listen_host = identity.choose_listen_host(own, listed)
+        self._urls = node_addresses.make_member_addresses(address, listen_host)
+        self.address = address
+        self.check_own_name(listed)
+        self._save_address(address)
+        self.apps.report("address", address)
+        self.apps.report_activity("this instance is looking up and contacting the other instances")
+
+    def _choose_address(self, listed: list[ResolvedAddress]) -> str:
+        hostname = socket.gethostname().lower().partition(".")[0]
+        if address := identity.choose_address(listed, self.state.address, hostname):
+            return address
+        # A node that is not in the list cannot create a cluster, but it can join one.
+        is_complete = listed and all(entry.ips for entry in listed)
+        return node_addresses.find_source_address(listed[0]) if is_complete else ""
+
+    def _save_address(self, address: str) -> None:
+        self.save_state(self.state._replace(name=f"{address}-{get_directory_id(self.state.name)}"))
+
+    def check_own_name(self, listed: list[ResolvedAddress]) -> None:
+        """Update `name_problem`. An explicit address may belong to a router."""
+        own = next((entry for entry in listed if entry.address == self.address), None)
+        if own is None or own.local_ips or self.options.address:
+            self.name_problem = ""
+        else:
+            self.name_problem = (
+                f"{own.host} is this instance's name, but it resolves to"
+                f" {', '.join(own.ips) or 'nothing'} instead of this machine. If that lasts, update"
+                " DNS, or pass address="
+            )
+
+    def move_to(self, address: str) -> NoReturn:
+        with self._save_lock:
+            self._save_address(address)
+            text = f"this instance changes its address from {self.address} to {address}"
+            self.apps.report("warning", text)
+            self.restart(text)
+
+    # The state
 
     def build_status(self) -> NodeStatusMessage:
+        state, local = self.state, self._local_cluster
+        known = local if local and local.members else self.known
+        is_running = state.has_member and not self.start_problem
         return NodeStatusMessage(
             self.address,
-            self.state,
+            state,
             self.view,
             self.options.members,
-            may_found=self.options.create and not self.options.cluster,
+            may_found=self.options.create and bool(state.cluster or not self.options.cluster),
             serves=self.is_serving,
             leaves=self.apps.is_leaving,
             backup=self.backup,
             cannot_start=bool(self.start_problem),
-            has_data=self.state.stage is NodeLifecycleStage.STANDBY and self.has_wal(),
+            has_data=state.stage is NodeLifecycleStage.STANDBY and self.member_dir.has_wal(),
             has_space=self.has_space,
-            member_addresses=tuple(self.member_addresses),
+            known_members=tuple(map(self._locate, known.members)),
+            cluster_id=known.id,
+            is_empty=not (is_running or self.member_dir.has_any_data()),
         )
 
     def save_state(self, state: PersistentNodeState) -> None:
         """Change the state. Others see it only after it is on disk."""
-        if state != self.state:
-            write_state(self.member_dir, state)
+        with self._save_lock:
+            if state == self.state:
+                return
+            if state.cluster and state.proposal:
+                founders = tuple(
+                    KnownMember(address, get_directory_id(name))
+                    for address, name in state.proposal.initial_members
+                )
+                earlier = () if state.has_member else self.known.members
+                self._remember(KnownCluster(self.known.id, (*dict.fromkeys(earlier + founders),)))
+            self.member_dir.save_state(state)
             self.state = state
 
     def enter_stage(self, stage: NodeLifecycleStage) -> None:
         self.save_state(self.state._replace(stage=stage, proposal=None))
 
+    def _remember(self, known: KnownCluster) -> None:
+        # A full disk must not keep the node from working.
+        with self._save_lock, suppress(OSError):
+            if known != self.known:
+                self.known = known
+                self.member_dir.save_cluster(known)
+
+    # The other nodes
+
     def poll_peers(self) -> PeerStatuses:
         """Resolve the list again, and exchange status messages with all known nodes."""
-        self.view = self._address_list.resolve()
+        self.view = self.address_list.resolve()
         proposed = dict(self.state.proposal.nodes) if self.state.proposal else {}
-        others = self.exchanger.exchange_with_all({*self.view, *self.member_addresses, *proposed})
-        if successor := self.find_successor(others):
-            self._follow_successor(successor)
+        members = {*self.known.members, *(self._local_cluster or self.known).members}
+        known = {member.address for member in (*members, *map(self._locate, members))}
+        others = self.exchanger.exchange_with_all({*self.view, *known, *proposed})
+        own = self.build_status()
+        self._statuses = {**others, own.address: own}
+        for addresses in identity.find_duplicates(list_responses(self._statuses)).values():
+            self.apps.report("warning", diagnosis.describe_duplicates(addresses))
+            break  # alternating warnings would be logged again and again
+        if self.state.cluster and not (self.has_started or self.filter_serving_peers(others)):
+            self._remember(identity.learn_cluster(self.build_status(), others))
+        if successor := find_successor(self.state.cluster, others):
+            self.follow_successor(successor)
         return others
 
-    def find_successor(self, others: PeerStatuses) -> NodeStatusMessage | None:
-        """Return a node that knows of a recovery of this node's cluster."""
-        for status in others.values():
-            if not isinstance(status, str) and is_successor(
-                status.state.cluster, self.state.cluster
-            ):
-                return status
-        return None
+    def _locate(self, member: KnownMember) -> KnownMember:
+        return identity.locate(member, self._statuses, self.view)
 
-    def _follow_successor(self, successor: NodeStatusMessage) -> None:
-        """Stop the outdated member. Its data may have writes that the recovered cluster lacks, so
-        the node only joins that cluster once an operator has taken the data away."""
-        state, token = self.state, successor.state.cluster
-        if not is_successor(token, state.cluster):
-            return  # this node has joined that cluster since it received the status
-        if state.stage is not NodeLifecycleStage.STANDBY or self.has_wal():
-            stage, latest = NodeLifecycleStage.STANDBY, max(state.successor, token, key=len)
-            self.save_state(PersistentNodeState(state.name, stage, state.cluster, None, latest))
-        else:
-            self.save_state(PersistentNodeState(state.name, state.stage, token))
-            self.apps.report("cluster", token)
-        if state.stage is not NodeLifecycleStage.STANDBY:
-            self.restart(f"the cluster was recovered, according to {successor.address}")
+    def locate_peers(
+        self, cluster_id: int, members: Sequence[ClusterMember]
+    ) -> dict[MemberID, str]:
+        """See `kvorum.embed.peer_locator.locate`."""
+        listed = {
+            one.id: identity.make_known_member(
+                one.name, one.peer_urls[0], is_learner=one.is_learner
+            )
+            for one in members
+        }
+        self._local_cluster = KnownCluster(cluster_id, tuple(listed.values()))
+        return {
+            member_id: node_addresses.peer_url_for(address)
+            for member_id, member in listed.items()
+            if (address := self._locate(member).address) != member.address
+        }
+
+    def follow_successor(self, successor: NodeStatusMessage) -> None:
+        """Stop the outdated member, or let a standby change to the recovered cluster."""
+        with self._save_lock:
+            state, token = self.state, successor.state.cluster
+            # It may have joined that cluster since it received the status, or be about to.
+            if state.stage is NodeLifecycleStage.PREPARED or not is_successor(token, state.cluster):
+                return
+            self.save_state(follow_successor(state, token, has_wal=self.member_dir.has_wal()))
+            if state.has_member:
+                self.restart(f"the cluster was recovered, according to {successor.address}")
+        self.apps.report("cluster", self.state.cluster)
+
+    def find_conflict(self, others: PeerStatuses) -> str:
+        return diagnosis.find_conflict(self.build_status(), others, self.member_dir)
+
+    def explain_unavailable_cluster(self, others: PeerStatuses, restore_problem: str = "") -> str:
+        """Return why no member serves this node, and the next step."""
+        if conflict := self.find_conflict(others):
+            return conflict
+        if self._login_error:
+            return (
+                f"the cluster rejects this instance's credentials ({self._login_error}). Check that"
+                f" all instances accept its secret, and that the user {ADMIN_USER} has the role"
+                " root"
+            )
+        own = self.build_status()
+        reason = diagnosis.explain_no_majority(own, others, self.member_dir)
+        sentences = [reason or f"cannot resolve {', '.join(self.options.copies)}"]
+        has_member = any(
+            one.state.has_member and not one.cannot_start for one in list_responses(others)
+        )
+        if restore_problem and own.backup and own.may_found and not has_member:
+            sentences.append(f"Nothing is restored yet: {restore_problem}")
+        return ". ".join(filter(None, (self.name_problem, *sentences, self.start_problem)))
 
     def check_split_brain_risk(self) -> None:
         """Raise `SetupError` if DNS shows enough empty nodes to create two clusters."""
         max_nodes = 2 * self.options.members - 1
-        if self._address_list.is_dns and self.options.create and len(self.view) > max_nodes:
+        if self.address_list.is_dns and self.options.create and len(self.view) > max_nodes:
             raise SetupError(
                 f"{self.options.copies[0]} has {len(self.view)} addresses, so incomplete DNS"
                 f" responses could create two clusters: start at most {max_nodes} instances until"
@@ -339,20 +401,7 @@ class LocalNode:
             and status.state.cluster == self.state.cluster
         ]
 
-    def collect_node_preferences(
-        self, members: list[Member], others: PeerStatuses
-    ) -> list[NodeJoinOptions]:
-        """Return the preferences of this node, and of the members and standbys that responded."""
-        member_addresses = {
-            node_addresses.address_from_peer_url(member.peer_urls[0]) for member in members
-        }
-        return [
-            NodeJoinOptions(status.address, status.members, status.view, status.leaves)
-            for status in {**others, self.address: self.build_status()}.values()
-            if isinstance(status, NodeStatusMessage) and status.state.cluster == self.state.cluster
-            if status.address in member_addresses
-            or (status.state.stage is NodeLifecycleStage.STANDBY and status.has_space)
-        ]
+    # The cluster and the applications
 
     def report_ready(self, size: int) -> None:
         """Let the applications continue, in a cluster of this size."""
@@ -384,23 +433,18 @@ class LocalNode:
 
     def fetch_members(self, targets: list[str]) -> list[Member]:
         """Fetch the current members from these nodes; empty if no majority confirms them."""
-        self.login_error = ""
+        self._login_error = ""
         if not targets:
             return []
         try:
             members = self.get_client(targets).cluster.members()
         except Error as error:
-            self.login_error = error.message if isinstance(error, AccessDenied) else ""
+            self._login_error = error.message if isinstance(error, AccessDenied) else ""
             return []
-        member_addresses = [
-            node_addresses.address_from_peer_url(member.peer_urls[0]) for member in members
-        ]
-        if member_addresses != self.member_addresses:
-            self.member_addresses = member_addresses
-            with suppress(OSError):  # a full disk must not keep the node from working
-                write_private_file(
-                    self._members_file, "".join(f"{address}\n" for address in member_addresses)
-                )
+        serving = [one for one in list_responses(self._statuses) if one.address in targets]
+        ids = [self._local_cluster.id] if self._local_cluster else [s.cluster_id for s in serving]
+        cluster_id = next(filter(None, ids), self.known.id)
+        self._remember(KnownCluster(cluster_id, tuple(map(to_known_member, members))))
         return members
 
     def publish_endpoints(self, members: list[Member]) -> None:
@@ -414,28 +458,8 @@ class LocalNode:
 
     def write_member_config(self, cluster: dict[str, Any]) -> None:
         """Write the member's settings, and the files that they refer to."""
-        member_dir, addresses = (
-            self.member_dir,
-            node_addresses.resolve_listen_addresses(self.address),
-        )
-        settings = default_settings.build_member_settings(member_dir, self.state.name, addresses)
-        passwords = "".join(f"{credentials.password}\n" for credentials in self.credentials)
-        write_private_file(member_dir.password_file, passwords)
-        settings |= cluster | {"admin-password-file": member_dir.password_file}
-        if self.options.backup_to:
-            key = self.credentials[0].signing_key.encode().decode()
-            write_private_file(member_dir.signing_key_file, key)
-            settings["backup-to"] = self.options.backup_to
-            settings["backup-signing-key"] = member_dir.signing_key_file
-        header = default_settings.JOIN_HEADER
-        if self.has_wal() and has_old_config_file(member_dir):
-            settings |= find_generated_flags(member_dir)  # the member moves them to the cluster
-        else:
-            header += default_settings.SETTINGS_HINT
-        write_private_file(
-            member_dir.config_file, default_settings.render_config_file(settings, header=header)
-        )
-        write_member_certificate(member_dir, load_member_config(member_dir.config_file))
+        settings = build_member_settings(self.member_dir, self.state.name, self._urls)
+        self.member_dir.save_config(settings | cluster, self.credentials, self.options.backup_to)
 
 
 def _check_archive(url: str) -> None:
@@ -449,40 +473,5 @@ def _check_archive(url: str) -> None:
         raise SetupError(f"backup_to: {error}") from None
 
 
-def _parse_address_list(options: JoinOptions) -> node_addresses.NodeAddressList:
-    return node_addresses.NodeAddressList(options.copies, options.members)
-
-
-def _lock_directory(directory: str, apps: AttachedAppProcesses) -> int:
-    """Lock a directory until this process exits, and return its descriptor. The previous process
-    may still be stopping. Raises `AlreadyRunningError` if the application can share a running
-    process."""
-    in_use_message = f"another instance is using {directory}: each instance needs its own data_dir"
-    os.makedirs(directory, mode=0o700, exist_ok=True)
-    descriptor = os.open(directory, os.O_RDONLY)
-    deadline = time.monotonic() + apps.options.handover + STOP_TIMEOUT_SECONDS + POLL_SECONDS
-    while True:
-        try:
-            fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except BlockingIOError:
-            if (running := connect_to_member_process(directory)) is not None:
-                running.close()
-                raise AlreadyRunningError from None
-            if time.monotonic() > deadline:
-                raise SetupError(in_use_message) from None
-            apps.report_waiting(in_use_message)
-        else:
-            apps.report("reason", STARTING_MESSAGE)
-            return descriptor
-        time.sleep(FAST_POLL_SECONDS / 4)
-
-
-def _check_directory_empty(member_dir: MemberDir) -> None:
-    """Raise `SetupError` if a directory without a state has other files, such as a member's
-    data."""
-    names = {name.removesuffix(".part") for name in os.listdir(member_dir.path)}
-    if unexpected := names - {"lost+found", *_REGENERATED_FILES}:
-        raise SetupError(
-            f"{member_dir.path} contains {min(unexpected)}, but not {STATE_FILE}: data_dir must be"
-            " empty at the first start"
-        )
+def _parse_address_list(options: JoinOptions) -> NodeAddressList:
+    return NodeAddressList(options.copies, options.members)

@@ -10,12 +10,8 @@ from contextlib import suppress
 from functools import partial
 from typing import Final, NoReturn
 
-from kvorum.autocluster.bootstrap_protocol import (
-    NodeLifecycleStage,
-    NodeStatusMessage,
-    PeerStatuses,
-    get_directory_id,
-)
+from kvorum.autocluster.bootstrap_protocol import PeerStatuses
+from kvorum.autocluster.diagnosis import describe_resize
 from kvorum.autocluster.local_node import (
     FAST_POLL_SECONDS,
     POLL_SECONDS,
@@ -27,11 +23,14 @@ from kvorum.autocluster.membership_policy import (
     URGENT_TIMEOUT_SECONDS,
     MemberHealth,
     MembershipChange,
+    assess_member,
+    collect_options,
     compute_target_size,
+    find_own_member,
     plan_membership_change,
+    to_known_member,
 )
 from kvorum.autocluster.node_addresses import address_from_peer_url, peer_url_for
-from kvorum.autocluster.standby import describe_resize, explain_unavailable_cluster
 from kvorum.client.errors import Error
 from kvorum.client.results import Member
 from kvorum.common.log import get_logger
@@ -77,16 +76,20 @@ class MembershipController:
     def _reconcile(self) -> bool:
         """Return whether a change is in progress."""
         node = self._node
-        members = node.fetch_members([node.address])
-        own = self._find_own_member(members)
-        node.is_serving = own is not None and not own.learner
-        if own is None or own.learner:
+        members = node.fetch_members([node.address]) if node.has_started else []
+        own = find_own_member(members, node.state.name, node.address)
+        client = node.get_client([node.address])
+        status = client.cluster.status()[0] if own else None
+        # With outdated DNS, this node's name may lead to another member.
+        if own is None or own.learner or status is None or status.member != own.id:
+            node.is_serving = False
             self._check_own_membership()
             return True
+        node.is_serving = True
         if not node.is_ready:
             self._exit_if_split_brain(members)
-        client = node.get_client([node.address])
-        self._update_peer_url(client, own)
+        if self._update_peer_url(client, members, own):
+            return True
         node.publish_endpoints(members)
         if self._options != node.options:  # a reloaded application may have another list
             self._options = node.options
@@ -98,31 +101,39 @@ class MembershipController:
         else:
             node.report_ready(len(members))
         node.apps.report_serving()
-        if client.cluster.status()[0].leader != own.id:
-            return not node.is_ready
-        others = node.exchanger.exchange_with_all(node.member_addresses)
-        decide = partial(
-            plan_membership_change,
-            self._assess_members(members, own, others),
-            leader=own.id,
-            replace_after=node.options.replace_after,
-        )
-        standbys = node.exchanger.get_live_standbys()
-        change = decide(node.collect_node_preferences(members, {**standbys, **others}))
-        if change is not None:
-            # Only standbys that are reachable from this node can receive the data.
-            change = decide(
-                node.collect_node_preferences(
-                    members, {**node.exchanger.exchange_with_all(standbys), **others}
-                )
-            )
-        if change is None:
+        if status.leader != own.id or (change := self._plan_change(members, own)) is None:
             return not node.is_ready
         if change.reason == REASON_DOWN_TOO_LONG and self._is_member_healthy(change):
             self._down_since.pop(change.id, None)
-        else:
+        # After a move, others can only find a voter by the name that it has published.
+        elif change.action != "promote" or any(m.id == change.id and m.name for m in members):
             self._apply_change(client, change)
         return True
+
+    def _plan_change(self, members: list[Member], own: Member) -> MembershipChange | None:
+        node, cluster = self._node, self._node.state.cluster
+        standbys = node.exchanger.get_live_standbys()
+        known = [to_known_member(member) for member in members]
+        directories = {member.directory for member in known}
+        addresses = [member.address for member in known]
+        addresses += [address for address, one in standbys.items() if one.directory in directories]
+        statuses = {
+            **node.exchanger.exchange_with_all(addresses),
+            node.address: node.build_status(),
+        }
+        if any(assess_member(member, statuses, cluster).has_lost_data for member in members):
+            statuses = {**node.poll_peers(), **statuses}  # it may only have moved
+        decide = partial(
+            plan_membership_change,
+            self._assess_members(members, own, statuses),
+            leader=own.id,
+            replace_after=node.options.replace_after,
+        )
+        if decide(collect_options(members, {**standbys, **statuses}, cluster)) is None:
+            return None
+        # Only standbys that are reachable from this node can receive the data.
+        reachable = node.exchanger.exchange_with_all(standbys)
+        return decide(collect_options(members, {**reachable, **statuses}, cluster))
 
     def _exit_if_split_brain(self, members: list[Member]) -> None:
         """Exit if another node serves this cluster with other members. That happens if a directory
@@ -154,12 +165,12 @@ class MembershipController:
         node = self._node
         others = {**node.exchanger.get_live_standbys(), **node.poll_peers()}
         others[node.address] = node.build_status()
-        healths = [_assess_member_health(member, others, node.state.cluster) for member in members]
+        healths = [assess_member(member, others, node.state.cluster) for member in members]
         healths = [
             health._replace(downtime=URGENT_TIMEOUT_SECONDS) if health.downtime else health
             for health in healths
         ]
-        preferences = node.collect_node_preferences(members, others)
+        preferences = collect_options(members, others, node.state.cluster)
         if (
             plan_membership_change(healths, preferences, leader=own.id, replace_after=math.inf)
             is None
@@ -177,49 +188,45 @@ class MembershipController:
             return any(status.member == change.id for status in client.cluster.status())
         return False
 
-    def _find_own_member(self, members: list[Member]) -> Member | None:
-        """Return this node's member. Until its first start is complete, it has no name."""
-        directory, url = get_directory_id(self._node.state.name), peer_url_for(self._node.address)
-        return next(
-            (
-                member
-                for member in members
-                if get_directory_id(member.name) == directory
-                or (not member.name and url in member.peer_urls)
-            ),
-            None,
-        )
-
     def _check_own_membership(self) -> None:
         """Find out why the member does not serve. It cannot learn of its removal by itself if all
         the members that it knows have been replaced, too."""
         node = self._node
         others = node.poll_peers()
         serving = node.filter_serving_peers(others)
-        if len(node.member_addresses) == 1 and node.member_addresses[0] not in serving:
-            # Nobody can remove the only member, so it is still starting. If another node serves
-            # this cluster, `_exit_if_split_brain` must decide, or the newer data could be dropped.
-            node.apps.report_waiting(explain_unavailable_cluster(node, others))
-            return
-        members = node.fetch_members(serving) if serving else []
-        own = self._find_own_member(members)
-        node.apps.report_waiting(
-            "this instance's member is catching up"
-            if members
-            else explain_unavailable_cluster(node, others)
-        )
+        known = node.known.members
+        # Nobody can remove the only member, so it is still starting. If another node serves this
+        # cluster, `_exit_if_split_brain` must decide, or the newer data could be dropped.
+        is_only_member = len(known) == 1 and known[0].address not in serving
+        members = [] if is_only_member or not serving else node.fetch_members(serving)
+        own = find_own_member(members, node.state.name, node.address)
+        if members and node.has_started and not node.start_problem:
+            node.apps.report_waiting(node.name_problem or "this instance's member is catching up")
+        elif node.has_started or node.start_problem:
+            node.apps.report_waiting(node.explain_unavailable_cluster(others))
         if own is not None:
-            self._update_peer_url(node.get_client(serving), own)
+            if not node.find_conflict(others):
+                self._update_peer_url(node.get_client(serving), members, own)
         elif members:
             lg.warn("this member was removed from its cluster while it was away")
-            node.enter_stage(NodeLifecycleStage.STANDBY)
-            node.restart(REMOVED_MESSAGE)
+            node.rejoin(REMOVED_MESSAGE)
 
-    def _update_peer_url(self, client: FixedEndpointClient, own: Member) -> None:
-        """Update the member's peer URL if this node has a new address."""
+    def _update_peer_url(
+        self, client: FixedEndpointClient, members: list[Member], own: Member
+    ) -> bool:
+        """Update the member's peer URL if this node has a new address. Return whether it has."""
         url = peer_url_for(self._node.address)
-        if url not in own.peer_urls:
-            client.cluster.update_member(own.id, url)
+        if url in own.peer_urls:
+            return False
+        for other in members:
+            if url in other.peer_urls:
+                if self._node.name_problem:
+                    return True
+                # URLs must be unique, so members that have swapped theirs would wait for each
+                # other. The other one publishes its new URL next.
+                client.cluster.update_member(other.id, peer_url_for(f"{other.id:x}.invalid:2379"))
+        client.cluster.update_member(own.id, url)
+        return True
 
     def _assess_members(
         self, members: list[Member], own: Member, others: PeerStatuses
@@ -232,11 +239,10 @@ class MembershipController:
             if time.monotonic() - self._last_led_at < _MAX_OBSERVATION_GAP_SECONDS
             else {}
         )
-        others = {**others, node.address: node.build_status()}
         now = time.monotonic()
         self._down_since, self._last_led_at, healths = {}, now, []
         for member in members:
-            health = _assess_member_health(member, others, node.state.cluster)
+            health = assess_member(member, others, node.state.cluster)
             if health.downtime and member is not own:
                 since = self._down_since[member.id] = earlier.get(
                     member.id, now - FAST_POLL_SECONDS
@@ -254,20 +260,3 @@ class MembershipController:
         text = f"{change.action} {change.address}: {change.reason}"
         lg.info("changed the cluster's members", change=text)
         self._node.apps.report("changed", text)
-
-
-def _assess_member_health(member: Member, others: PeerStatuses, cluster: str) -> MemberHealth:
-    """Return a member's health according to its node's status. ``downtime`` is 1 if it is down."""
-    address = address_from_peer_url(member.peer_urls[0])
-    health, other = (
-        MemberHealth(member.id, address, member.learner, downtime=1.0),
-        others.get(address),
-    )
-    if not isinstance(other, NodeStatusMessage) or other.state.cluster != cluster:
-        return health
-    is_unstarted_learner = member.learner and not member.name
-    if other.state.stage is NodeLifecycleStage.STANDBY and not is_unstarted_learner:
-        return health._replace(has_lost_data=True)
-    is_same = get_directory_id(member.name) in ("", get_directory_id(other.state.name))
-    is_healthy = is_same and (other.serves or member.learner)
-    return health._replace(downtime=0.0 if is_healthy else 1.0, is_leaving=is_same and other.leaves)

@@ -10,6 +10,16 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final, Literal, NamedTuple
 
+from kvorum.autocluster.bootstrap_protocol import (
+    KnownMember,
+    NodeLifecycleStage,
+    PeerStatuses,
+    get_directory_id,
+    list_responses,
+)
+from kvorum.autocluster.identity import find_node, make_known_member
+from kvorum.autocluster.node_addresses import peer_url_for
+from kvorum.client.results import Member
 from kvorum.provisioning.member_replacement import plan_step
 
 LEARNER_TIMEOUT_SECONDS: Final = 10.0
@@ -28,7 +38,7 @@ class MemberHealth(NamedTuple):
     downtime: float = 0.0
     """How long the member has been down, in seconds; 0 if it is healthy."""
     has_lost_data: bool = False
-    """Whether the node at its address reports that it has no member."""
+    """Whether its node, or an empty one that has taken its place, reports that it has no member."""
     is_leaving: bool = False
 
 
@@ -47,6 +57,55 @@ class MembershipChange(NamedTuple):
     address: str
     id: int
     reason: str
+
+
+def to_known_member(member: Member) -> KnownMember:
+    return make_known_member(member.name, member.peer_urls[0], is_learner=member.learner)
+
+
+def find_new_learner(members: Sequence[Member], address: str) -> Member | None:
+    """Return the member that the leader has added for the standby at this address. Any other member
+    may have acknowledged entries that the standby does not have."""
+    url = peer_url_for(address)
+    return next((m for m in members if m.learner and not m.name and url in m.peer_urls), None)
+
+
+def find_own_member(members: Sequence[Member], name: str, address: str) -> Member | None:
+    """Return a node's member. Until its first start is complete, it has no name."""
+    named = [m for m in members if get_directory_id(m.name) == get_directory_id(name)]
+    matches = named or [m for m in members if not m.name and peer_url_for(address) in m.peer_urls]
+    return matches[0] if matches else None
+
+
+def assess_member(member: Member, statuses: PeerStatuses, cluster: str) -> MemberHealth:
+    """Return a member's health according to its node's status. ``downtime`` is 1 if it is down."""
+    known = to_known_member(member)
+    node = find_node(known, statuses)
+    health = MemberHealth(member.id, (node or known).address, member.learner, downtime=1.0)
+    other = node or statuses.get(known.address, "")
+    if isinstance(other, str) or other.state.cluster != cluster:
+        return health
+    is_unstarted_learner = member.learner and not member.name
+    if other.state.stage is NodeLifecycleStage.STANDBY and not is_unstarted_learner:
+        return health._replace(has_lost_data=True)
+    if node is None:
+        return health
+    is_healthy = node.serves or member.learner
+    return health._replace(downtime=0.0 if is_healthy else 1.0, is_leaving=node.leaves)
+
+
+def collect_options(
+    members: Sequence[Member], statuses: PeerStatuses, cluster: str
+) -> list[NodeJoinOptions]:
+    """Return the options of the members and of the usable standbys that have responded."""
+    member_nodes = [find_node(to_known_member(member), statuses) for member in members]
+    return [
+        NodeJoinOptions(status.address, status.members, status.view, status.leaves)
+        for status in list_responses(statuses)
+        if status.state.cluster == cluster
+        if status in member_nodes
+        or (status.state.stage is NodeLifecycleStage.STANDBY and status.has_space)
+    ]
 
 
 def _plan_replacement(

@@ -7,14 +7,14 @@ port, and nodes exchange their status on the port after that.
 from __future__ import annotations
 
 import socket
+from collections.abc import Sequence
 from contextlib import suppress
-from ipaddress import ip_address
 from itertools import combinations
-from typing import Final
+from typing import Final, NamedTuple
 
 from kvorum.client.settings import parse_endpoint
 from kvorum.net.lookup import Lookup, start_lookup
-from kvorum.net.urls import URL
+from kvorum.net.urls import URL, is_ip
 from kvorum.provisioning.change_address import is_local_address
 from kvorum.provisioning.default_settings import MemberAddresses
 from kvorum.provisioning.errors import SetupError
@@ -26,13 +26,22 @@ MAX_NODES: Final = 64
 """The maximum number of addresses in a list. A node without a member polls all of them."""
 
 
+class ResolvedAddress(NamedTuple):
+    """The result of one lookup. ``local_ips`` are those that belong to this machine."""
+
+    address: str
+    host: str
+    ips: list[str]
+    local_ips: list[str]
+
+
 class NodeAddressList:
     """The first argument of `kvorum.embed.join`: one address for each node, or a single DNS name
     for all of them. Raises `SetupError` if it is invalid."""
 
     def __init__(self, entries: list[str], members: int) -> None:
         self._entries = sorted({parse_address(entry) for entry in entries})
-        self.is_dns = len(self._entries) == 1 and not _is_ip(client_url_for(self._entries[0]).host)
+        self.is_dns = len(self._entries) == 1 and not is_ip(client_url_for(self._entries[0]).host)
         """Whether the list comes from DNS, so that it may be incomplete."""
         if not self.is_dns and not members <= len(self._entries) <= MAX_NODES:
             raise SetupError(
@@ -54,24 +63,18 @@ class NodeAddressList:
         ips = _wait_for_ips(start_lookup(url.host))
         return tuple(sorted(_join_host_port(ip, url.port) for ip in ips))[:MAX_NODES]
 
-    def find_own_address(self) -> str:
-        """Return this node's address; empty if DNS does not provide enough to find it yet. Raises
-        `SetupError` if several addresses belong to this machine."""
-        lookups = {
-            address: start_lookup(client_url_for(address).host) for address in self.resolve()
-        }
-        resolved = {address: _wait_for_ips(lookup) for address, lookup in lookups.items()}
-        local = [address for address, ips in resolved.items() if any(map(is_local_address, ips))]
-        if len(local) > 1:
-            raise SetupError(
-                f"several addresses belong to this machine ({', '.join(local)}): pass the"
-                f' address of this instance, such as address="{local[0]}"'
-            )
-        if local or not resolved or not all(resolved.values()):
-            return local[0] if local else ""
-        # This node is not in the list. It cannot create a cluster, but it can join one.
-        address, ips = next(iter(resolved.items()))
-        return _find_source_address(ips[0], client_url_for(address).port)
+    def look_up(self) -> list[ResolvedAddress]:
+        """Look up all addresses concurrently."""
+        return look_up(self.resolve())
+
+
+def look_up(addresses: Sequence[str]) -> list[ResolvedAddress]:
+    lookups = [start_lookup(client_url_for(address).host) for address in addresses]
+    results = []
+    for address, lookup in zip(addresses, lookups, strict=True):
+        ips = _wait_for_ips(lookup)
+        results.append(ResolvedAddress(address, lookup.host, ips, [*filter(is_local_address, ips)]))
+    return results
 
 
 def parse_address(text: str) -> str:
@@ -103,11 +106,9 @@ def address_from_peer_url(peer_url: str) -> str:
     return url.with_port(url.port - 1).netloc
 
 
-def resolve_listen_addresses(address: str) -> MemberAddresses:
-    """Return where the node with this address listens. If the address does not belong to this
-    machine, the node is behind NAT, so it listens on all addresses."""
+def make_member_addresses(address: str, host: str) -> MemberAddresses:
+    """Return the URLs of a node that listens on the IP address ``host``."""
     url = client_url_for(address)
-    host = next(filter(is_local_address, _wait_for_ips(start_lookup(url.host))), "0.0.0.0")
     return MemberAddresses(client_url_for(_join_host_port(host, url.port)), url)
 
 
@@ -119,8 +120,9 @@ def _wait_for_ips(lookup: Lookup) -> list[str]:
     return [ip for ip in ips if ":" not in ip] or ips
 
 
-def _find_source_address(ip: str, port: int) -> str:
-    """Return the address from which this machine reaches ``ip``; empty if there is no route."""
+def find_source_address(target: ResolvedAddress) -> str:
+    """Return the address from which this machine reaches a node; empty if there is no route."""
+    ip, port = target.ips[0], client_url_for(target.address).port
     family = socket.AF_INET6 if ":" in ip else socket.AF_INET
     with suppress(OSError), socket.socket(family, socket.SOCK_DGRAM) as probe:
         probe.connect((ip, port))  # this sends nothing
@@ -130,11 +132,3 @@ def _find_source_address(ip: str, port: int) -> str:
 
 def _join_host_port(ip: str, port: int) -> str:
     return f"[{ip}]:{port}" if ":" in ip else f"{ip}:{port}"
-
-
-def _is_ip(host: str) -> bool:
-    try:
-        ip_address(host)
-    except ValueError:
-        return False
-    return True

@@ -18,6 +18,8 @@ from functools import partial
 from typing import Final, cast
 
 from kvorum.autocluster.bootstrap_protocol import (
+    OTHER_SECRET,
+    KnownMember,
     NodeLifecycleStage,
     NodeStatusMessage,
     PeerStatuses,
@@ -27,7 +29,6 @@ from kvorum.autocluster.node_addresses import (
     MAX_NODES,
     PORTS_PER_NODE,
     client_url_for,
-    resolve_listen_addresses,
 )
 from kvorum.autocluster.node_state import state_from_json, state_to_json
 from kvorum.common.supervision import exit_process, start_thread
@@ -36,13 +37,12 @@ from kvorum.net.lookup import Address, is_resolving, resolve_host
 from kvorum.net.tls.acceptor import TlsAcceptor
 from kvorum.net.tls.config import TlsConfig, TlsConfigError
 from kvorum.net.tls_credentials import TlsCredentials
+from kvorum.net.urls import URL
 from kvorum.provisioning.ca import issue_member_certificate
 from kvorum.provisioning.errors import SetupError
 from kvorum.provisioning.member_certificate import load_ca
 from kvorum.provisioning.member_dir import MemberDir, write_private_file
 
-OTHER_SECRET: Final = "has a different secret, or a wrong clock"
-"""How the reason for a missing status begins if one side has rejected the other's certificate."""
 _STEP_TIMEOUT_SECONDS: Final = 1.0
 """How long each step of an exchange may take."""
 _CONNECTION_SECONDS: Final = 30.0
@@ -64,7 +64,9 @@ class NodeStatusExchanger:
     """Serves the result of ``get_status`` to the other nodes, and requests their status. Raises
     `SetupError` if the port is not available."""
 
-    def __init__(self, member_dir: MemberDir, get_status: Callable[[], NodeStatusMessage]) -> None:
+    def __init__(
+        self, member_dir: MemberDir, listen_url: URL, get_status: Callable[[], NodeStatusMessage]
+    ) -> None:
         self._member_dir = member_dir
         self._get_status = get_status
         self._lock = threading.Lock()
@@ -79,7 +81,7 @@ class NodeStatusExchanger:
         self.successor: NodeStatusMessage | None = None
         """A caller that knows of a recovery of this node's cluster."""
         self._pool = ThreadPoolExecutor(MAX_NODES, "status-exchange")
-        serving = self._serve(_open_status_listener(get_status().address))
+        serving = self._serve(_open_status_listener(listen_url))
         start_thread("status-exchange", asyncio.run, serving, on_failure=exit_process)
 
     def exchange_with_all(self, addresses: Iterable[str]) -> PeerStatuses:
@@ -102,7 +104,7 @@ class NodeStatusExchanger:
         """Serve status requests. A connection is cheap until it has presented a certificate."""
         acceptor = TlsAcceptor(self._server_credentials, "status")
         protocols = acceptor.wrap_protocol_factory(
-            lambda: _StatusServerProtocol(self._handle_status),
+            lambda: _StatusServerProtocol(self.respond),
             partial(has_enough_free_fds, reserved=_RESERVED_FDS),
         )
         await asyncio.get_running_loop().create_server(
@@ -114,12 +116,12 @@ class NodeStatusExchanger:
             with suppress(OSError, TlsConfigError):  # the old certificate remains valid
                 self._renew_certificate()
 
-    def _handle_status(self, line: bytes) -> bytes:
-        caller, own = _parse_status(line), self._get_status()
+    def respond(self, caller: NodeStatusMessage) -> NodeStatusMessage:
+        own = self._get_status()
         self._record_standby(caller)
         if is_successor(caller.state.cluster, own.state.cluster):
             self.successor = caller
-        return _encode_status(own)
+        return own
 
     def _record_standby(self, caller: NodeStatusMessage) -> None:
         self.get_live_standbys()  # forget those that have stopped
@@ -230,7 +232,7 @@ class StatusClient:
 class _StatusServerProtocol(asyncio.Protocol):
     """Responds to status messages, from a caller that has presented a certificate."""
 
-    def __init__(self, handler: Callable[[bytes], bytes]) -> None:
+    def __init__(self, handler: Callable[[NodeStatusMessage], NodeStatusMessage]) -> None:
         self._handler = handler
         self._received = b""
 
@@ -243,7 +245,7 @@ class _StatusServerProtocol(asyncio.Protocol):
         if b"\n" in data or len(self._received) > _MAX_STATUS_BYTES:
             line, self._received = self._received, b""
             try:
-                self._transport.write(self._handler(line))
+                self._transport.write(_encode_status(self._handler(_parse_status(line))))
             except ValueError:
                 self._transport.close()
 
@@ -260,9 +262,8 @@ def _connect_to_first(addresses: list[Address]) -> socket.socket:
     return socket.create_connection(last, _STEP_TIMEOUT_SECONDS)
 
 
-def _open_status_listener(address: str) -> socket.socket:
+def _open_status_listener(url: URL) -> socket.socket:
     """Listen for status messages, after checking that the member's ports are available, too."""
-    url = resolve_listen_addresses(address).listen_url
     family = socket.AF_INET6 if ":" in url.host else socket.AF_INET
     *others, last = range(url.port, url.port + PORTS_PER_NODE)
     try:
@@ -277,7 +278,12 @@ def _open_status_listener(address: str) -> socket.socket:
 
 
 def _encode_status(status: NodeStatusMessage) -> bytes:
-    return f"{json.dumps(status._asdict() | {'state': state_to_json(status.state)})}\n".encode()
+    data = status._asdict() | {
+        "state": state_to_json(status.state),
+        # Earlier releases only know this form.
+        "member_addresses": [member.address for member in status.known_members],
+    }
+    return f"{json.dumps(data)}\n".encode()
 
 
 def _parse_status(line: bytes) -> NodeStatusMessage:
@@ -287,10 +293,11 @@ def _parse_status(line: bytes) -> NodeStatusMessage:
         status = NodeStatusMessage(
             **{name: data[name] for name in NodeStatusMessage._fields if name in data}
         )
+        rows = status.known_members or [[address] for address in data.get("member_addresses", ())]
         return status._replace(
             state=state_from_json(data["state"]),
             view=tuple(status.view),
-            member_addresses=tuple(status.member_addresses),
+            known_members=tuple(KnownMember(*row) for row in rows),
         )
     except (KeyError, TypeError) as error:
         raise ValueError(f"invalid status message: {error}") from None

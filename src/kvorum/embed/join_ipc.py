@@ -11,7 +11,8 @@ from typing import Final, NamedTuple
 
 JOIN_SOCKET_NAME: Final = "join.sock"
 """The Unix socket in the data directory through which other applications share the member."""
-STARTING_MESSAGE: Final = "the member's process is starting"
+LONG_WAIT_SECONDS: Final = 3.0
+"""Waits that are shorter than this are normal, and are not logged."""
 STOP_TIMEOUT_SECONDS: Final = 8.0
 """How long a member may take to stop before its process is ended anyway."""
 RETRY_SECONDS: Final = 10.0

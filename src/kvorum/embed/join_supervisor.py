@@ -22,8 +22,8 @@ from kvorum.client.session import SharedConnectionState
 from kvorum.client.settings import DEFAULT_TIMEOUT_SECONDS, parse_endpoint, resolve_settings
 from kvorum.common.reserved_names import INSTANCE_METADATA
 from kvorum.embed.join_ipc import (
+    LONG_WAIT_SECONDS,
     RETRY_SECONDS,
-    STARTING_MESSAGE,
     STOP_TIMEOUT_SECONDS,
     JoinOptions,
     connect_to_member_process,
@@ -84,7 +84,12 @@ class MemberSupervisor:
         self._address = ""
         self._connection_info: list[Any] = []
         """The endpoints, the user, the password, and the path of the CA's certificate."""
-        self._reason = STARTING_MESSAGE
+        self._reason: str | None = None
+        """None until the process reports one."""
+        self._activity = ""
+        """The last step that the current process has begun."""
+        self._started_at = time.monotonic()
+        self._has_reported_error = False
         self._failures = 0
 
     def start(self) -> None:
@@ -94,14 +99,21 @@ class MemberSupervisor:
     @property
     def reason(self) -> str:
         """Why the instance is not ready; empty if it is."""
-        return self._session.fatal_reason or self._reason
+        if (reason := self._session.fatal_reason or self._reason) is not None:
+            return reason
+        if self._activity or time.monotonic() - self._started_at < LONG_WAIT_SECONDS:
+            return self._activity or "the member's process is starting"
+        return (
+            f"the member's process ({sys.executable}) has not responded yet: it is still loading"
+            " Kvorum, or it is paused or stuck"
+        )
 
     def check_ready(self) -> None:
         """Raise InvalidRequest or Unavailable unless the application can continue."""
         if self._session.fatal_reason:
             raise InvalidRequest(self._session.fatal_reason)
         if not self.ready.done():
-            raise Unavailable(f"cannot join the cluster: {self._reason}")
+            raise Unavailable(f"cannot join the cluster: {self.reason}")
 
     def _explain_missing_connection(self) -> str:
         if os.getpid() != self._owner_pid:
@@ -109,7 +121,7 @@ class MemberSupervisor:
                 "this process was forked before its parent had joined the cluster: with wait=False,"
                 " call embed.join in each worker, after the fork"
             )
-        return f"this instance has not joined the cluster yet: {self._reason}"
+        return f"this instance has not joined the cluster yet: {self.reason}"
 
     def release_member(self) -> Future[None]:
         """Release the member. The result is done once it has stopped, or has confirmed that other
@@ -143,10 +155,11 @@ class MemberSupervisor:
 
     def _run_restart_loop(self) -> None:
         while not self._session.fatal_reason:
-            started_at = time.monotonic()
+            self._started_at = started_at = time.monotonic()
+            self._activity, self._has_reported_error = "", False
             if not self._supervise_process() or self._leaving.is_set():
                 return
-            self._reason = self._reason or STARTING_MESSAGE
+            self._reason = self._reason or None
             if self._is_restart_expected or self._session.fatal_reason:
                 continue
             if self._is_awaited and self._failures == len(_RESTART_BACKOFF_SECONDS):
@@ -164,7 +177,7 @@ class MemberSupervisor:
             self._fail_permanently(f"cannot supervise the member's process: {error!r}")
         finally:
             if self._is_awaited:
-                self._fail_permanently(f"the member cannot start: {self._reason}")
+                self._fail_permanently(f"the member cannot start: {self.reason}")
             self._stopped.set_result(None)
 
     def _supervise_process(self) -> bool:
@@ -200,10 +213,19 @@ class MemberSupervisor:
         if child is not None and is_released:
             threading.Thread(target=child.wait, name="kvorum-join", daemon=True).start()
         elif child is not None:
-            child.wait()
+            if (code := child.wait()) or not self._is_restart_expected:
+                self._explain_exit(code)
         elif self._is_restart_expected:
             self._leaving.wait(_RESTART_BACKOFF_SECONDS[0])
         return True
+
+    def _explain_exit(self, code: int) -> None:
+        if not (self._has_reported_error or self._leaving.is_set()):
+            how = f"exited with code {code}" if code >= 0 else f"was ended by signal {-code}"
+            self._reason = (
+                f"the member's process ({sys.executable}) {how}: see its standard error, and"
+                f" kvorum.log in {self._options.data_dir}"
+            )
 
     def _handle_report(self, kind: str, value: Any) -> None:
         if kind in ("access", "serves"):
@@ -231,9 +253,11 @@ class MemberSupervisor:
         elif kind == "lost" or (kind == "refused" and self._is_awaited):
             self._fail_permanently(value)
         elif kind in ("refused", "failed"):
-            self._reason = value
+            self._reason, self._has_reported_error = value, True
             log.error("%s", value)
-        elif kind == "reason" and not (value == STARTING_MESSAGE and self._failures):
+        elif kind == "activity":
+            self._activity = value
+        elif kind == "reason":
             self._reason = value
         elif kind == "waiting" and value:
             log.warning("waiting for the cluster: %s", value)

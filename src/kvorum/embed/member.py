@@ -19,7 +19,7 @@ from kvorum.common.thread_pool import poll_in_thread
 from kvorum.config import ServerConfig
 from kvorum.config.ephemeral_ports import with_bound_ports
 from kvorum.config.logging_setup import configure_logging
-from kvorum.embed import datadir_deletion_detector
+from kvorum.embed import datadir_deletion_detector, peer_locator
 from kvorum.embed.fork_safety import CloseOnForkGuard
 from kvorum.embed.interpreter_check import check_interpreter
 from kvorum.http2.server import GrpcMethod, GrpcServer, HttpHandler
@@ -349,6 +349,7 @@ class Member:
             await self._server.corruption.initial_check()
         await peer_network.listen(self._server, self._peer_listeners, peers, acceptor)
         self._server.start()
+        peer_locator.start(self._server)
         self._data_dir_monitor = datadir_deletion_detector.DataDirLossDetector(
             self.config, boot_state.backend
         )

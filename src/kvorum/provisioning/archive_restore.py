@@ -184,7 +184,7 @@ def restore(
     cluster: InitialCluster,
     data_dir: str,
     *,
-    password: str,
+    password_hash: str,
     initial_settings: Mapping[str, Any] = {},
 ) -> None:
     """Create ``data_dir`` for a member of ``cluster``: see `create_successor`. After an
@@ -207,7 +207,7 @@ def restore(
                 cluster,
                 staging,
                 revision_bump=plan.first_revision - plan.revision,
-                password=password,
+                password_hash=password_hash,
                 initial_settings=initial_settings,
             )
     shutil.rmtree(downloads)

@@ -20,14 +20,14 @@ from kvorum.config import ConfigError, ServerConfig
 from kvorum.member.backend import DB_FILE_NAME, BackendError, DatabaseLockedError
 from kvorum.member.bootstrap.initial_cluster import InitialCluster
 from kvorum.member.server.errors import StartError
-from kvorum.member.server.repair.startup.file_checks import lock_database
+from kvorum.member.server.repair.startup.file_checks import find_directory_manager, lock_database
 from kvorum.member.wal.errors import WALError
 from kvorum.provisioning.bootstrap import run_privately
 from kvorum.provisioning.database_io import open_database_readonly, retry_while_locked
 from kvorum.provisioning.errors import SetupError
 from kvorum.provisioning.member_dir import MemberDir, write_private_file
 from kvorum.provisioning.recovery_files import TOKEN_FILE, RecoveryFiles
-from kvorum.provisioning.successor import create_successor
+from kvorum.provisioning.successor import create_successor, hash_password
 from kvorum.provisioning.survey import read_log_end
 
 STOP_TIMEOUT_SECONDS: Final = 60.0
@@ -52,7 +52,7 @@ def recover(
             )
             if read_log_end(config).cluster != former_cluster:
                 raise SetupError("this member has just been recovered by another command")
-            recovered = _build(files, config, former_cluster, token, revision_bump)
+            recovered = _build(member_dir, config, former_cluster, token, revision_bump)
         except DatabaseLockedError:
             raise SetupError("the member does not stop. Stop it, then try again") from None
         except (BackendError, BoltError, ConfigError, StartError, WALError) as error:
@@ -66,9 +66,13 @@ def recover(
 
 
 def _build(
-    files: RecoveryFiles, config: ServerConfig, former_cluster: int, token: str, revision_bump: int
+    member_dir: MemberDir, config: ServerConfig, former_cluster: int, token: str, revision_bump: int
 ) -> Path:
     """Return the directory ``member`` for the new cluster."""
+    files, access = RecoveryFiles(member_dir), member_dir.load_access()
+    # A founder or a learner may not have received the users yet, and would let everybody in.
+    is_joined = find_directory_manager(Path(member_dir.path)) == "embed.join"
+    password_hash = hash_password(access.password, token) if access and is_joined else ""
     copy, result = files.work_dir / "copy", files.work_dir / "result"
     files.work_dir.mkdir(mode=0o700)
     shutil.copytree(files.current, copy / "member", ignore=shutil.ignore_patterns("*.tmp"))
@@ -78,7 +82,14 @@ def _build(
         pass
     cluster = InitialCluster(config.name, {config.name: config.initial_advertise_peer_urls}, token)
     with open_database_readonly(copy / "member" / "snap" / DB_FILE_NAME, 1.0) as source:
-        create_successor(source, former_cluster, cluster, result, revision_bump=revision_bump)
+        create_successor(
+            source,
+            former_cluster,
+            cluster,
+            result,
+            revision_bump=revision_bump,
+            password_hash=password_hash,
+        )
     return result / "member"
 
 

@@ -33,24 +33,25 @@ def create_successor(
     data_dir: Path,
     *,
     revision_bump: int = REVISION_BUMP,
-    password: str = "",
+    password_hash: str = "",
     initial_settings: Mapping[str, Any] = {},
 ) -> None:
     """Create ``data_dir`` for a member of ``cluster``. It is only complete when this returns. All
     members get the same data from the same arguments.
 
-    A ``password`` replaces that of the machines' user. ``initial_settings`` apply unless the source
-    has values for them. Raises BackendError, BoltError, WALError and OSError.
+    A ``password_hash`` enables authentication, and replaces that of the machines' user.
+    ``initial_settings`` apply unless the source has values for them. Raises BackendError,
+    BoltError, WALError and OSError.
     """
     restore_data_dir(source, RestoreTarget(data_dir, None, cluster, False, revision_bump))
     buckets = BucketBuffer(source)
     # A member of any former cluster stops when it connects: see `PeerHttpHandler`.
     for key in (*source.read_bucket(Bucket.MEMBERS_REMOVED), b"%x" % former_cluster):
         buckets.put(Bucket.MEMBERS_REMOVED, key, b"removed")
-    if password:
+    if password_hash:
         auth = AuthStore(buckets, _reject_plaintext)
         auth.restore()
-        _secure(auth, _hash_reproducibly(password, cluster.token))
+        _secure(auth, password_hash)
         _add_missing_settings(auth, initial_settings.items())
     update_buckets(data_dir / "member" / "snap" / DB_FILE_NAME, buckets.changes)
 
@@ -76,7 +77,7 @@ def _add_missing_settings(auth: AuthStore, values: Iterable[tuple[str, Any]]) ->
             auth.add_role(StoredSetting(name, 0, str(value)).role)
 
 
-def _hash_reproducibly(password: str, token: str) -> str:
+def hash_password(password: str, token: str) -> str:
     """Return a password's hash in base64. The salt comes from the cluster's random token."""
     # bcrypt's salt has 22 characters, the last of which has only two bits.
     salt = f"$2a${BCRYPT_COST:02}${hashlib.sha256(token.encode()).hexdigest()[:21]}."

@@ -4,7 +4,7 @@ their peer ports, which respond even without a majority."""
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -34,8 +34,8 @@ _LOCK_TIMEOUT_SECONDS: Final = 1.0
 _START_ATTEMPTS: Final = 30
 """A member that is starting has locked its database, but does not respond yet."""
 
-MemberFinder = Callable[[list[str]], Mapping[str, str]]
-"""Receives the peer URLs of some members, and returns the names of others by peer URL."""
+MemberFinder = Callable[[list[ClusterMember]], list[ClusterMember]]
+"""Corrects and completes a list of members."""
 
 
 class LogEnd(NamedTuple):
@@ -87,7 +87,7 @@ def read_log_end(config: ServerConfig) -> LogEnd:
     return LogEnd(metadata.ClusterID, metadata.NodeID, (last.term, last.index))
 
 
-def survey_cluster(config: ServerConfig, find_members: MemberFinder = lambda _: {}) -> Survey:
+def survey_cluster(config: ServerConfig, find_members: MemberFinder = list) -> Survey:
     """Query all members that the one with these settings knows, and those that ``find_members``
     adds. Raises SetupError if that member's files cannot be used."""
     if not wal_exists(Path(config.wal_path)):
@@ -102,14 +102,7 @@ async def _survey(config: ServerConfig, log: LogEnd, find_members: MemberFinder)
     policy = build_peer_dial_tls_policy(config)
     http = HttpClient(Dialer(policy and TlsCredentials(policy)))
     try:
-        members = list(await _list_members(config, log, http))
-        known = [url for member in members for url in member.peer_urls]
-        # Their IDs are unknown, and they have no vote in this member's majority.
-        members += [
-            ClusterMember(MemberID(-number), (url,), name, is_learner=True)
-            for number, (url, name) in enumerate(find_members(known).items(), 1)
-            if url not in known
-        ]
+        members = find_members(await _list_members(config, log, http))
         peers = PeerClient(http, log.cluster)
         return Survey(log, await asyncio.gather(*(_query(peers, member) for member in members)))
     finally:
@@ -146,5 +139,7 @@ async def _query(peers: PeerClient, member: ClusterMember) -> SurveyedMember:
     if view.cluster_id != peers.cluster_id:
         return SurveyedMember(member, view.cluster_id)
     report = parse_ack_report(await peers.request([url], f"{ACKNOWLEDGEMENTS_PATH}0"))
+    if report and member.id > 0 and report.member != member.id:
+        return SurveyedMember(member)  # another member has taken over its address
     last_entry = report and (report.last_term, report.last_index)
     return SurveyedMember(member, view.cluster_id, last_entry, await peers.is_up_to_date([url]))

@@ -27,6 +27,7 @@ class Presence(Enum):
     DOWN = "is not responding", "are not responding"
     EMPTY = "has an empty data directory", "have empty data directories"
     OUTDATED = "only has the data of a former member", "only have the data of former members"
+    LEFTOVERS = "only has damaged or discarded data", "only have damaged or discarded data"
     REFUSING = "has data, but cannot start its member", "have data, but cannot start their members"
     OTHER_SECRET = "has a different secret", "have a different secret"
     OTHER_CLUSTER = "belongs to a different cluster", "belong to a different cluster"
@@ -36,12 +37,19 @@ class Presence(Enum):
 
 
 def explain_missing_majority(
-    members: Mapping[str, Presence], local: str, member_dir: MemberDir
+    members: Mapping[str, Presence],
+    local: str,
+    member_dir: MemberDir,
+    others: Mapping[str, Presence] = {},
 ) -> str:
-    """Return the reason and the next step. ``members`` is by name, and ``local`` is the name of the
-    member in ``member_dir``."""
-    groups = {kind: sorted(name for name in members if members[name] is kind) for kind in Presence}
-    survivors = groups.pop(Presence.RUNNING)
+    """Return the reason and the next step. ``members`` are the voters by name, and ``others`` are
+    further instances. ``local`` is the name of the one in ``member_dir``."""
+    everyone = {**others, **members}
+    groups = {
+        kind: sorted(name for name in everyone if everyone[name] is kind) for kind in Presence
+    }
+    running = groups.pop(Presence.RUNNING)
+    survivors = [name for name in running if name in members]
     if len(survivors) > len(members) // 2:
         return (
             f"{Presence.RUNNING.describe(survivors)}, but there is no leader yet. If this lasts,"
@@ -59,7 +67,7 @@ def explain_missing_majority(
         )
     if groups[Presence.EMPTY]:
         steps.append("If a volume is not mounted, mount it")
-    survivors = survivors or groups[Presence.OUTDATED]
+    survivors = survivors or running or groups[Presence.OUTDATED]
     if groups[Presence.OTHER_CLUSTER]:
         steps.append(
             f"If that cluster has replaced this one, move {member_dir.path} away, and restart"
@@ -71,10 +79,11 @@ def explain_missing_majority(
         steps.append(
             f"Only if the missing data is lost for good, run `kvorumctl recover` on {survivors[0]}"
         )
-    elif not groups[Presence.REFUSING]:
+    else:
         steps.append(
-            "Only if no instance has data any more, stop all, delete their directories, and start"
-            " them again. That restores the backups in restore_from, or creates an empty cluster"
+            "Only if no data can be saved, stop all instances, move their directories away, and"
+            " start them again. That restores the backups in restore_from, or creates an empty"
+            " cluster"
         )
     return f"the cluster has no majority, because {facts}. {'. '.join(steps)}"
 

@@ -96,7 +96,7 @@ def _inspect(
     for other in survey.others:
         presence = survey.get_presence(other)
         if join and presence is Presence.DOWN:
-            presence = join.get_presence(other.member.peer_urls[0])
+            presence = join.get_presence(other.member)
         presences[other.member.id] = presence
     return survey, presences
 

@@ -16,6 +16,7 @@ from kvorum.provisioning.errors import SetupError
 from kvorum.provisioning.member_certificate import load_member_config
 from kvorum.provisioning.member_dir import AdminConnectionSettings, MemberDir
 from kvorum.provisioning.member_replacement import LinePrinter
+from kvorum.provisioning.successor import hash_password
 from kvorum.sidecar.backup.signing import is_public_key
 
 _KEY_ADVICE: Final = "Pass the public key of the cluster to restore with --signed-by"
@@ -45,7 +46,7 @@ def prepare_restore(
                 plan,
                 InitialCluster(config.name, config.initial_members, config.initial_cluster_token),
                 member_dir.bootstrap_data_dir,
-                password=access.password,
+                password_hash=hash_password(access.password, config.initial_cluster_token),
                 initial_settings=choose_initial_settings(member_dir),
             )
         print_line(

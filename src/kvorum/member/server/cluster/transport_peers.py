@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 
 from kvorum.common.log import get_logger
 from kvorum.common.types import MemberID
@@ -20,6 +20,7 @@ class TransportPeerUpdater:
 
     def __init__(self, cluster: RaftCluster, transport: Transport) -> None:
         self._peers: set[MemberID] = set()
+        self._overrides: dict[MemberID, str] = {}
         self._cluster = cluster
         self._transport = transport
 
@@ -28,6 +29,15 @@ class TransportPeerUpdater:
         for member in members:
             if member.id != self._cluster.local:
                 self._add_peer(member.id, member.peer_urls)
+
+    def override_urls(self, urls: Mapping[MemberID, str]) -> None:
+        """Connect to these members at other URLs than the listed ones, until the next call. A wrong
+        URL does no harm, because members reject messages that are meant for another ID."""
+        for other in self._cluster.remote_members():
+            if (url := urls.get(other.id)) != self._overrides.get(other.id):
+                new = other.peer_urls if url is None else (url,)
+                _try_set_peer_urls(self._transport.update_peer, other.id, new)
+        self._overrides = dict(urls)
 
     def on_applied(self, batch: AppliedBatch) -> None:
         for change in batch.member_changes:
@@ -40,12 +50,14 @@ class TransportPeerUpdater:
         if change.kind == "add":
             self._add_peer(change.member, change.urls)
         elif change.kind == "update":
+            self._overrides.pop(change.member, None)
             _try_set_peer_urls(self._transport.update_peer, change.member, change.urls)
         elif change.kind == "remove":
             self._remove_peer(change.member)
 
     def reload_state(self) -> None:
         """Update the connections after a leader's snapshot has replaced the member list."""
+        self._overrides.clear()
         # Members may have been removed by entries that this member has skipped.
         for member in tuple(self._peers):
             if member not in self._cluster.members:

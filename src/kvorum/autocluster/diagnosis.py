@@ -1,0 +1,128 @@
+"""Decides whether a node has to wait, and says why and what to do about it. No I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from kvorum.autocluster.bootstrap_protocol import (
+    OTHER_SECRET,
+    KnownMember,
+    NodeStatusMessage,
+    PeerStatuses,
+    find_successor,
+    is_successor,
+    list_responses,
+)
+from kvorum.autocluster.identity import find_duplicates, find_node
+from kvorum.autocluster.membership_policy import assess_member, collect_options, compute_target_size
+from kvorum.client.results import Member
+from kvorum.provisioning.member_dir import MemberDir
+from kvorum.provisioning.wait_reasons import Presence, explain_missing_majority
+
+
+def get_presence(status: NodeStatusMessage | str, cluster: str) -> Presence:
+    """Return what a node has of ``cluster``."""
+    if isinstance(status, str):
+        return Presence.OTHER_SECRET if status.startswith(OTHER_SECRET) else Presence.DOWN
+    state = status.state
+    # Nodes without a member may know of more or fewer recoveries than this one.
+    is_related = is_successor(cluster, state.cluster) or is_successor(state.cluster, cluster)
+    if state.cluster not in ("", cluster) and (state.has_member or not is_related):
+        return Presence.OTHER_CLUSTER
+    if state.has_member and not status.is_empty:
+        return Presence.REFUSING if status.cannot_start else Presence.RUNNING
+    if status.has_data:
+        return Presence.OUTDATED
+    return Presence.LEFTOVERS if status.is_empty is False else Presence.EMPTY
+
+
+def get_member_presence(member: KnownMember, statuses: PeerStatuses, cluster: str) -> Presence:
+    """Return what has become of a member. Another member at its address does not count for it."""
+    if node := find_node(member, statuses):
+        return get_presence(node, cluster)
+    presence = get_presence(statuses.get(member.address, ""), cluster)
+    return Presence.DOWN if presence in (Presence.RUNNING, Presence.REFUSING) else presence
+
+
+def describe_duplicates(addresses: Sequence[str]) -> str:
+    return (
+        f"{' and '.join(addresses)} have duplicates of one data directory. Stop the instance that"
+        " has the copy, and give it an empty directory"
+    )
+
+
+def find_conflict(own: NodeStatusMessage, others: PeerStatuses, member_dir: MemberDir) -> str:
+    """Return why this node must not start a member; empty if it may."""
+    responses, cluster = list_responses(others), own.state.cluster
+    if addresses := find_duplicates([own, *responses]).get(own.directory):
+        return describe_duplicates(addresses)
+    serving = {other.address: other for other in responses if other.serves}
+    if (successor := find_successor(cluster, serving)) and own.has_data:
+        return (
+            f"the cluster at {successor.address} was recovered without this instance, whose data"
+            " may have writes that the cluster lacks. To give them up and join, move"
+            f" {member_dir.data_dir} to another place"
+        )
+    if any(other.state.cluster == cluster for other in serving.values()):
+        return ""
+    for address, other in serving.items():
+        if address in own.view and not is_successor(cluster, other.state.cluster):
+            return (
+                f"{address} belongs to a different cluster, which is serving. If that cluster has"
+                f" replaced this one, move {member_dir.path} away, and restart. If not, stop it"
+            )
+    return ""
+
+
+def explain_no_majority(own: NodeStatusMessage, others: PeerStatuses, member_dir: MemberDir) -> str:
+    """Return why no member serves this node, and the next step; empty if it knows no addresses."""
+    cluster, statuses = own.state.cluster, {**others, own.address: own}
+    # The nodes that were members last have the most recent list.
+    informed = sorted(
+        (status for status in list_responses(statuses) if status.state.cluster == cluster),
+        key=lambda status: (not status.state.has_member, status is not own),
+    )
+    members = next(filter(None, (status.known_members for status in informed)), None)
+    voters = {}
+    for member in members or map(KnownMember, own.view):
+        node, name = find_node(member, statuses), member.address
+        presence = get_member_presence(member, statuses, cluster)
+        if node is not None:
+            name = node.address
+        elif presence is Presence.DOWN and not isinstance(statuses.get(name, ""), str):
+            name = f"the instance that was at {name}"
+        if not member.is_learner:
+            voters[name] = presence
+    rest = {
+        address: presence
+        for address, status in statuses.items()
+        if address not in voters and (address in own.view or not isinstance(status, str))
+        if (presence := get_presence(status, cluster)) is not Presence.EMPTY
+    }
+    return explain_missing_majority(voters, own.address, member_dir, rest) if voters else ""
+
+
+def describe_resize(size: int, target: int) -> str:
+    """Return what a node is waiting for while the members are changing."""
+    if size == target:
+        return "the cluster is replacing a member"
+    return f"the cluster is changing from {size} to {target} members"
+
+
+def explain_degraded_cluster(
+    own: NodeStatusMessage, others: PeerStatuses, members: Sequence[Member], replace_after: float
+) -> str:
+    """Return why the cluster is not at full strength; empty if it is. A rolling deployment stops
+    the next node as soon as this standby is ready, so it must wait until that is safe."""
+    cluster, statuses = own.state.cluster, {**others, own.address: own}
+    voters = [assess_member(member, statuses, cluster) for member in members if not member.learner]
+    for voter in voters:
+        if voter.address == own.address:
+            return "this instance has lost its data, and joins as a new member"
+        if voter.downtime or voter.is_leaving:
+            return (
+                f"the member at {voter.address} is away. It is replaced unless it returns within"
+                f" {replace_after:g} seconds (replace_after)"
+            )
+    size = compute_target_size(voters, collect_options(members, statuses, cluster))
+    return "" if size == len(voters) == len(members) else describe_resize(len(voters), size)

@@ -1,0 +1,109 @@
+"""Decides which address is this node's, and where the members are. No I/O.
+
+A node is its directory. Addresses only say where to look for it: they change, they pass from one
+node to another, and a lookup may be outdated. So every result here can be revised later.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from ipaddress import ip_address
+from typing import NamedTuple
+
+from kvorum.autocluster.bootstrap_protocol import (
+    KnownMember,
+    NodeStatusMessage,
+    PeerStatuses,
+    get_directory_id,
+    list_responses,
+)
+from kvorum.autocluster.node_addresses import ResolvedAddress, address_from_peer_url
+from kvorum.net.urls import is_ip
+from kvorum.provisioning.errors import SetupError
+
+
+class KnownCluster(NamedTuple):
+    """What a node has last learned about its cluster. It limits what the node agrees to restore."""
+
+    id: int = 0
+    """The ID of this cluster or of a predecessor, under which it stores its backups."""
+    members: tuple[KnownMember, ...] = ()
+
+
+def choose_address(listed: Sequence[ResolvedAddress], stored: str, hostname: str) -> str:
+    """Return this node's entry in the list; empty if it has none. ``stored`` is its last address.
+    Raises `SetupError` if several entries fit equally well."""
+    local = [entry.address for entry in listed if entry.local_ips]
+    if stored in local:
+        return stored
+    # A name server may still have the old address of this node's name, and may even lead another
+    # name to this machine.
+    names = [entry for entry in listed if not is_ip(entry.host)]
+    matching = [entry.address for entry in names if f"{entry.host}.".startswith(f"{hostname}.")]
+    if len(matching) == 1:
+        return matching[0]
+    if any(entry.address == stored for entry in names):
+        return stored
+    if len(local) > 1:
+        raise SetupError(
+            f"several addresses belong to this machine ({', '.join(local)}): pass the"
+            f' address of this instance, such as address="{local[0]}"'
+        )
+    return local[0] if local else ""
+
+
+def choose_listen_host(own: ResolvedAddress, listed: Sequence[ResolvedAddress]) -> str:
+    """Return the IP address to listen on. That is a wildcard if the lookup does not show where
+    others will connect: behind NAT, with outdated DNS, or with Debian's ``127.0.1.1 NAME``."""
+    is_one_machine = all(entry.ips and ip_address(entry.ips[0]).is_loopback for entry in listed)
+    for ip in own.local_ips:
+        if is_one_machine or own.host in (ip, "localhost") or not ip_address(ip).is_loopback:
+            return ip
+    remote = [ip for entry in (own, *listed) for ip in entry.ips if not ip_address(ip).is_loopback]
+    return "::" if remote and ":" in remote[0] else "0.0.0.0"
+
+
+def make_known_member(name: str, peer_url: str, *, is_learner: bool) -> KnownMember:
+    return KnownMember(address_from_peer_url(peer_url), get_directory_id(name), is_learner)
+
+
+def find_node(member: KnownMember, statuses: PeerStatuses) -> NodeStatusMessage | None:
+    """Return the node that has this member's directory. Of several, only the one at the member's
+    address counts."""
+    listed = statuses.get(member.address)
+    if isinstance(listed, NodeStatusMessage) and member.directory in ("", listed.directory):
+        return listed
+    found = [status for status in list_responses(statuses) if status.directory == member.directory]
+    return found[0] if len(found) == 1 else None
+
+
+def locate(member: KnownMember, statuses: PeerStatuses, view: Sequence[str]) -> KnownMember:
+    """Return the member with its current address. No quorum has confirmed a new one, so it must be
+    in this node's own list, and the old one must have been tried."""
+    node = find_node(member, statuses)
+    if node is None or node.address not in view or member.address not in statuses:
+        return member
+    return KnownMember(node.address, node.directory, member.is_learner)
+
+
+def find_duplicates(statuses: Iterable[NodeStatusMessage]) -> dict[str, list[str]]:
+    """Return the addresses of nodes that have copies of one directory, by its ID."""
+    addresses: dict[str, list[str]] = {}
+    for status in statuses:
+        addresses.setdefault(status.directory, []).append(status.address)
+    return {directory: sorted(found) for directory, found in addresses.items() if len(found) > 1}
+
+
+def learn_cluster(own: NodeStatusMessage, others: PeerStatuses) -> KnownCluster:
+    """Return what a node without a member knows after this exchange. Only a quorum can make it
+    forget a member, because that one may have the last copy of the data."""
+    cluster_id, members = own.cluster_id, list(own.known_members)
+    for other in list_responses(others):
+        if other.state.cluster != own.state.cluster:
+            continue
+        if other.state.has_member or not cluster_id:
+            cluster_id = other.cluster_id or cluster_id
+        if other.state.has_member or not members:
+            members += other.known_members
+    unique = {member.directory or member.address: member for member in members}
+    return KnownCluster(cluster_id, tuple(unique.values()))

@@ -1,0 +1,179 @@
+"""The files of a node."""
+
+from __future__ import annotations
+
+import fcntl
+import json
+import os
+import shutil
+import time
+from collections.abc import Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, Final
+
+from kvorum.autocluster.attached_app_processes import AttachedAppProcesses
+from kvorum.autocluster.bootstrap_protocol import KnownMember, PersistentNodeState
+from kvorum.autocluster.derived_credentials import DerivedCredentials
+from kvorum.autocluster.identity import KnownCluster
+from kvorum.autocluster.node_state import state_from_json, state_to_json
+from kvorum.embed.join_ipc import (
+    JOIN_SOCKET_NAME,
+    STOP_TIMEOUT_SECONDS,
+    connect_to_member_process,
+)
+from kvorum.member.server.repair import datadir_manifest
+from kvorum.member.wal.segment_names import wal_exists
+from kvorum.provisioning import default_settings
+from kvorum.provisioning.cluster_settings import find_generated_flags, has_old_config_file
+from kvorum.provisioning.errors import SetupError
+from kvorum.provisioning.member_certificate import load_member_config, write_member_certificate
+from kvorum.provisioning.member_dir import (
+    AdminConnectionSettings,
+    MemberDir,
+    read_text_or_empty,
+    write_private_file,
+)
+from kvorum.provisioning.recovery_files import RecoveryFiles
+
+STATE_FILE: Final = "copy.json"
+_LOCK_POLL_SECONDS: Final = 0.05
+_CLUSTER_FILE: Final = "cluster.json"
+_OLD_MEMBERS_FILE: Final = "members.txt"
+"""Earlier releases saved only the members' addresses."""
+_REGENERATED_FILES: Final = (
+    STATE_FILE,
+    _CLUSTER_FILE,
+    _OLD_MEMBERS_FILE,
+    JOIN_SOCKET_NAME,
+    "kvorum.log",
+    "kvorum.yaml",
+    "kvorumctl.env",
+    "tls",
+    "waiting",
+)
+"""Files without data, which a process may write again just after its directory was deleted."""
+
+
+class AlreadyRunningError(Exception):
+    """Raised when another process runs the member of this directory, and accepts applications."""
+
+
+class NodeDirectory(MemberDir):
+    """The ``data_dir`` of `kvorum.embed.join`. Its methods raise OSError."""
+
+    def __init__(self, path: str) -> None:
+        super().__init__(path)
+        self.recovery = RecoveryFiles(self)
+        self._removed_data_dir = f"{self.data_dir}.removed"
+
+    def lock(self, apps: AttachedAppProcesses) -> None:
+        """Lock the directory until this process exits. The previous process may still be stopping.
+        Raises `AlreadyRunningError` if the application can share a running process."""
+        in_use = f"another instance is using {self.path}: each instance needs its own data_dir"
+        os.makedirs(self.path, mode=0o700, exist_ok=True)
+        self._lock_fd = os.open(self.path, os.O_RDONLY)
+        deadline = time.monotonic() + apps.options.handover + STOP_TIMEOUT_SECONDS + 1
+        while True:
+            try:
+                fcntl.flock(self._lock_fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            except BlockingIOError:
+                if (running := connect_to_member_process(self.path)) is not None:
+                    running.close()
+                    raise AlreadyRunningError from None
+                if time.monotonic() > deadline:
+                    raise SetupError(in_use) from None
+                apps.report_waiting(in_use)
+            else:
+                return
+            time.sleep(_LOCK_POLL_SECONDS)
+
+    def is_deleted(self) -> bool:
+        """Whether the directory that this process has locked, or the state in it, is gone."""
+        try:
+            os.stat(self._join_path(STATE_FILE))
+            return not os.path.samestat(os.stat(self.path), os.fstat(self._lock_fd))
+        except OSError as error:
+            return isinstance(error, FileNotFoundError)
+
+    def check_empty(self) -> None:
+        """Raise `SetupError` if a directory without a state has other files, such as a member's
+        data."""
+        names = {name.removesuffix(".part") for name in os.listdir(self.path)}
+        if unexpected := names - {"lost+found", *_REGENERATED_FILES}:
+            raise SetupError(
+                f"{self.path} contains {min(unexpected)}, but not {STATE_FILE}: data_dir must be"
+                " empty at the first start"
+            )
+
+    def load_state(self) -> PersistentNodeState | None:
+        """Return the state; None if there is no file. Raises `SetupError` if it is damaged."""
+        path = self._join_path(STATE_FILE)
+        if not os.path.exists(path):
+            return None
+        try:
+            return state_from_json(json.loads(read_text_or_empty(path)))
+        except (KeyError, TypeError, ValueError):
+            raise SetupError(
+                f"{path} is damaged: if a majority of the members is running, delete {self.path},"
+                " and this instance joins again"
+            ) from None
+
+    def save_state(self, state: PersistentNodeState) -> None:
+        write_private_file(self._join_path(STATE_FILE), json.dumps(state_to_json(state)))
+
+    def load_cluster(self) -> KnownCluster:
+        """A damaged file counts as a missing one. Without an ID, the node restores nothing."""
+        with suppress(KeyError, TypeError, ValueError):
+            data = json.loads(read_text_or_empty(self._join_path(_CLUSTER_FILE)))
+            return KnownCluster(data["id"], tuple(KnownMember(*row) for row in data["members"]))
+        addresses = read_text_or_empty(self._join_path(_OLD_MEMBERS_FILE)).split()
+        return KnownCluster(0, tuple(map(KnownMember, addresses)))
+
+    def save_cluster(self, cluster: KnownCluster) -> None:
+        write_private_file(self._join_path(_CLUSTER_FILE), json.dumps(cluster._asdict()))
+
+    def has_wal(self) -> bool:
+        return wal_exists(Path(self.data_dir, "member", "wal"))
+
+    def has_served(self) -> bool:
+        """Whether a member has run since the data was restored or recovered."""
+        return Path(self.data_dir, "member", datadir_manifest.FILE_NAME).exists()
+
+    def has_any_data(self) -> bool:
+        """Whether there may be a database or a log, even a damaged or a discarded one."""
+        errors: list[OSError] = []
+        for root in (self.data_dir, self._removed_data_dir):
+            for directory, _, files in os.walk(root, onerror=errors.append, followlinks=True):
+                if files and os.path.basename(directory).startswith(("snap", "wal")):
+                    return True
+        return any(not isinstance(error, FileNotFoundError) for error in errors)
+
+    def quarantine_data(self) -> None:
+        """Move the data of a former member out of the way. The most recent one is kept."""
+        if os.path.exists(self.data_dir):
+            shutil.rmtree(self._removed_data_dir, ignore_errors=True)
+            os.rename(self.data_dir, self._removed_data_dir)
+
+    def save_access(self, access: AdminConnectionSettings) -> None:
+        others = (self.load_access() or access).members
+        write_private_file(self.access_file, access._replace(members=others).format_env_file())
+
+    def save_config(
+        self, settings: dict[str, Any], credentials: Sequence[DerivedCredentials], backup_to: str
+    ) -> None:
+        """Write the member's settings, and the files that they refer to."""
+        write_private_file(self.password_file, "".join(f"{one.password}\n" for one in credentials))
+        settings = settings | {"admin-password-file": self.password_file}
+        if backup_to:
+            write_private_file(self.signing_key_file, credentials[0].signing_key.encode().decode())
+            settings |= {"backup-to": backup_to, "backup-signing-key": self.signing_key_file}
+        header = default_settings.JOIN_HEADER
+        if self.has_wal() and has_old_config_file(self):
+            settings |= find_generated_flags(self)  # the member moves them to the cluster
+        else:
+            header += default_settings.SETTINGS_HINT
+        write_private_file(
+            self.config_file, default_settings.render_config_file(settings, header=header)
+        )
+        write_member_certificate(self, load_member_config(self.config_file))
