@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from ipaddress import ip_address
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from kvorum.autocluster.bootstrap_protocol import (
     KnownMember,
@@ -21,6 +21,9 @@ from kvorum.autocluster.node_addresses import ResolvedAddress, address_from_peer
 from kvorum.net.urls import is_ip
 from kvorum.provisioning.errors import SetupError
 
+STALE_DNS_SECONDS: Final = 60.0
+"""How long a node waits for its name although another listed name leads to its machine."""
+
 
 class KnownCluster(NamedTuple):
     """What a node has last learned about its cluster. It limits what the node agrees to restore."""
@@ -30,26 +33,36 @@ class KnownCluster(NamedTuple):
     members: tuple[KnownMember, ...] = ()
 
 
-def choose_address(listed: Sequence[ResolvedAddress], stored: str, hostname: str) -> str:
-    """Return this node's entry in the list; empty if it has none. ``stored`` is its last address.
-    Raises `SetupError` if several entries fit equally well."""
+def choose_address(
+    listed: Sequence[ResolvedAddress], stored: str, hostname: str, waited: float
+) -> tuple[str, str]:
+    """Return this node's entry in the list, or else why it has to wait. Both are empty if it is not
+    listed. ``stored`` is its last address, and ``waited`` is in seconds. Raises `SetupError` if
+    several entries fit equally well."""
     local = [entry.address for entry in listed if entry.local_ips]
-    if stored in local:
-        return stored
-    # A name server may still have the old address of this node's name, and may even lead another
-    # name to this machine.
     names = [entry for entry in listed if not is_ip(entry.host)]
-    matching = [entry.address for entry in names if f"{entry.host}.".startswith(f"{hostname}.")]
-    if len(matching) == 1:
-        return matching[0]
-    if any(entry.address == stored for entry in names):
-        return stored
+    expected = [entry for entry in names if entry.address == stored]
+    if len(matching := [e for e in names if f"{e.host}.".startswith(f"{hostname}.")]) == 1:
+        expected += matching
+    for address in (stored, *(entry.address for entry in expected)):
+        if address in local:
+            return address, ""
+    # A name server may still have the old address of this node's name, and may even lead another
+    # name to this machine. But the directory may also be a copy, whose original has that name.
+    if expected and (not local or waited < STALE_DNS_SECONDS):
+        return "", (
+            f"this instance is {expected[0].host}, but that name resolves to"
+            f" {', '.join(expected[0].ips) or 'nothing'} instead of this machine. If that lasts,"
+            " update DNS, or pass address="
+        )
     if len(local) > 1:
         raise SetupError(
             f"several addresses belong to this machine ({', '.join(local)}): pass the"
             f' address of this instance, such as address="{local[0]}"'
         )
-    return local[0] if local else ""
+    if not local and (unknown := [entry.host for entry in listed if not entry.ips]):
+        return "", f"cannot resolve {', '.join(unknown)}"
+    return local[0] if local else "", ""
 
 
 def choose_listen_host(own: ResolvedAddress, listed: Sequence[ResolvedAddress]) -> str:

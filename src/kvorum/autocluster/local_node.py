@@ -81,8 +81,6 @@ class LocalNode:
         self.is_serving = self.is_ready = self.has_space = False
         self.start_problem = ""
         """Why this node's member cannot start."""
-        self.name_problem = ""
-        """Why others may not reach this node under its name."""
         self.backup = BACKUP_UNKNOWN if options.restore_from else ""
         self._login_error = ""
         """Why the cluster has rejected the last request of `fetch_members`."""
@@ -164,8 +162,8 @@ class LocalNode:
         if has_lost_data and self.is_only_node():
             raise ClusterLostError(
                 f"the data of the cluster's only member is missing from {member_dir.path}: put it"
-                " back, or delete that directory to create an empty cluster. Then restart the"
-                " program"
+                " back, or move that directory away to restore the backups or create an empty"
+                " cluster. Then restart the program"
             )
         if state is None:
             if options.cluster:
@@ -214,49 +212,32 @@ class LocalNode:
         return self.address_list.look_up()
 
     def _take_address(self) -> None:
-        listed = self._look_up_list()
-        while not (address := self.address or self._choose_address(listed)):
-            self.apps.report_waiting(f"cannot resolve or reach {', '.join(self.options.copies)}")
+        listed, started_at = self._look_up_list(), time.monotonic()
+        while not (address := self.address or self._choose_address(listed, started_at)):
             time.sleep(POLL_SECONDS)
             listed = self.address_list.look_up()
         own, *_ = [e for e in listed if e.address == address] or node_addresses.look_up([address])
         listen_host = identity.choose_listen_host(own, listed)
         self._urls = node_addresses.make_member_addresses(address, listen_host)
-        self.address = address
-        self.check_own_name(listed)
-        self._save_address(address)
+        self.address, state = address, self.state
+        if state.address not in ("", address):
+            self.apps.report(
+                "warning", f"this instance has moved from {state.address} to {address}"
+            )
+        self.save_state(state._replace(name=f"{address}-{get_directory_id(state.name)}"))
         self.apps.report("address", address)
         self.apps.report_activity("this instance is looking up and contacting the other instances")
 
-    def _choose_address(self, listed: list[ResolvedAddress]) -> str:
-        hostname = socket.gethostname().lower().partition(".")[0]
-        if address := identity.choose_address(listed, self.state.address, hostname):
-            return address
-        # A node that is not in the list cannot create a cluster, but it can join one.
-        is_complete = listed and all(entry.ips for entry in listed)
-        return node_addresses.find_source_address(listed[0]) if is_complete else ""
-
-    def _save_address(self, address: str) -> None:
-        self.save_state(self.state._replace(name=f"{address}-{get_directory_id(self.state.name)}"))
-
-    def check_own_name(self, listed: list[ResolvedAddress]) -> None:
-        """Update `name_problem`. An explicit address may belong to a router."""
-        own = next((entry for entry in listed if entry.address == self.address), None)
-        if own is None or own.local_ips or self.options.address:
-            self.name_problem = ""
-        else:
-            self.name_problem = (
-                f"{own.host} is this instance's name, but it resolves to"
-                f" {', '.join(own.ips) or 'nothing'} instead of this machine. If that lasts, update"
-                " DNS, or pass address="
-            )
-
-    def move_to(self, address: str) -> NoReturn:
-        with self._save_lock:
-            self._save_address(address)
-            text = f"this instance changes its address from {self.address} to {address}"
-            self.apps.report("warning", text)
-            self.restart(text)
+    def _choose_address(self, listed: list[ResolvedAddress], started_at: float) -> str:
+        hostname, waited = socket.gethostname().lower(), time.monotonic() - started_at
+        address, reason = identity.choose_address(listed, self.state.address, hostname, waited)
+        if listed and not (address or reason):
+            # A node that is not in the list cannot create a cluster, but it can join one.
+            address = node_addresses.find_source_address(listed[0])
+        if not address:
+            names = ", ".join(self.options.copies)
+            self.apps.report_waiting(reason or f"cannot resolve or reach {names}")
+        return address
 
     # The state
 
@@ -379,7 +360,7 @@ class LocalNode:
         )
         if restore_problem and own.backup and own.may_found and not has_member:
             sentences.append(f"Nothing is restored yet: {restore_problem}")
-        return ". ".join(filter(None, (self.name_problem, *sentences, self.start_problem)))
+        return ". ".join(filter(None, (*sentences, self.start_problem)))
 
     def check_split_brain_risk(self) -> None:
         """Raise `SetupError` if DNS shows enough empty nodes to create two clusters."""

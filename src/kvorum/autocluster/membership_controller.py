@@ -201,7 +201,7 @@ class MembershipController:
         members = [] if is_only_member or not serving else node.fetch_members(serving)
         own = find_own_member(members, node.state.name, node.address)
         if members and node.has_started and not node.start_problem:
-            node.apps.report_waiting(node.name_problem or "this instance's member is catching up")
+            node.apps.report_waiting("this instance's member is catching up")
         elif node.has_started or node.start_problem:
             node.apps.report_waiting(node.explain_unavailable_cluster(others))
         if own is not None:
@@ -220,8 +220,6 @@ class MembershipController:
             return False
         for other in members:
             if url in other.peer_urls:
-                if self._node.name_problem:
-                    return True
                 # URLs must be unique, so members that have swapped theirs would wait for each
                 # other. The other one publishes its new URL next.
                 client.cluster.update_member(other.id, peer_url_for(f"{other.id:x}.invalid:2379"))

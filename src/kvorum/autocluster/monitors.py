@@ -9,11 +9,8 @@ from typing import Final, NoReturn
 
 from kvorum.autocluster.bootstrap_protocol import is_successor
 from kvorum.autocluster.local_node import POLL_SECONDS, LocalNode
-from kvorum.net.urls import is_ip
 
 _LOOKUP_INTERVAL_SECONDS: Final = 10.0
-STALE_DNS_SECONDS: Final = 60.0
-"""How long a node keeps its name although another listed name leads to its machine."""
 
 
 def watch_directory(node: LocalNode) -> NoReturn:
@@ -34,18 +31,12 @@ def watch_directory(node: LocalNode) -> NoReturn:
 def watch_addresses(node: LocalNode) -> NoReturn:
     """Repeat the lookups from which the node has chosen its address. Also exchange statuses for a
     member that serves, whose own work must not wait for slow lookups or dead machines."""
-    confirmed_at = time.monotonic()
     while True:
         time.sleep(_LOOKUP_INTERVAL_SECONDS)
         if node.is_serving and (conflict := node.find_conflict(node.poll_peers())):
             node.apps.report("warning", conflict)
         if node.options.address or node.apps.is_leaving:
             continue
-        listed = node.address_list.look_up()
-        node.check_own_name(listed)
-        local = [entry.address for entry in listed if entry.local_ips]
-        has_name = any(entry.address == node.address and not is_ip(entry.host) for entry in listed)
-        if len(local) != 1 or node.address in local:
-            confirmed_at = time.monotonic()
-        elif not has_name or time.monotonic() - confirmed_at > STALE_DNS_SECONDS:
-            node.move_to(local[0])
+        local = [entry.address for entry in node.address_list.look_up() if entry.local_ips]
+        if len(local) == 1 and node.address not in local:
+            node.restart(f"this machine now has the address {local[0]}")

@@ -1,0 +1,59 @@
+"""Bugs that are planted one at a time, to verify that the simulation finds them."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any, Final, NamedTuple
+from unittest.mock import patch
+
+from kvorum.autocluster import bootstrap_protocol, diagnosis, identity, standby
+from kvorum.autocluster.bootstrap_protocol import NodeStatusMessage, PeerStatuses
+from kvorum.autocluster.node_addresses import ResolvedAddress
+from kvorum.sidecar.backup import lineage
+from sim.lifecycle.run import Report, run_seed
+
+MAX_SEEDS: Final = 2000
+
+
+class Bug(NamedTuple):
+    module: Any
+    function: str
+    replacement: Any
+    symptom: str
+
+
+def _trust_one_lookup(listed: Sequence[ResolvedAddress], *_: object) -> tuple[str, str]:
+    return next((entry.address for entry in listed if entry.local_ips), ""), ""
+
+
+def _never_restore_known_cluster(own: NodeStatusMessage, others: PeerStatuses) -> str:
+    return own.state.cluster or bootstrap_protocol.find_blocker(own, others)
+
+
+BUGS: Final = {
+    "listen-on-loopback": Bug(
+        identity, "choose_listen_host", lambda own, _: [*own.local_ips, "0.0.0.0"][0], "by itself"
+    ),
+    "rename-on-stale-dns": Bug(identity, "choose_address", _trust_one_lookup, "renamed itself"),
+    "match-by-address": Bug(identity, "locate", lambda member, *_: member, "return by itself"),
+    "restore-newest-cluster": Bug(lineage, "_find_lines", lambda found: found[-1:], "archived"),
+    "no-staggered-restore": Bug(
+        standby, "find_blocker", _never_restore_known_cluster, "restore by"
+    ),
+    "restore-beside-data": Bug(
+        bootstrap_protocol, "_find_remaining_data", lambda *_: "", "with data"
+    ),
+    "own-passwords": Bug(standby, "complete_proposal", lambda _, state: state, "different data"),
+    "ignore-duplicates": Bug(diagnosis, "find_duplicates", lambda _: {}, "beside its duplicate"),
+}
+
+
+def find_bug(name: str) -> Report | None:
+    """Return the first run that shows the bug's symptom, and passes without the bug."""
+    bug = BUGS[name]
+    for seed in range(1, MAX_SEEDS):
+        with patch.object(bug.module, bug.function, bug.replacement):
+            report = run_seed(seed)
+        if bug.symptom in report.violation.partition("\n")[0] and not run_seed(seed).violation:
+            return report
+    return None

@@ -1,0 +1,131 @@
+"""Checks that there is one serving cluster, which loses no write, and whose revision only grows.
+
+The guide lists the exceptions, and `Checker` accepts no others. It decides from what has really
+happened whether one applies, not from what the nodes believe.
+"""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+from typing import Final
+
+from kvorum.autocluster.bootstrap_protocol import PersistentNodeState, get_directory_id
+from sim.lifecycle.world import Log, MemberData, Process, Volume, World
+
+_GUIDE: Final = Path(__file__).parents[2] / "docs" / "guide" / "join.md"
+TWO_CLUSTERS, LOST_WRITES, LOWER_REVISIONS = "two clusters", "lost writes", "lower revisions"
+
+
+def read_exceptions() -> dict[str, set[str]]:
+    """Return what each exception in the guide can cause."""
+    section = _GUIDE.read_text().partition("## What is guaranteed")[2].partition("\n## ")[0]
+    rows = re.findall(r"^\| \*\*(.+?)\.\*\*.*\| (.+) \|$", section, re.MULTILINE)
+    return {name.lower(): set(effects.split(", ")) for name, effects in rows}
+
+
+EXCEPTIONS: Final = read_exceptions()
+
+
+class Checker:
+    """Its methods raise AssertionError."""
+
+    def __init__(self, world: World) -> None:
+        self._world = world
+        self.exceptions: set[str] = set()
+        """Those that have applied in this run."""
+        self.latest: dict[int, Log] = {}
+        """What each cluster has committed, in the order of their creation."""
+        self._founded_with: dict[int, tuple[Log, str]] = {}
+        self._tokens: set[str] = set()
+        self._uninformed: set[Process] = set()
+        """Members that have started while they could not have known of a newer cluster."""
+        self._acknowledged = self._given_up = self._highest_revision = 0
+
+    def _allow(self, exception: str, *effects: str) -> None:
+        assert EXCEPTIONS[exception].issuperset(effects), f"{exception} has caused {effects}"
+        self.exceptions.add(exception)
+
+    def _require(self, condition: object, problem: str) -> None:
+        assert condition or "a copy" in self.exceptions, problem
+
+    def on_save_state(self, volume: Volume, state: PersistentNodeState) -> None:
+        old, process = volume.state, self._world.process
+        own_name = f"{process.machine.name}:2379"
+        if old and old.address == own_name and process.machine.name in process.options.copies:
+            is_kept = state.address == own_name or len(process.options.copies) == 1
+            assert is_kept, f"{own_name} has renamed itself to {state.address}"
+        if old and old.proposal and state.cluster == old.proposal.token not in self._tokens:
+            self._tokens.add(state.cluster)
+            assert old.proposal.backup or not old.cluster, "an empty cluster replaces a known one"
+            assert process.options.create, "a cluster was created with create=False"
+        if state.proposal and not (old and old.proposal):
+            data = volume.data or volume.discarded
+            assert data is None, "an instance with data has prepared"
+            assert len({process, *process.seen}) >= len(state.proposal.nodes), (
+                "a silent instance was taken for an empty one"
+            )
+
+    def on_founding(self, data: MemberData, password_hash: str, archived: int | None) -> None:
+        """``archived`` has the writes that were in the archive, or is None for an empty cluster."""
+        first = self._founded_with.setdefault(data.cluster, (data.log, password_hash))
+        assert first == (data.log, password_hash), "the founding members have different data"
+        if data.cluster in self.latest:
+            return
+        missing = self._acknowledged & ~data.log.writes & ~self._given_up
+        if archived is not None:
+            self._require(not missing & archived, "a restore has lost writes that were archived")
+            self._allow("a restore", LOST_WRITES)
+            self._check_first_revision(data)
+        elif self.latest:
+            self._allow("a fresh start", LOST_WRITES, LOWER_REVISIONS)
+            self._highest_revision = 0
+        self.latest[data.cluster] = data.log
+
+    def on_recovery(self, survivor: MemberData, data: MemberData, *, was_serving: bool) -> None:
+        self._require(not was_serving, "a cluster was recovered while it was serving")
+        self._allow("a recovery", LOST_WRITES)
+        self._given_up |= self._acknowledged & ~data.log.writes
+        if survivor.cluster != next(reversed(self.latest)):
+            self._allow("an old cluster", LOWER_REVISIONS)
+        self._check_first_revision(data)
+        self.latest[data.cluster] = data.log
+
+    def _check_first_revision(self, data: MemberData) -> None:
+        is_higher = data.log.revision > self._highest_revision
+        self._require(is_higher or "an old cluster" in self.exceptions, "revisions are used again")
+
+    def on_choice(self, chosen: Log) -> None:
+        self._allow("a choice", LOST_WRITES)
+        self._given_up |= self._acknowledged & ~chosen.writes
+
+    def on_member_start(self, process: Process) -> None:
+        volume, seen = process.machine.volume, process.seen
+        assert volume.state is not None
+        directory = get_directory_id(volume.state.name)
+        for other in seen:
+            assert other.node is not None
+            assert get_directory_id(other.node.state.name) != directory, (
+                "a member has started beside its duplicate"
+            )
+        if volume.is_copy:
+            self._allow("a copy", TWO_CLUSTERS, LOST_WRITES, LOWER_REVISIONS)
+        order, served = list(self.latest), set(seen.values())
+        cluster = volume.data.cluster if volume.data else 0
+        if (
+            cluster not in order
+            or cluster in served
+            or served.isdisjoint(order[order.index(cluster) :])
+        ):
+            self._uninformed.add(process)
+
+    def on_commit(self, process: Process, cluster: int, before: Log, after: Log) -> None:
+        self._require(before == self.latest[cluster], "a cluster has lost committed entries")
+        self.latest[cluster] = after
+        if after.writes == before.writes:
+            return
+        if cluster != next(reversed(self.latest)):
+            self._require(process in self._uninformed, "a cluster serves beside its successor")
+            self._allow("an old cluster", TWO_CLUSTERS, LOST_WRITES, LOWER_REVISIONS)
+        self._acknowledged |= after.writes
+        self._highest_revision = max(self._highest_revision, after.revision)

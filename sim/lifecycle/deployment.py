@@ -1,0 +1,117 @@
+"""Starts and stops the applications, with the settings that the operator has chosen last."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+
+from kvorum.autocluster import __main__ as node_main
+from kvorum.cli.ctl import recover
+from kvorum.embed.join_ipc import JoinOptions
+from kvorum.provisioning.errors import SetupError
+from kvorum.provisioning.member_dir import MemberDir
+from sim.lifecycle.world import SERVICE_NAME, Machine, Process, World
+
+
+class Deployment:
+    def __init__(self, world: World) -> None:
+        self._world, self.members = world, world.scenario.members
+        self.secrets = ["old"]
+        self.create = True
+        self.resize(self.members)
+        world.records = world.get_true_records()
+
+    def resize(self, members: int) -> None:
+        world, self.members = self._world, members
+        size = members + world.scenario.standbys
+        if world.scenario.listing == "one name":
+            size = min(size, 2 * members - 1)  # with more, nodes refuse to create a cluster
+        world.listed = world.machines[:size]
+        world.update_dns()
+
+    def make_options(self) -> JoinOptions:
+        scenario, listed = self._world.scenario, self._world.listed
+        # A single host name counts as a name for all instances.
+        uses_names = scenario.listing == "names" and len(listed) > 1
+        entries = [machine.name if uses_names else machine.ip for machine in listed]
+        archive = "file:///archive" if scenario.has_backups else ""
+        return JoinOptions(
+            copies=[SERVICE_NAME] if scenario.listing == "one name" else entries,
+            secret=self.secrets[0],
+            data_dir="/volume",
+            address="",
+            members=self.members,
+            replace_after=10,
+            create=self.create,
+            fallback_secrets=self.secrets[1:],
+            backup_to=archive,
+            restore_from=archive,
+        )
+
+    def is_current(self, machine: Machine) -> bool:
+        return bool(machine.options and machine.options._replace(cluster="") == self.make_options())
+
+    def start(self, machines: Iterable[Machine]) -> None:
+        for machine in machines:
+            if machine.options is None:
+                self._world.trace(f"start {machine.name} at {machine.ip}")
+                machine.options, machine.reason = self.make_options(), "starting"
+
+    def kill(self, machines: Iterable[Machine]) -> None:
+        for machine in machines:
+            self._world.trace(f"stop {machine.name}")
+            machine.options, machine.reason, machine.warning = None, "stopped", ""
+            if machine.process:
+                machine.process.is_alive = False
+
+    def stop(self, machines: list[Machine]) -> None:
+        """Stop normally, after a handover."""
+
+        def is_needed(machine: Machine) -> bool:
+            process = machine.process
+            return bool(
+                process
+                and process.is_alive
+                and process.node
+                and process.node.apps.is_member_needed()
+            )
+
+        for machine in machines:
+            machine.options = None
+        self.wait(lambda: not any(map(is_needed, machines)), self.make_options().handover)
+        self.kill(machines)
+
+    def supervise(self) -> None:
+        """Keep a process running for each application."""
+        world = self._world
+        while True:
+            world.sleep(0.5)
+            for machine in world.machines:
+                if machine.options and not (machine.process and machine.process.is_alive):
+                    machine.reason = machine.reason or "starting"
+                    machine.process = Process(machine, machine.options)
+                    world.scheduler.spawn(machine.process, self._run_process)
+
+    def _run_process(self) -> None:
+        self._world.sleep(self._world.rng.random())
+        self._world.exit(node_main.main())
+
+    def wait(self, condition: Callable[[], object], seconds: float) -> bool:
+        deadline = self._world.now + seconds
+        while not condition() and self._world.now < deadline:
+            self._world.sleep(0.5)
+        return bool(condition())
+
+    def recover(self, machine: Machine) -> str:
+        """Run ``kvorumctl recover --yes``, and return its error."""
+        scheduler = self._world.scheduler
+        scheduler.owner = Process(machine, self.make_options())
+        try:
+            recover._recover(MemberDir("/volume"), is_confirmed=True)
+        except SetupError as error:
+            self._world.trace(f"recover: {error}")
+            return str(error)
+        else:
+            self._world.trace("recovered")
+            return ""
+        finally:
+            scheduler.owner = None
