@@ -72,6 +72,7 @@ soak: setup ## Watch memory, file sizes and latency under a mixed load (MINUTES=
 	$(BIN)/python -m bench.soak --minutes $(MINUTES)
 sim: $(VENV)/.ready ## Simulate clusters (SEEDS=, SEED=); see sim/README.md
 	$(BIN)/python -m sim --seeds $(or $(SEEDS),200) $(if $(SEED),--seed $(SEED))
+	$(BIN)/python -m sim.lifecycle --seeds $(or $(SEEDS),2000) $(if $(SEED),--seed $(SEED))
 fuzz: $(VENV)/.ready ## Send generated requests (SECONDS=, SEED=, TARGET=); see fuzz/README.md
 	$(BIN)/python -m fuzz --seconds $(or $(SECONDS),600) $(if $(SEED),--seed $(SEED)) $(if $(TARGET),--target $(TARGET))
 bench: setup ## Compare the speed with etcd's (ARGS=); see bench/README.md

@@ -34,10 +34,13 @@ class Checker:
         self._world = world
         self.exceptions: set[str] = set()
         """Those that have applied in this run."""
+        self.is_void = False
+        """Whether a copy has broken Raft's assumptions, so that no advice has to work."""
         self.latest: dict[int, Log] = {}
         """What each cluster has committed, in the order of their creation."""
         self._founded_with: dict[int, tuple[Log, str]] = {}
-        self._tokens: set[str] = set()
+        self._tokens: list[str] = []
+        """Those of all clusters, in the order of their creation."""
         self._uninformed: set[Process] = set()
         """Members that have started while they could not have known of a newer cluster."""
         self._acknowledged = self._given_up = self._highest_revision = 0
@@ -47,7 +50,9 @@ class Checker:
         self.exceptions.add(exception)
 
     def _require(self, condition: object, problem: str) -> None:
-        assert condition or "a copy" in self.exceptions, problem
+        if not condition:
+            assert "a copy" in self.exceptions, problem
+            self.is_void = True
 
     def on_save_state(self, volume: Volume, state: PersistentNodeState) -> None:
         old, process = volume.state, self._world.process
@@ -56,7 +61,7 @@ class Checker:
             is_kept = state.address == own_name or len(process.options.copies) == 1
             assert is_kept, f"{own_name} has renamed itself to {state.address}"
         if old and old.proposal and state.cluster == old.proposal.token not in self._tokens:
-            self._tokens.add(state.cluster)
+            self._tokens.append(state.cluster)
             assert old.proposal.backup or not old.cluster, "an empty cluster replaces a known one"
             assert process.options.create, "a cluster was created with create=False"
         if state.proposal and not (old and old.proposal):
@@ -72,6 +77,11 @@ class Checker:
         assert first == (data.log, password_hash), "the founding members have different data"
         if data.cluster in self.latest:
             return
+        state = self._world.process.machine.volume.state
+        if state and state.cluster != self._tokens[-1]:  # its volume has returned late
+            self._allow("an old cluster", LOST_WRITES, LOWER_REVISIONS)
+            self.latest = {data.cluster: data.log} | self.latest
+            return
         missing = self._acknowledged & ~data.log.writes & ~self._given_up
         if archived is not None:
             self._require(not missing & archived, "a restore has lost writes that were archived")
@@ -85,6 +95,7 @@ class Checker:
     def on_recovery(self, survivor: MemberData, data: MemberData, *, was_serving: bool) -> None:
         self._require(not was_serving, "a cluster was recovered while it was serving")
         self._allow("a recovery", LOST_WRITES)
+        self._tokens.append(data.recovered_as)
         self._given_up |= self._acknowledged & ~data.log.writes
         if survivor.cluster != next(reversed(self.latest)):
             self._allow("an old cluster", LOWER_REVISIONS)

@@ -15,7 +15,7 @@ from sim.lifecycle.world import SERVICE_NAME, Machine, Process, World
 class Deployment:
     def __init__(self, world: World) -> None:
         self._world, self.members = world, world.scenario.members
-        self.secrets = ["old"]
+        self.secrets = world.rng.choice([["old"], ["old", "new"]])
         self.create = True
         self.resize(self.members)
         world.records = world.get_true_records()

@@ -107,7 +107,7 @@ class MemberIO:
         if data is None or not data.has_wal:
             raise SetupError("there is no member's log")
         surveyed = [self._survey(member) for member in find_members(list(data.log.members))]
-        return Survey(LogEnd(data.cluster, data.member, (0, data.log.index)), surveyed)
+        return Survey(LogEnd(data.cluster, data.member, (0, data.log.last_index)), surveyed)
 
     def _survey(self, member: ClusterMember) -> SurveyedMember:
         found, own = self._members.find(self._world.process, member.peer_urls[0]), self._volume.data
@@ -115,7 +115,7 @@ class MemberIO:
             return SurveyedMember(member, found.data.cluster)
         if found is None or 0 < member.id != found.id:
             return SurveyedMember(member)
-        last_entry = 0, found.data.log.index
+        last_entry = 0, found.data.log.last_index
         return SurveyedMember(member, found.data.cluster, last_entry, found.leader is not None)
 
     def recover(self, _: object, __: object, former: int, token: str, revision_bump: int) -> None:

@@ -93,7 +93,7 @@ class Members:
         supporters = [
             peer
             for peer in member.peers
-            if peer.id in ids and peer.leader is None and peer.data.log.index <= log.index
+            if peer.id in ids and peer.leader is None and peer.data.log.last_index <= log.last_index
         ]
         votes = voters.intersection(peer.id for peer in supporters if not peer.is_removed)
         if member.id not in votes or len(votes) <= len(voters) // 2:
@@ -129,7 +129,7 @@ class Members:
         return leader.id in votes and len(votes) > len(voters) // 2
 
     def commit(self, leader: RunningMember, log: Log) -> None:
-        log = log._replace(index=log.index + 1)
+        log = log._replace(last_index=log.last_index + 1)
         self._checker.on_commit(leader.process, leader.data.cluster, leader.data.log, log)
         for peer in self.list_followers(leader):
             peer.data.log, peer.is_removed = log, peer.id in log.removed

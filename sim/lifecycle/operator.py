@@ -36,6 +36,8 @@ class Operator:
     def run(self, events: list[str]) -> None:
         self._end_faults()
         while not self._wait_until_healthy():
+            if self._checker.is_void:
+                return
             waiting = [machine for machine in self._world.listed if machine.reason]
             reasons = "".join(f"\n  {one.name}: {one.reason}" for one in waiting)
             assert not _HARMLESS_EVENTS.issuperset(events), f"it did not return by itself:{reasons}"

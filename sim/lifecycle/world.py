@@ -39,7 +39,7 @@ class Scenario(NamedTuple):
 class Log(NamedTuple):
     """What a member has replicated. ``writes`` has one bit for each write."""
 
-    index: int = 0
+    last_index: int = 0
     revision: int = 1
     writes: int = 0
     members: tuple[ClusterMember, ...] = ()

@@ -264,6 +264,10 @@ def find_blocker(own: NodeStatusMessage, others: PeerStatuses) -> str:
                 " empty directory"
             )
         directories.add(other.directory)
+    for peer in list_responses(others):
+        proposal = peer.state.proposal if peer.address in own.view else None
+        if proposal and get_directory_id(proposal.nodes[0][1]) not in directories:
+            return _describe_open_proposal(proposal)
     return _find_remaining_data(own, statuses)
 
 
@@ -322,11 +326,7 @@ def _advance_prepared(
     if coordinator is not own:
         if coordinator is not None and coordinator.state.proposal != proposal:
             return aborted, ""
-        return state, (
-            f"{proposal.nodes[0][0]} began to create the cluster, and must finish. Only if its data"
-            " directory is lost, stop all instances, move their directories away, and start them"
-            " again"
-        )
+        return state, _describe_open_proposal(proposal)
     # There may be newer backups by now, or a volume may have returned.
     if own.backup != proposal.backup or find_blocker(own, others):
         return aborted, ""
@@ -336,6 +336,13 @@ def _advance_prepared(
     if current != proposal.nodes or own.view != tuple(dict(proposal.nodes)):
         return aborted, ""
     return state, "not all instances have agreed to create the cluster yet"
+
+
+def _describe_open_proposal(proposal: BootstrapProposal) -> str:
+    return (
+        f"{proposal.nodes[0][0]} began to create the cluster, and must finish. Only if its data"
+        " directory is lost, stop all instances, move their directories away, and start them again"
+    )
 
 
 def _prepare(state: PersistentNodeState, proposal: BootstrapProposal) -> PersistentNodeState:

@@ -77,14 +77,35 @@ def find_conflict(own: NodeStatusMessage, others: PeerStatuses, member_dir: Memb
 def explain_no_majority(own: NodeStatusMessage, others: PeerStatuses, member_dir: MemberDir) -> str:
     """Return why no member serves this node, and the next step; empty if it knows no addresses."""
     cluster, statuses = own.state.cluster, {**others, own.address: own}
-    # The nodes that were members last have the most recent list.
-    informed = sorted(
-        (status for status in list_responses(statuses) if status.state.cluster == cluster),
-        key=lambda status: (not status.state.has_member, status is not own),
+    informed = [
+        status
+        for status in (own, *list_responses(others))
+        if status.state.cluster == cluster and status.known_members
+    ]
+    running = [one for one in informed if get_presence(one, cluster) is Presence.RUNNING]
+    lists = [status.known_members for status in running or informed[:1]]
+    # A member that has missed a change may count on a majority that no longer is one.
+    voters = min(
+        (
+            _list_voters(members, statuses, cluster)
+            for members in lists or [tuple(map(KnownMember, own.view))]
+        ),
+        key=lambda found: 2 * [*found.values()].count(Presence.RUNNING) - len(found),
     )
-    members = next(filter(None, (status.known_members for status in informed)), None)
+    rest = {
+        address: presence
+        for address, status in statuses.items()
+        if address not in voters and (address in own.view or not isinstance(status, str))
+        if (presence := get_presence(status, cluster)) is not Presence.EMPTY
+    }
+    return explain_missing_majority(voters, own.address, member_dir, rest) if voters else ""
+
+
+def _list_voters(
+    members: Sequence[KnownMember], statuses: PeerStatuses, cluster: str
+) -> dict[str, Presence]:
     voters = {}
-    for member in members or map(KnownMember, own.view):
+    for member in members:
         node, name = find_node(member, statuses), member.address
         presence = get_member_presence(member, statuses, cluster)
         if node is not None:
@@ -93,13 +114,7 @@ def explain_no_majority(own: NodeStatusMessage, others: PeerStatuses, member_dir
             name = f"the instance that was at {name}"
         if not member.is_learner:
             voters[name] = presence
-    rest = {
-        address: presence
-        for address, status in statuses.items()
-        if address not in voters and (address in own.view or not isinstance(status, str))
-        if (presence := get_presence(status, cluster)) is not Presence.EMPTY
-    }
-    return explain_missing_majority(voters, own.address, member_dir, rest) if voters else ""
+    return voters
 
 
 def describe_resize(size: int, target: int) -> str:

@@ -300,7 +300,7 @@ def test_dns_name_is_resolved_every_time(monkeypatch: pytest.MonkeyPatch) -> Non
     assert addresses.resolve() == ("203.0.113.9:7000",)
     ips += ["2001:db8::1", "127.0.0.1"]
     assert addresses.resolve() == ("127.0.0.1:7000", "203.0.113.9:7000")
-    assert addresses.find_own_address() == "127.0.0.1:7000"
+    assert [entry.local_ips for entry in addresses.look_up()] == [["127.0.0.1"], []]
 
 
 @pytest.mark.usefixtures("long_tests_enabled")

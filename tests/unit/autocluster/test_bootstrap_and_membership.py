@@ -15,6 +15,7 @@ from kvorum.autocluster.bootstrap_protocol import (
     advance_bootstrap,
     make_successor_token,
 )
+from kvorum.autocluster.identity import choose_address
 from kvorum.autocluster.membership_policy import (
     MemberHealth,
     NodeJoinOptions,
@@ -33,7 +34,9 @@ class BootstrapSimulation:
         self.addresses = tuple(addresses)
         self._counter = count()
         self.nodes = {
-            address: NodeStatusMessage(address, self._make_empty_state(), self.addresses, 3)
+            address: NodeStatusMessage(
+                address, self._make_empty_state(), self.addresses, 3, is_empty=True
+            )
             for address in self.addresses
         }
         self._received: dict[str, dict[str, NodeStatusMessage | str]] = {
@@ -298,4 +301,4 @@ def test_resizing_converges_to_expected_voters(voters: str, running: str, expect
 )
 def test_invalid_address_lists_are_rejected(entries: str, error: str) -> None:
     with pytest.raises(SetupError, match=error):
-        NodeAddressList(entries.split(), 3).find_own_address()
+        choose_address(NodeAddressList(entries.split(), 3).look_up(), "", "host", 0)

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from unittest.mock import Mock
+from unittest.mock import MagicMock, Mock
 
 import pytest
 
 from kvorum.autocluster import membership_controller
 from kvorum.autocluster.bootstrap_protocol import (
+    KnownMember,
     NodeLifecycleStage,
     NodeStatusMessage,
     PersistentNodeState,
@@ -22,24 +23,24 @@ from kvorum.client.results import Member
     [(["a:1"], False), (["old-address:1"], False), (["a:1", "b:1"], True)],
 )
 def test_only_member_is_not_considered_removed_while_starting(
-    members: list[str], is_removed: bool, monkeypatch: pytest.MonkeyPatch
+    members: list[str], is_removed: bool
 ) -> None:
     """The instance that does not list this member may be the one with outdated data."""
     other = Member(1, "c:1-other", [], [], False)
-    node = Mock(address="a:1", member_addresses=members)
+    node = Mock(address="a:1")
+    node.known.members = [KnownMember(address) for address in members]
     node.state.name = "a:1-directory"
     node.filter_serving_peers.return_value = ["c:1"]
     node.fetch_members.side_effect = lambda targets: [] if targets == ["a:1"] else [other]
-    monkeypatch.setattr(membership_controller, "explain_unavailable_cluster", Mock())
     membership_controller.MembershipController(node)._reconcile()
-    assert node.enter_stage.called is is_removed
+    assert node.rejoin.called is is_removed
 
 
 @pytest.mark.parametrize("has_joined", [False, True])
 def test_recovery_stops_only_members_of_the_old_cluster(has_joined: bool) -> None:
     """A standby hears of a recovery, joins the new cluster, and still has that status message."""
     stage, recovered = NodeLifecycleStage.MEMBER, make_successor_token("old", "new")
-    node = Mock(state=PersistentNodeState("a", stage, recovered if has_joined else "old"))
+    node = MagicMock(state=PersistentNodeState("a", stage, recovered if has_joined else "old"))
     status = NodeStatusMessage("b:1", PersistentNodeState("b", stage, recovered))
-    LocalNode._follow_successor(node, status)
+    LocalNode.follow_successor(node, status)
     assert node.save_state.called == node.restart.called == (not has_joined)

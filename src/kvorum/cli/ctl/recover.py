@@ -112,7 +112,11 @@ def check_recovery_needed(survey: Survey, presences: Mapping[int, Presence]) -> 
             )
     voters = [one.member.id for one in survey.members if not one.member.is_learner]
     available = sum(presences.get(id, Presence.RUNNING) is Presence.RUNNING for id in voters)
-    if available > len(voters) // 2 or any(one.has_quorum for one in survey.members):
+    # A member with a more recent log may know of other voters.
+    is_behind = any((one.last_entry or ()) > survey.log.last_entry for one in survey.others)
+    if (available > len(voters) // 2 and not is_behind) or any(
+        one.has_quorum for one in survey.members
+    ):
         raise SetupError(
             "a majority of the members has its data, so the cluster needs no recovery. If it does"
             " not serve, start this member, and run `kvorumctl doctor`. Nothing was changed"
