@@ -3,9 +3,13 @@ processes, called nodes, form a cluster. They use the files, certificates and se
 up``.
 
 Each node finds the others (`node_addresses`), and sends them its status (`status_exchange`) over
-TLS, with a CA that is derived from the shared secret (`derived_credentials`). `bootstrap_protocol`
-decides whether the nodes create a cluster, and `membership_policy` decides which nodes are its
-members. Neither does I/O. `standby` runs while a node has no member, `founding` gives the first
-members their data, and `membership_controller` runs alongside a member.
+TLS, with a CA that is derived from the shared secret (`derived_credentials`). `local_node` holds its
+state, and `node_directory` its files.
+
+Four modules decide, without I/O: `identity` who is where, `bootstrap_protocol` whether to create or
+restore a cluster, `membership_policy` which nodes are members, and `diagnosis` why a node waits.
+
+Others act on that. `standby` runs while a node has no member, `founding` gives the first members
+their data, `membership_controller` runs alongside a member, and `monitors` run at every stage.
 `attached_app_processes` talks to the application processes that share the member.
 """

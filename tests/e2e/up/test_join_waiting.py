@@ -24,6 +24,7 @@ from tests.e2e.up.writer_processes import (
     allocate_addresses,
     find_child_pids,
     kill_all,
+    send_signal,
     start_all,
 )
 from tests.harness.free_ports import free_port
@@ -102,6 +103,30 @@ def test_new_cluster_names_what_is_missing(tmp_path: Path) -> None:
         stack.close()
         wait_for_reason(first, f"{addresses[1]} and {addresses[2]} are not responding")
         assert not first.ready
+
+
+@pytest.mark.parametrize(
+    ("fault", "reason"),
+    [
+        ("os._exit(3)", "exited with code 3"),
+        ("os.kill(os.getpid(), 9)", "was ended by signal 9"),
+        ("hang()", "has not responded yet"),
+        ("socket.getaddrinfo = hang", "waiting for the DNS lookup of localhost"),
+        ("fcntl.flock = hang", "this instance is opening"),
+        ("fcntl.flock = None", "has failed: TypeError"),
+    ],
+)
+def test_reason_says_why_the_process_does_not_start(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, fault: str, reason: str
+) -> None:
+    prelude = "import fcntl, os, socket, time\nhang = lambda *_: time.sleep(600)\n"
+    (tmp_path / "sitecustomize.py").write_text(prelude + fault)
+    monkeypatch.setattr(sys, "path", [sys.path[0], str(tmp_path), *sys.path[1:]])
+    settings: dict[str, Any] = {"secret": CLUSTER_SECRET, "members": 1, "wait": False}
+    with embed.join("localhost:1", data_dir=tmp_path / "data", **settings) as db:
+        wait_for_reason(db, reason)
+        db._supervisor.release_member()
+        send_signal(filter(None, [db._supervisor._member_pid]), signal.SIGKILL)
 
 
 def test_member_that_refuses_its_files_is_named(writer_factory: WriterFactory) -> None:
