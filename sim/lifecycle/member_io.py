@@ -38,7 +38,7 @@ class MemberIO:
         if self._volume.data is None:
             token = config["initial-cluster-token"]
             cluster = build_initial_cluster(config["initial-cluster"], config["name"], token)
-            log = Log(members=tuple(cluster.initial_members()))
+            log = Log(1, members=tuple(cluster.initial_members()))
             self._volume.data = MemberData(cluster.cluster_id, cluster.local_id, log)
             self._checker.on_founding(self._volume.data, "", None)
         if self._run(is_private=True).is_removed:
@@ -50,7 +50,7 @@ class MemberIO:
         self._pause()
         source = self._archive.download(plan, cluster.cluster_id)
         members, removed = tuple(cluster.initial_members()), source.removed | {plan.cluster}
-        log = Log(0, plan.first_revision, source.writes, members, removed)
+        log = Log(1, plan.first_revision, source.writes, members, removed)
         self._volume.data = MemberData(cluster.cluster_id, cluster.local_id, log, has_served=False)
         self._checker.on_founding(
             self._volume.data, password_hash, self._archive.writes_at_plan[plan]
@@ -128,7 +128,7 @@ class MemberIO:
         url = f"https://{state.address.replace(':2379', ':2380')}"
         own = ClusterMember(MemberID(world.rng.getrandbits(48)), (url,), state.name)
         removed = old.log.removed | {former}
-        log = Log(0, old.log.revision + revision_bump, old.log.writes, (own,), removed)
+        log = Log(1, old.log.revision + revision_bump, old.log.writes, (own,), removed)
         new = MemberData(
             world.rng.getrandbits(48), own.id, log, has_served=False, recovered_as=token
         )

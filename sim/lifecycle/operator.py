@@ -190,9 +190,12 @@ class Operator:
         return None if others else "there is only one"
 
     def _recover(self, machine: Machine, address: str | None) -> None:
-        error = self._deployment.recover(self._find(address) if address else machine)
+        survivor = self._find(address) if address else machine
+        error = self._deployment.recover(survivor)
         if better := re.match(r"(\S+)-\w+ has more recent data", error):
             self._recover(machine, better[1])
+        elif "Stop it, and move /volume away" in error:
+            self._restart([survivor], empty=True)
         else:
             assert not error, f"{machine.reason}, but: {error}"
 

@@ -3,8 +3,8 @@ processes, called nodes, form a cluster. They use the files, certificates and se
 up``.
 
 Each node finds the others (`node_addresses`), and sends them its status (`status_exchange`) over
-TLS, with a CA that is derived from the shared secret (`derived_credentials`). `local_node` holds its
-state, and `node_directory` its files.
+TLS, with a CA that is derived from the shared secret (`derived_credentials`). `local_node` holds
+its state, and `node_directory` its files.
 
 Four modules decide, without I/O: `identity` who is where, `bootstrap_protocol` whether to create or
 restore a cluster, `membership_policy` which nodes are members, and `diagnosis` why a node waits.

@@ -34,6 +34,8 @@ class JoinInspection:
         # The node may not have run since the last recovery.
         recovered = member_dir.recovery.read_token()
         self.cluster = recovered if is_successor(recovered, state.cluster) else state.cluster
+        self.is_outdated = not state.has_member and self.cluster == state.cluster
+        """Whether this node has given up its member, and will not start it again."""
         self._state = state
         path = member_dir.cert_file
         self._credentials = TlsCredentials(TlsConfig(path, path, member_dir.ca_cert_file))

@@ -67,12 +67,18 @@ def _recover(member_dir: MemberDir, *, is_confirmed: bool) -> None:
     next_steps = _NEXT_STEPS_FOR_JOIN if join else _NEXT_STEPS_FOR_UP
     files.finish()
     survey, presences = _inspect(config, join)
-    if files.read_token() and all(other.member.is_learner for other in survey.others):
+    is_alone = all(other.member.is_learner for other in survey.others)
+    if files.read_token() and is_alone and not (join and join.is_outdated):
         _print(f"This member has already been recovered. {next_steps}")
         return
     for line in _describe_members(survey, presences):
         _print(line)
     check_recovery_needed(survey, presences)
+    if not survey.log.last_entry[1]:
+        raise SetupError(
+            "this member was still joining, and has not received any data. Stop it, and move"
+            f" {member_dir.path} away. Nothing was changed"
+        )
     latest = join.find_latest_token() if join else ""
     # The revision must also exceed those of the clusters that earlier recoveries have created.
     bump = REVISION_BUMP * (1 + (count_recoveries(latest, join.cluster) if join else 0))
@@ -90,7 +96,7 @@ def _recover(member_dir: MemberDir, *, is_confirmed: bool) -> None:
 def _inspect(
     config: ServerConfig, join: JoinInspection | None
 ) -> tuple[Survey, dict[int, Presence]]:
-    """Return the survey, and the presence of each other member by ID."""
+    """Return the survey, and the presences by member ID. This member's is left out if it can run."""
     survey = survey_cluster(config, join.find_members) if join else survey_cluster(config)
     presences: dict[int, Presence] = {}
     for other in survey.others:
@@ -98,6 +104,8 @@ def _inspect(
         if join and presence is Presence.DOWN:
             presence = join.get_presence(other.member)
         presences[other.member.id] = presence
+    if join and join.is_outdated:
+        presences[survey.log.member] = Presence.OUTDATED
     return survey, presences
 
 
