@@ -25,6 +25,20 @@ For example, ``("_etcd-server._tcp.example.", "SRV")`` could map to ``["0 0 2380
 """
 
 
+def build_dns_response(packet: bytes, records: DnsRecords) -> bytes:
+    query = dns.message.from_wire(packet)
+    response = dns.message.make_response(query)
+    response.flags |= dns.flags.AA | dns.flags.RA
+    (question,) = query.question
+    name, record_type = question.name.to_text(), dns.rdatatype.to_text(question.rdtype)
+    values = records.get((name, record_type))
+    if values is not None:
+        response.answer.append(dns.rrset.from_text(name, 60, "IN", record_type, *values))
+    elif all(record_name != name for record_name, _ in records):
+        response.set_rcode(dns.rcode.NXDOMAIN)
+    return response.to_wire()
+
+
 class _DnsServerProtocol(asyncio.DatagramProtocol):
     def __init__(self, records: DnsRecords) -> None:
         self._records = records
@@ -35,19 +49,7 @@ class _DnsServerProtocol(asyncio.DatagramProtocol):
 
     def datagram_received(self, data: bytes, addr: Any) -> None:
         assert self._transport is not None
-        self._transport.sendto(self._build_response(dns.message.from_wire(data)).to_wire(), addr)
-
-    def _build_response(self, query: dns.message.Message) -> dns.message.Message:
-        response = dns.message.make_response(query)
-        response.flags |= dns.flags.AA | dns.flags.RA
-        (question,) = query.question
-        name, record_type = question.name.to_text(), dns.rdatatype.to_text(question.rdtype)
-        values = self._records.get((name, record_type))
-        if values is not None:
-            response.answer.append(dns.rrset.from_text(name, 60, "IN", record_type, *values))
-        elif all(record_name != name for record_name, _ in self._records):
-            response.set_rcode(dns.rcode.NXDOMAIN)
-        return response
+        self._transport.sendto(build_dns_response(data, self._records), addr)
 
 
 class LoopbackDnsResolver(DnsResolver):

@@ -20,7 +20,7 @@ class FlakyProxy:
     chunk of a request is delayed by ``request_delay``, and is sent even if the client has left.
     """
 
-    def __init__(self, target_port: int, seed: int) -> None:
+    def __init__(self, target_port: int, seed: int, host: str = "127.0.0.1") -> None:
         self.clear_faults()
         self.clients: set[socket.socket] = set()
         """The open connections."""
@@ -28,7 +28,7 @@ class FlakyProxy:
         self._first_requests: dict[socket.socket, bytes] = {}
         self._target_port = target_port
         self._rng = random.Random(seed)
-        self._listener = socket.create_server(("127.0.0.1", 0))
+        self._listener = socket.create_server((host, 0))
         self.port: int = self._listener.getsockname()[1]
         self._closed = threading.Event()
 

@@ -63,6 +63,7 @@ _LAZY_MODULES: Final = (
 )
 """Modules that a member imports lazily."""
 _PR_SET_CHILD_SUBREAPER: Final = 36  # see prctl(2)
+_CLONE_FS: Final = 0x200  # see unshare(2)
 
 
 def wait_for_exit(process: subprocess.Popen[bytes] | ForkedProcess, timeout: float) -> None:
@@ -135,10 +136,14 @@ class ForkServer(ForkServerClient):
         stdin: int | None = None,
         cwd: Path | None = None,
     ) -> ForkedProcess:
-        """Start a Kvorum command or ``python -c``. ``stderr`` defaults to ``stdout``."""
+        """Start a Kvorum command or ``python -c`` in the calling thread's namespaces. ``stderr``
+        defaults to ``stdout``."""
         fds = [stdout.fileno(), (stderr or stdout).fileno(), *([] if stdin is None else [stdin])]
+        has_own_namespaces = not os.path.samefile("/proc/thread-self/ns/net", "/proc/self/ns/net")
+        caller = threading.get_native_id() if has_own_namespaces else 0
+        arguments = command, dict(env), cwd or Path.cwd(), caller
         with self._lock, _adopt_orphans():
-            pid = self.send_command("spawn", command, dict(env), cwd or Path.cwd(), pass_fds=fds)
+            pid = self.send_command("spawn", *arguments, pass_fds=fds)
         return ForkedProcess(pid, command)
 
 
@@ -180,6 +185,18 @@ def run_cli_tool(
         return ProcessResult(code, *outputs, tool.peak_memory_mib)
 
 
+def enter_namespaces(task_id: int) -> None:
+    """Move this thread into the network, UTS and mount namespaces of a process or thread."""
+    libc, cwd = ctypes.CDLL(None, use_errno=True), os.getcwd()
+    # A thread that shares its working directory with others cannot change its mount namespace.
+    libc.unshare(_CLONE_FS)
+    for kind in ("net", "uts", "mnt"):
+        with open(f"/proc/{task_id}/ns/{kind}", "rb") as namespace:
+            if libc.setns(namespace.fileno(), 0):
+                raise OSError(ctypes.get_errno(), f"cannot enter {namespace.name}")
+    os.chdir(cwd)
+
+
 @contextmanager
 def _adopt_orphans() -> Iterator[None]:
     """Temporarily make this process the parent of any orphaned descendants."""
@@ -197,12 +214,16 @@ class _CommandForker:
     def __init__(self, control: socket.socket) -> None:
         self._control = control
 
-    def spawn(self, command: list[str], env: dict[str, str], cwd: str, *fds: int) -> int:
+    def spawn(
+        self, command: list[str], env: dict[str, str], cwd: str, caller: int, *fds: int
+    ) -> int:
         """Fork twice, so that the test process becomes the command's parent. Return its ID."""
         main = load_entry_point(Path(command[0]).name)
         read_fd, write_fd = os.pipe()
         intermediate_pid = os.fork()
         if not intermediate_pid:
+            if caller:
+                enter_namespaces(caller)
             pid = os.fork()
             if not pid:
                 self._control.close()
