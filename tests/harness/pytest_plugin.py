@@ -27,6 +27,7 @@ FIXTURE_MARKERS: Final = {
     "etcd37_binary": "etcd",
     "browser": "browser",
     "network": "root",
+    "lan": "root",
 }
 NON_QUICK_MARKERS: Final = frozenset({"slow", "long", *FIXTURE_MARKERS.values()})
 COMPILED_PACKAGE_TESTS: Final = tuple(
@@ -57,6 +58,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     add("--fault-seconds", type=float, default=3, help="duration of the client's fault tests")
     add("--arm-venv", metavar="DIR", help="environment from scripts/build_arm.sh")
     add("--upgrade-wheels", nargs=2, metavar="DIR", help="wheels of an old and a new release")
+    add("--upgrade-sources", metavar="DIR", help="src directory of an old release")
 
 
 @pytest.hookimpl(tryfirst=True)

@@ -3,12 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 from tests.e2e.up.writer_processes import WriterAppProcess, WriterFactory, kill_all
+from tests.harness.named_machines import Lan
+from tests.harness.network_namespaces import get_netns_skip_reason
+from tests.harness.prerequisites import require_prerequisite
+from tests.harness.s3_server import ProxiedS3Bucket
 from tests.harness.simulated_hosts import SimulatedHostFactory
 
 
@@ -28,6 +33,27 @@ def shared_machines(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Simula
 
 
 @pytest.fixture
+def lan(tmp_path: Path) -> Iterator[Lan]:
+    require_prerequisite(not get_netns_skip_reason(), get_netns_skip_reason())
+    with ExitStack() as cleanup:
+        yield Lan(tmp_path, cleanup)
+
+
+@pytest.fixture
+def lan_bucket_url(lan: Lan, s3_bucket: ProxiedS3Bucket, monkeypatch: pytest.MonkeyPatch) -> str:
+    """An S3 bucket that the machines of ``lan`` can reach."""
+    monkeypatch.setenv("AWS_ENDPOINT_URL", f"http://{lan.forward_port(s3_bucket.proxy.port)}")
+    return s3_bucket.url
+
+
+@pytest.fixture
+def archive_settings(tmp_path: Path) -> dict[str, str]:
+    """The arguments with which ``embed.join`` backs up to a new archive, and restores from it."""
+    (tmp_path / "archive").mkdir()
+    return dict.fromkeys(("backup_to", "restore_from"), f"file://{tmp_path}/archive")
+
+
+@pytest.fixture
 def writer_factory(tmp_path: Path) -> Iterator[WriterFactory]:
     writers: list[WriterAppProcess] = []
 
@@ -41,3 +67,6 @@ def writer_factory(tmp_path: Path) -> Iterator[WriterFactory]:
 
     yield make_writer
     kill_all(writers)
+    for writer in writers:
+        lines = [one for one in writer.output.splitlines() if not one.startswith(("ack ", "keys "))]
+        print(f"--- {writer.address}", *lines, sep="\n")

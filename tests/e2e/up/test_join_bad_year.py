@@ -1,4 +1,8 @@
-"""A uvicorn application with ``embed.join`` lives through a bad year, under traffic."""
+"""A uvicorn application with ``embed.join`` lives through a bad year, under traffic.
+
+The instances are listed by host name, and have Debian's hosts file. Each restart gives a machine a
+new IP address, which the name server only returns after a delay.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +22,7 @@ from typing import Any
 import pytest
 
 from kvorum import AccessDenied, Unavailable, embed
-from kvorum.provisioning.member_dir import MemberDir
+from kvorum.provisioning.member_dir import AdminConnectionSettings, MemberDir
 from tests.e2e.up.bad_year import (
     TIMEOUT_SECONDS,
     Traffic,
@@ -29,20 +33,23 @@ from tests.e2e.up.bad_year import (
     wait_for_advice,
     wait_until_backed_up,
 )
+from tests.e2e.up.moves import HOST_NAMES
 from tests.e2e.up.writer_processes import find_child_pids, is_running, send_signal
-from tests.harness.free_ports import find_free_port_range, free_port
+from tests.harness.named_machines import Lan, NamedMachine
 from tests.harness.polling import wait_for
-from tests.harness.s3_server import ProxiedS3Bucket, get_s3_environment
+from tests.harness.s3_server import get_s3_environment
 from tests.harness.simulated_hosts import BASE_ENV
+
+HTTP_PORT = 8000
 
 
 class WebInstance:
     """One instance of `webapp`. While it runs, ``/about`` must respond."""
 
-    def __init__(self, directory: Path) -> None:
-        self.address, self.port = f"127.0.0.1:{find_free_port_range(3)}", free_port()
-        self.member_dir = MemberDir(str(directory / str(self.port)))
-        self.log = directory / f"{self.port}.log"
+    def __init__(self, directory: Path, machine: NamedMachine) -> None:
+        self.machine = machine
+        self.member_dir = MemberDir(str(directory / machine.name))
+        self.log = directory / f"{machine.name}.log"
         self.process: subprocess.Popen[bytes] | None = None
         self.missed_requests = 0
         self._is_serving = False
@@ -50,8 +57,9 @@ class WebInstance:
 
     def get(self, path: str) -> http.client.HTTPResponse | None:
         """Return the response if it is a success."""
-        connection = http.client.HTTPConnection("127.0.0.1", self.port, timeout=20)
+        connection = http.client.HTTPConnection("127.0.0.1", HTTP_PORT, timeout=20)
         with closing(connection), suppress(OSError, http.client.HTTPException):
+            self.machine.call(connection.connect)
             connection.request("GET", path)
             response = connection.getresponse()
             return response if response.status == 200 else None
@@ -64,10 +72,12 @@ class WebInstance:
         return None if response is None else int(response.headers["revision"])
 
     def start(self, settings: dict[str, Any]) -> None:
-        settings = settings | {"address": self.address, "data_dir": self.member_dir.path}
-        flags = f"--no-access-log --port {self.port} --factory webapp:create_asgi_app".split()
+        self.machine.move()
+        settings = settings | {"data_dir": self.member_dir.path}
+        flags = f"--no-access-log --port {HTTP_PORT} --factory webapp:create_asgi_app".split()
         with self.log.open("ab") as log:
-            self.process = subprocess.Popen(
+            self.process = self.machine.call(
+                subprocess.Popen,
                 [sys.executable, "-m", "uvicorn", *flags],
                 cwd=Path(__file__).parent,
                 env=BASE_ENV | get_s3_environment() | {"JOIN": json.dumps(settings)},
@@ -95,12 +105,12 @@ class WebInstance:
 
 
 @pytest.fixture
-def instances(tmp_path: Path) -> Iterator[list[WebInstance]]:
-    instances = [WebInstance(tmp_path) for _ in range(3)]
+def instances(tmp_path: Path, lan: Lan) -> Iterator[list[WebInstance]]:
+    instances = [WebInstance(tmp_path, lan.add_machine(name)) for name in HOST_NAMES]
     yield instances
     for instance in instances:
         instance.stop(signal.SIGKILL)
-        print(f"--- {instance.address}\n{instance.log.read_text()}")
+        print(f"--- {instance.machine.name}\n{instance.log.read_text()}")
 
 
 def lose_disks(instances: list[WebInstance], settings: dict[str, Any]) -> None:
@@ -111,22 +121,41 @@ def lose_disks(instances: list[WebInstance], settings: dict[str, Any]) -> None:
         instance.start(settings)
 
 
+def restart_all(instances: list[WebInstance], settings: dict[str, Any]) -> None:
+    for instance in instances:
+        instance.stop(signal.SIGKILL)
+    for instance in instances:
+        instance.start(settings)
+    wait_ready(instances)
+
+
 def wait_ready(instances: list[WebInstance]) -> None:
     for instance in instances:
         instance.wait_ready()
 
 
+def check_secret_is_rejected(secret: str, access: AdminConnectionSettings, data_dir: Path) -> None:
+    with access.create_client() as db, pytest.raises(AccessDenied):
+        db.get("key")
+    address = "127.0.0.1:3379"
+    intruder = embed.join(
+        [*HOST_NAMES, address], address=address, secret=secret, data_dir=data_dir, timeout=6
+    )
+    with pytest.raises(Unavailable, match="different secret"):
+        intruder.__enter__()
+
+
 @pytest.mark.timeout(900)
 def test_application_survives_bad_year(
-    instances: list[WebInstance], s3_bucket: ProxiedS3Bucket, tmp_path: Path
+    instances: list[WebInstance], lan_bucket_url: str, tmp_path: Path
 ) -> None:
     first, old_secret, new_secret = instances[0], secrets.token_urlsafe(), secrets.token_urlsafe()
-    local = first.member_dir
+    local, on_first = first.member_dir, first.machine.call
     settings: dict[str, Any] = {
-        "instances": [instance.address for instance in instances],
+        "instances": HOST_NAMES,
         "secret": old_secret,
-        "backup_to": s3_bucket.url,
-        "restore_from": s3_bucket.url,
+        "backup_to": lan_bucket_url,
+        "restore_from": lan_bucket_url,
         "quota_backend_bytes": "8MiB",
         "wait": False,
     }
@@ -137,11 +166,11 @@ def test_application_survives_bad_year(
             instance.stop()
             instance.start(settings)
             instance.wait_ready()
-        traffic.check(local)
+        on_first(traffic.check, local)
 
     with Traffic([instance.put for instance in instances]) as traffic:
         first.start(settings)
-        wait_for_advice(local, "requires all instances in the list")
+        on_first(wait_for_advice, local, "requires all instances in the list")
         assert not first.get("/readyz")
         for instance in instances[1:]:
             instance.start(settings)
@@ -152,45 +181,45 @@ def test_application_survives_bad_year(
         deploy(fallback_secrets=[new_secret])
         deploy(secret=new_secret, fallback_secrets=[old_secret])
         deploy(fallback_secrets=[])
-        with old_access.create_client() as db, pytest.raises(AccessDenied):
-            db.get("key")
-        intruder = {"secret": old_secret, "data_dir": tmp_path / "intruder", "timeout": 6}
-        address = f"127.0.0.1:{find_free_port_range(3)}"
-        with pytest.raises(Unavailable, match="different secret"):
-            embed.join([*settings["instances"], address], address=address, **intruder).__enter__()
+        on_first(check_secret_is_rejected, old_secret, old_access, tmp_path / "intruder")
 
         pids = [find_child_pids(one.process.pid) for one in instances if one.process]
         assert not all(first.get(f"/uploads/{number}?size=300000") for number in range(60))
-        raise_quota_as_advised(local)
-        traffic.check(local)
+        on_first(raise_quota_as_advised, local)
+        on_first(traffic.check, local)
         assert pids == [find_child_pids(one.process.pid) for one in instances if one.process]
-        quota = run_ctl(local, "kvorumctl config get quota-backend-bytes")
+        quota = on_first(run_ctl, local, "kvorumctl config get quota-backend-bytes")
+
+        restart_all(instances, settings)
+        on_first(traffic.check, local)
 
         lose_disks(instances[2:], settings)
         wait_ready(instances)
-        traffic.check(local)
+        on_first(traffic.check, local)
 
         lose_disks(instances[1:], settings)
         reason = "have empty data directories"
-        wait_for_advice(local, reason)
+        on_first(wait_for_advice, local, reason)
         wait_for(lambda: reason in first.log.read_text(), "the same reason in the log")
         assert not first.get("/readyz")
-        may_lose = traffic.revisions_after(recover_as_advised(local))
+        may_lose = traffic.revisions_after(on_first(recover_as_advised, local))
         wait_ready(instances)
-        traffic.check(local, may_lose)
+        on_first(traffic.check, local, may_lose)
 
         # The second loss comes before the restored cluster has backed up any changes.
-        backed_up = wait_until_backed_up(local, traffic)
+        backed_up = on_first(wait_until_backed_up, local, traffic)
         for _ in range(2):
             lose_disks(instances, settings)
             wait_ready(instances)
             announced = find_number(r"restored the state .*\(revision (\d+)", first.log.read_text())
             assert announced >= backed_up
-            traffic.check(local, traffic.revisions_after(announced))
+            on_first(traffic.check, local, traffic.revisions_after(announced))
             backed_up = find_number(r"revisions continue at (\d+)", first.log.read_text())
-        assert run_ctl(local, "kvorumctl config get quota-backend-bytes") == quota
+        assert on_first(run_ctl, local, "kvorumctl config get quota-backend-bytes") == quota
         assert first.put("/last")
-        assert f"kvorum at {first.address}" in run_ctl(local, "kvorumctl history /last")
+        assert f"kvorum at {first.machine.name}:2379" in on_first(
+            run_ctl, local, "kvorumctl history /last"
+        )
     print(f"{len(traffic.writes)} writes, {len(traffic.given_up)} lost as announced")
     assert [instance.missed_requests for instance in instances] == [0, 0, 0]
     assert not any("Traceback" in instance.log.read_text() for instance in instances)

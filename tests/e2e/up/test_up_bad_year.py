@@ -1,4 +1,8 @@
-"""A cluster of ``kvorum up`` lives through a bad year, on machines with different disk sizes."""
+"""A cluster of ``kvorum up`` lives through a bad year, on machines with different disk sizes.
+
+The members advertise their host names, and have Debian's hosts file. Each restart gives a machine a
+new IP address, which the name server only returns after a delay.
+"""
 
 from __future__ import annotations
 
@@ -8,7 +12,7 @@ import shutil
 import signal
 import subprocess
 from collections.abc import Callable, Iterator
-from contextlib import suppress
+from contextlib import ExitStack, closing, suppress
 from functools import partial
 from pathlib import Path
 
@@ -22,28 +26,50 @@ from tests.e2e.up.bad_year import (
     recover_as_advised,
     wait_until_backed_up,
 )
+from tests.harness.named_machines import Lan
 from tests.harness.prerequisites import skip_unless
-from tests.harness.s3_server import ProxiedS3Bucket, get_s3_environment
-from tests.harness.simulated_hosts import SimulatedHost, SimulatedHostFactory
+from tests.harness.s3_server import get_s3_environment
+from tests.harness.simulated_hosts import SimulatedHost
 
-HostFactory = Callable[[str, str], SimulatedHost]
+
+class MovingHost(SimulatedHost):
+    """A host with its own disk, which gets a new IP address whenever its member starts again."""
+
+    def __init__(self, directory: Path, lan: Lan, disk_size: str) -> None:
+        super().__init__(directory, directory.name)
+        os.mkdir(path := self.member_dir.path)
+        command = ["mount", "-t", "tmpfs", "-o", f"size={disk_size},mode=700", "disk", path]
+        skip_unless(not subprocess.run(command, check=False).returncode, "cannot mount a tmpfs")
+        self.machine = lan.add_machine(self.name)
+
+    @property
+    def flags(self) -> list[str]:
+        return ["--advertise", self.name, "--data-dir", self.member_dir.path]
+
+    def spawn_kvorum(self, *args: str) -> None:
+        if self.process is not None:
+            self.machine.move()
+        self.machine.call(super().spawn_kvorum, *args)
+
+    def run_ctl(self, *args: str, code: int = 0) -> str:
+        return self.machine.call(super().run_ctl, *args, code=code)
+
+    def close(self) -> None:
+        if self.process is not None:
+            self.stop(signal.SIGKILL)
+        print(f"--- {self.name}\n{self.output}")
+        subprocess.run(["umount", "--lazy", self.member_dir.path], check=True)
+
+
+HostFactory = Callable[[str, str], MovingHost]
 
 
 @pytest.fixture
-def machine_with_disk(machines: SimulatedHostFactory) -> Iterator[HostFactory]:
-    mounts = []
-
-    def create(name: str, size: str) -> SimulatedHost:
-        host = machines(name)
-        os.mkdir(path := host.member_dir.path)
-        command = ["mount", "-t", "tmpfs", "-o", f"size={size},mode=700", "disk", path]
-        skip_unless(not subprocess.run(command, check=False).returncode, "cannot mount a tmpfs")
-        mounts.append(path)
-        return host
-
-    yield create
-    for path in mounts:
-        subprocess.run(["umount", "--lazy", path], check=True)
+def machine_with_disk(lan: Lan, tmp_path: Path) -> Iterator[HostFactory]:
+    with ExitStack() as hosts:
+        yield lambda name, size: hosts.enter_context(
+            closing(MovingHost(tmp_path / name, lan, size))
+        )
 
 
 def put(host: SimulatedHost, key: str, size: int = 0) -> int | None:
@@ -55,7 +81,21 @@ def put(host: SimulatedHost, key: str, size: int = 0) -> int | None:
     return None
 
 
-def lose_disks(hosts: list[SimulatedHost]) -> None:
+def fetch_quotas(host: SimulatedHost) -> list[int]:
+    with host.make_client() as db:
+        return [status.quota for status in db.cluster.status()]
+
+
+def restart_together(hosts: list[MovingHost], signum: int) -> None:
+    for host in hosts:
+        host.stop(signum)
+    for host in hosts:
+        host.spawn_kvorum_up()
+    for host in hosts:
+        host.wait_for_line("is ready")
+
+
+def lose_disks(hosts: list[MovingHost]) -> None:
     for host in hosts:
         host.stop(signal.SIGKILL)
     for host in hosts:
@@ -69,51 +109,48 @@ def issue_token(host: SimulatedHost) -> str:
 
 @pytest.mark.long
 @pytest.mark.timeout(900)
-def test_cluster_survives_bad_year(
-    machine_with_disk: HostFactory, s3_bucket: ProxiedS3Bucket
-) -> None:
+def test_cluster_survives_bad_year(machine_with_disk: HostFactory, lan_bucket_url: str) -> None:
     hosts = list(map(machine_with_disk, ("n1", "n2", "n3"), ("4g", "1g", "400m")))
-    first, local = hosts[0], hosts[0].member_dir
+    first, local, on_first = hosts[0], hosts[0].member_dir, hosts[0].machine.call
     first.env |= get_s3_environment()
-    archive = ["--backup-to", s3_bucket.url, "--restore-from", s3_bucket.url]
+    archive = ["--backup-to", lan_bucket_url, "--restore-from", lan_bucket_url]
 
     def add_others() -> None:
         for host in hosts[1:]:
             host.up("--join", issue_token(first))
 
-    with Traffic([partial(put, host) for host in hosts]) as traffic:
+    with Traffic([partial(host.machine.call, put, host) for host in hosts]) as traffic:
         first.up(*archive)
         assert "The archive has no backups" in first.output
         add_others()
-        with first.make_client() as db:
-            assert [status.quota for status in db.cluster.status()] == [1 << 30] * 3
+        assert on_first(fetch_quotas, first) == [1 << 30] * 3
         refusal = machine_with_disk("n4", "100m").expect_up_failure("--join", issue_token(first))
         assert "of disk space" in refusal
         assert "n4" not in first.run_ctl("member", "list")
 
         for host in hosts:
-            host.stop()
-            host.spawn_kvorum_up()
-            host.wait_for_line("is ready")
-        traffic.check(local)
+            restart_together([host], signal.SIGTERM)
+        on_first(traffic.check, local)
+        restart_together(hosts, signal.SIGKILL)
+        on_first(traffic.check, local)
 
         first.run_ctl("config", "set", "quota-backend-bytes", "8MiB")
-        assert not all(put(first, f"/uploads/{number}", 300_000) for number in range(60))
-        raise_quota_as_advised(local)
-        traffic.check(local)
+        assert not all(on_first(put, first, f"/uploads/{number}", 300_000) for number in range(60))
+        on_first(raise_quota_as_advised, local)
+        on_first(traffic.check, local)
         quota = first.run_ctl("config", "get", "quota-backend-bytes")
 
         lose_disks(hosts[2:])
         hosts[2].up("--join", issue_token(first))
-        traffic.check(local)
+        on_first(traffic.check, local)
 
         lose_disks(hosts[1:])
-        may_lose = traffic.revisions_after(recover_as_advised(local))
-        traffic.check(local, may_lose)
+        may_lose = traffic.revisions_after(on_first(recover_as_advised, local))
+        on_first(traffic.check, local, may_lose)
         add_others()
 
         # The second loss comes before the restored cluster has backed up any changes.
-        backed_up = wait_until_backed_up(local, traffic)
+        backed_up = on_first(wait_until_backed_up, local, traffic)
         for _ in range(2):
             # With several clusters in the archive, the operator has to name a key.
             key = re.findall(r"\b[0-9a-f]{64}\b", first.run_ctl("backup", "list"))[0]
@@ -123,6 +160,6 @@ def test_cluster_survives_bad_year(
             assert announced >= backed_up
             backed_up = find_number(r"revisions continue at (\d+)", first.output)
             add_others()
-            traffic.check(local, traffic.revisions_after(announced))
+            on_first(traffic.check, local, traffic.revisions_after(announced))
         assert first.run_ctl("config", "get", "quota-backend-bytes") == quota
     print(f"{len(traffic.writes)} writes, {len(traffic.given_up)} lost as announced")

@@ -15,14 +15,17 @@ from collections.abc import Callable, Iterable
 from contextlib import suppress
 from itertools import pairwise
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
 from kvorum.common.current_process import read_proc_stat
 from kvorum.provisioning.member_dir import MemberDir
 from tests.harness.free_ports import find_free_port_range
+from tests.harness.named_machines import NamedMachine
 from tests.harness.network_namespaces import make_netns_command
 from tests.harness.polling import wait_for
 from tests.harness.simulated_hosts import BASE_ENV
+
+T = TypeVar("T")
 
 CLUSTER_SECRET = "not random, but long enough"
 TIMEOUT_SECONDS = 90.0
@@ -44,9 +47,18 @@ def find_child_pids(pid: int) -> list[int]:
 class WriterAppProcess:
     """One application instance. ``output`` accumulates across restarts."""
 
-    def __init__(self, directory: Path, library: str, namespace: str, **settings: Any) -> None:
+    def __init__(
+        self,
+        directory: Path,
+        library: str,
+        namespace: str,
+        *,
+        machine: NamedMachine | None = None,
+        **settings: Any,
+    ) -> None:
         directory.mkdir()
-        self.address: str = settings["address"]
+        self.machine = machine
+        self.env = BASE_ENV
         self.settings = settings | {"data_dir": str(directory / "data")}
         self.secret = CLUSTER_SECRET
         self.member_dir = MemberDir(self.settings["data_dir"])
@@ -56,6 +68,10 @@ class WriterAppProcess:
         self._output_path.touch()
         self._read_offset = 0
         self._old_logs = ""
+
+    @property
+    def address(self) -> str:
+        return f"{self.machine.name}:2379" if self.machine else str(self.settings["address"])
 
     @property
     def output(self) -> str:
@@ -72,14 +88,21 @@ class WriterAppProcess:
         assert self.process is not None
         return [self.process.pid, *find_child_pids(self.process.pid)]
 
+    def call(self, function: Callable[..., T], *args: Any, **kwargs: Any) -> T:
+        """Call a function on this instance's machine."""
+        if self.machine is None:
+            return function(*args, **kwargs)
+        return self.machine.call(function, *args, **kwargs)
+
     def start(self) -> None:
         script = str(Path(__file__).with_name("writer_app.py"))
         command = [sys.executable, script, self._library, json.dumps(self.settings)]
         self._read_offset = len(self.output)
         with self._output_path.open("ab") as output:
-            self.process = subprocess.Popen(
+            self.process = self.call(
+                subprocess.Popen,
                 make_netns_command(self._namespace, command) if self._namespace else command,
-                env=BASE_ENV,
+                env=self.env,
                 stdin=subprocess.PIPE,
                 stdout=output,
                 stderr=output,
