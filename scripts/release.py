@@ -218,7 +218,8 @@ def run_upgrade_test() -> None:
         python,
         "-m",
         "pytest",
-        "tests/e2e/upgrade/test_upgrade.py",
+        "tests/e2e/upgrade",
+        f"--upgrade-sources={directory / 'sources' / 'src'}",
         *options,
         KVORUM_NO_EXTENSIONS="",
     )
