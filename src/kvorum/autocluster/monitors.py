@@ -1,0 +1,42 @@
+"""Threads that notice changes around a node, at any stage. The next process then starts over."""
+
+from __future__ import annotations
+
+import os
+import time
+from contextlib import suppress
+from typing import Final, NoReturn
+
+from kvorum.autocluster.bootstrap_protocol import is_successor
+from kvorum.autocluster.local_node import POLL_SECONDS, LocalNode
+
+_LOOKUP_INTERVAL_SECONDS: Final = 10.0
+
+
+def watch_directory(node: LocalNode) -> NoReturn:
+    """Exit if the directory is deleted or recovered."""
+    recovery = node.member_dir.recovery
+    while not node.member_dir.is_deleted():
+        with suppress(OSError, ValueError):
+            if recovery.is_running() or is_successor(recovery.read_token(), node.state.cluster):
+                node.restart("this instance is being recovered")
+            if node.is_serving and (successor := node.exchanger.successor):
+                node.follow_successor(successor)
+        time.sleep(POLL_SECONDS)
+    time.sleep(2 * POLL_SECONDS)  # a member notices it, too, and hands over its leadership
+    node.report_directory_deleted()
+    os._exit(1)
+
+
+def watch_addresses(node: LocalNode) -> NoReturn:
+    """Repeat the lookups from which the node has chosen its address. Also exchange statuses for a
+    member that serves, whose own work must not wait for slow lookups or dead machines."""
+    while True:
+        time.sleep(_LOOKUP_INTERVAL_SECONDS)
+        if node.is_serving and (conflict := node.find_conflict(node.poll_peers())):
+            node.apps.report("warning", conflict)
+        if node.options.address or node.apps.is_leaving:
+            continue
+        local = [entry.address for entry in node.address_list.look_up() if entry.local_ips]
+        if len(local) == 1 and node.address not in local:
+            node.restart(f"this machine now has the address {local[0]}")
