@@ -18,6 +18,7 @@ from kvorum.client.errors import Error
 from kvorum.client.results import Member
 from kvorum.common import errors
 from kvorum.net.tls.ssl_contexts import set_go_compatible_verify_flags
+from kvorum.net.urls import is_ip
 from kvorum.provisioning import backup_setup, join_approval
 from kvorum.provisioning.ca import compute_ca_hash
 from kvorum.provisioning.cluster_settings import prepare_for_new_member
@@ -64,14 +65,12 @@ class VerifiedJoinServer(NamedTuple):
     """This machine's address, as the server sees it."""
 
 
-def verify_server_identity(token: JoinToken) -> VerifiedJoinServer:
+def verify_server_identity(token: JoinToken, print_line: LinePrinter) -> VerifiedJoinServer:
     """Connect to the token's server, and check its identity without sending it any secret. Raises
     SetupError."""
     host, _, port = token.address.rpartition(":")
     try:
-        with socket.create_connection(
-            (host.strip("[]"), int(port)), _CONNECT_TIMEOUT_SECONDS
-        ) as sock:
+        with _connect(host.strip("[]"), int(port), print_line) as sock:
             local_host = str(sock.getsockname()[0])
             return VerifiedJoinServer(
                 _fetch_ca_certificate(sock, token) if token.has_tls else "", local_host
@@ -87,6 +86,25 @@ def verify_server_identity(token: JoinToken) -> VerifiedJoinServer:
             " that no firewall blocks the connection. To join through another member, run"
             " `kvorumctl member token` on its machine and use that token."
         ) from None
+
+
+def _connect(host: str, port: int, print_line: LinePrinter) -> socket.socket:
+    """Connect to a member. A host name is retried, because DNS may not have the address of a
+    machine that has just started. Raises OSError."""
+    deadline, is_reported = time.monotonic() + RETRY_TIMEOUT_SECONDS, False
+    while True:
+        try:
+            return socket.create_connection((host, port), _CONNECT_TIMEOUT_SECONDS)
+        except OSError as error:
+            if is_ip(host) or time.monotonic() > deadline:
+                raise
+            if not is_reported:
+                print_line(
+                    f"Cannot connect to {host}:{port}: {str(error.strerror or error).lower()}."
+                    f" Retrying for {RETRY_TIMEOUT_SECONDS:g} seconds, in case DNS is out of date."
+                )
+                is_reported = True
+        time.sleep(RETRY_INTERVAL_SECONDS)
 
 
 def _fetch_ca_certificate(sock: socket.socket, token: JoinToken) -> str:

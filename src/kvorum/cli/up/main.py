@@ -309,7 +309,7 @@ def _create_cluster(member_dir: MemberDir, args: argparse.Namespace) -> None:
 
 def _join_cluster(member_dir: MemberDir, args: argparse.Namespace) -> None:
     token = parse_join_token(_read_join_token(args))
-    server = join.verify_server_identity(token)
+    server = join.verify_server_identity(token, print_line)
     addresses = default_settings.choose_addresses(
         args.listen or _DEFAULT_LISTEN_ADDRESS, args.advertise, server.local_host, tls=token.has_tls
     )
