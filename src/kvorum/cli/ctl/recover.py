@@ -96,7 +96,7 @@ def _recover(member_dir: MemberDir, *, is_confirmed: bool) -> None:
 def _inspect(
     config: ServerConfig, join: JoinInspection | None
 ) -> tuple[Survey, dict[int, Presence]]:
-    """Return the survey, and the presences by member ID. This member's is left out if it can run."""
+    """Return the survey, and the presences by ID. This member's is left out if it can run."""
     survey = survey_cluster(config, join.find_members) if join else survey_cluster(config)
     presences: dict[int, Presence] = {}
     for other in survey.others:
