@@ -2,7 +2,8 @@
 
 Two rules keep a second loss from going back further, or from using revisions again. The new cluster
 starts above every revision in the archive. And its members only start once the archive has a full
-backup of it (`store_first_backup`).
+backup of it (`store_first_backup`). `kvorum.sidecar.backup.lineage` decides which cluster to
+restore.
 """
 
 from __future__ import annotations
@@ -14,6 +15,7 @@ import shutil
 import time
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from math import ceil
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -29,16 +31,35 @@ from kvorum.member.wal.reader import find_latest_snapshot, read_log
 from kvorum.pb import etcdserverpb as pb
 from kvorum.provisioning.database_io import SourceDatabase, open_database_readonly
 from kvorum.provisioning.errors import SetupError
-from kvorum.provisioning.successor import REVISION_BUMP, create_successor
+from kvorum.provisioning.origin import Origin, load_origin, save_origin
+from kvorum.provisioning.successor import create_successor
 from kvorum.sidecar.backup.archive import Archive
 from kvorum.sidecar.backup.download import BackupDownloader
 from kvorum.sidecar.backup.errors import BackupError
-from kvorum.sidecar.backup.listing import BackupListing, list_backups, publish_key_endorsement
+from kvorum.sidecar.backup.lineage import (
+    REVISION_BUMP,
+    Ancestor,
+    ArchivedCluster,
+    Lineage,
+    Verdict,
+    decide_restore,
+    merge_lineages,
+    record_recovery,
+    record_restore,
+)
+from kvorum.sidecar.backup.lineage_records import (
+    ClusterBackups,
+    describe_cluster,
+    format_choose_command,
+    list_clusters,
+    store_lineage,
+    summarize_clusters,
+)
+from kvorum.sidecar.backup.listing import list_backups, publish_key_endorsement
 from kvorum.sidecar.backup.member_source import write_full_backup
 from kvorum.sidecar.backup.object_names import (
     BackupObject,
     BackupObjectKind,
-    format_compact_timestamp,
     format_time,
     generate_timeline_name,
 )
@@ -72,19 +93,6 @@ class RestorePlan(NamedTuple):
         )
 
 
-class _ClusterBackups(NamedTuple):
-    archive: int
-    id: int
-    listing: BackupListing
-    timelines: list[Timeline]
-
-    @property
-    def created(self) -> str:
-        """When its first backup was taken, in a form that sorts by time. An old cluster that is
-        still running may have later backups than its successor."""
-        return min(timeline.name for timeline in self.timelines)
-
-
 def open_archives(
     restore_from: str, backup_to: str, keys: Collection[str], identity: str = ""
 ) -> list[Archive]:
@@ -97,71 +105,108 @@ def open_archives(
     return archives
 
 
-def plan_restore(archives: Sequence[Archive], key_advice: str) -> RestorePlan | None:
-    """Return how to restore the newest cluster, or None if the archives have no backups at all.
-    ``key_advice`` is a sentence on how to accept other keys. Raises SetupError."""
+def plan_restore(
+    archives: Sequence[Archive], key_advice: str, *, remembered: int = 0, has_secret: bool = True
+) -> RestorePlan | None:
+    """Return how to restore the current cluster, or None if the archives have no backups at all.
+    With ``remembered``, there must be backups of the cluster with this ID or of a successor.
+
+    ``key_advice`` is a sentence on how to accept other keys. ``has_secret`` is whether the keys
+    are derived from a secret, which can then sign a choice. Raises SetupError.
+    """
     with _translate_errors():
-        clusters = asyncio.run(_list_clusters(archives))
-        if not clusters:
+        directories = asyncio.run(list_clusters(archives))
+        verdict, lines, first_revision = decide_restore(summarize_clusters(directories), remembered)
+        has_unsigned = any(one.listing.omitted_count for one in directories)
+        if verdict is Verdict.EMPTY and not has_unsigned:
             return None
-        trusted = [cluster for cluster in clusters if cluster.timelines]
-        if not trusted:
+        if verdict in (Verdict.EMPTY, Verdict.UNTRUSTED):
             raise BackupError(f"none of the backups is signed with a known key. {key_advice}")
+        if verdict is Verdict.NOT_REMEMBERED:
+            raise BackupError(_describe_other_cluster(lines, remembered))
+        keys = {one.id: one.listing.oldest_key for one in directories if one.listing.oldest_key}
+        if verdict is Verdict.FORK:
+            raise BackupError(
+                _describe_fork(archives, lines, keys, key_advice, has_secret=has_secret)
+            )
+        trusted = [one for one in directories if one.timelines]
         if len(trusted) > 1 and not archives[0].trusted_keys:
-            raise BackupError(f"{_describe_clusters(trusted)}. {key_advice}")
-        newest = max(trusted, key=lambda cluster: cluster.created)
-        highest = max(one.last_revision for cluster in trusted for one in cluster.timelines)
-        plan = _plan_for_cluster(newest, highest + REVISION_BUMP, key_advice)
-        for cluster in clusters:
-            # It may be the successor of the chosen one, whose revisions would be used again.
-            began = cluster.listing.oldest_unsigned_time
-            if not cluster.timelines and began > min(one.time for one in newest.listing.signed):
-                raise BackupError(
-                    f"cluster {cluster.id:x} has newer backups, with the unknown key"
-                    f" {cluster.listing.oldest_key}. {key_advice}. If they are forged, delete them"
-                )
-    return plan
+            raise BackupError(f"{_describe_clusters(trusted, lines[0].id)}. {key_advice}")
+        return _plan_for_cluster(archives, directories, lines[0], first_revision, advice=key_advice)
 
 
-async def _list_clusters(archives: Sequence[Archive]) -> list[_ClusterBackups]:
-    clusters = []
-    for position, archive in enumerate(archives):
-        for cluster_id in await archive.list_cluster_ids():
-            listing = await list_backups(archive, cluster_id, limit=0)
-            if listing.signed or listing.omitted_count:
-                timelines = group_into_timelines(listing.signed)
-                clusters.append(_ClusterBackups(position, cluster_id, listing, timelines))
-    return clusters
+def _describe_other_cluster(lines: Sequence[ArchivedCluster], remembered: int) -> str:
+    if not lines:
+        return f"there are no backups of cluster {remembered:x}: check the archive's URL"
+    return (
+        f"the current backups are from {describe_cluster(lines[0])}, which does not continue"
+        f" cluster {remembered:x}. Only if you want that data instead, stop all instances, move"
+        " their directories away, and start them again"
+    )
 
 
-def _describe_clusters(clusters: list[_ClusterBackups]) -> str:
+def _describe_fork(
+    archives: Sequence[Archive],
+    lines: Sequence[ArchivedCluster],
+    keys: Mapping[int, str],
+    key_advice: str,
+    *,
+    has_secret: bool,
+) -> str:
+    sentences = ["the archive has several lines of history, and you have to choose one"]
+    for line in lines:
+        key = keys.get(line.id, "KEY")
+        flag = "--secret-file FILE" if has_secret else f"--signed-by {key}"
+        warning = "" if line.trusted_revision else ", which has an unknown key and may be forged"
+        command = f"{format_choose_command(line.id, archives)} {flag}"
+        sentences.append(f"For {describe_cluster(line)}{warning}, run `{command}`")
+    if has_secret:
+        sentences.append("FILE is a file that contains the secret")
+    sentences.append("Choosing deletes nothing")
+    if not all(line.trusted_revision for line in lines):
+        sentences += ["Before you choose, check the backups with the unknown key", key_advice]
+    return ". ".join(sentences)
+
+
+def _describe_clusters(clusters: list[ClusterBackups], current: int) -> str:
     """Anyone who can add objects could have added one of them, so the operator has to choose."""
     descriptions = (
         f"{cluster.id:x} until {format_time(cluster.timelines[-1].end_time)} UTC, signed by"
         f" {cluster.listing.oldest_key}"
-        for cluster in sorted(clusters, key=lambda cluster: cluster.created, reverse=True)
+        for cluster in sorted(clusters, key=lambda cluster: cluster.id != current)
     )
-    return f"the backups are from several clusters, newest first: {'; '.join(descriptions)}"
+    return (
+        f"the backups are from several clusters, the current one first: {'; '.join(descriptions)}"
+    )
 
 
-def _plan_for_cluster(cluster: _ClusterBackups, first_revision: int, advice: str) -> RestorePlan:
+def _plan_for_cluster(
+    archives: Sequence[Archive],
+    directories: Sequence[ClusterBackups],
+    cluster: ArchivedCluster,
+    first_revision: int,
+    *,
+    advice: str,
+) -> RestorePlan:
+    own = [one for one in directories if one.id == cluster.id]
+    sources = {timeline: one.archive for one in own for timeline in one.timelines}
     # The first changes of a timeline are stored a few seconds before its full backup.
-    complete = [timeline for timeline in cluster.timelines if timeline.fulls]
+    complete = [timeline for timeline in sources if timeline.fulls]
     if not complete:
         raise BackupError(
             f"the newest cluster, {cluster.id:x}, has no full backup. To give up its writes, delete"
             " its directory from the archive"
         )
-    if cluster.listing.newest_unsigned_time > cluster.timelines[-1].end_time:
+    if max(one.listing.newest_unsigned_time for one in own) > max(one.end_time for one in sources):
         raise BackupError(
             f"the newest backups of cluster {cluster.id:x} are not signed with a known key."
             f" {advice}. If they are forged, delete them"
         )
-    if cluster.created > format_compact_timestamp(time.time()):
+    if cluster.created > ceil(time.time()):
         raise BackupError(f"cluster {cluster.id:x} was created in the future: check the clock")
     timeline = max(complete, key=lambda one: (one.last_revision, one.end_time, one.name))
     return RestorePlan(
-        cluster.archive,
+        archives.index(sources[timeline]),
         cluster.id,
         timeline.name,
         timeline.last_revision,
@@ -210,8 +255,25 @@ def restore(
                 password=password,
                 initial_settings=initial_settings,
             )
+    save_origin(staging / "member", find_origin(archives, plan))
     shutil.rmtree(downloads)
     durable_rename(staging, data_dir)
+
+
+def find_origin(archives: Sequence[Archive], plan: RestorePlan) -> Origin:
+    """Return the origin of the cluster that a plan creates. Raises SetupError."""
+    with _translate_errors():
+        directories = asyncio.run(list_clusters(archives))
+    # The plan has given up the changes without a full backup, so they must not make a fork. Those
+    # above its highest revision came later.
+    given_up = [
+        min(timeline.last_revision, plan.first_revision - REVISION_BUMP)
+        for one in directories
+        for timeline in one.timelines
+        if one.id == plan.cluster and not timeline.fulls
+    ]
+    source = Ancestor(plan.cluster, max([plan.revision, *given_up]))
+    return Origin(record_restore(summarize_clusters(directories), source))
 
 
 async def _find_timeline(archive: Archive, plan: RestorePlan) -> Timeline:
@@ -243,6 +305,9 @@ async def store_first_backup(config: ServerConfig) -> None:
         os.makedirs(spool, mode=0o700, exist_ok=True)
         signer = archive.signer = archive.signer or load_machine_key(spool)
         await publish_key_endorsement(archive, cluster, signer.public_key, signer)
+        # First, so that the archive never has this cluster's backups without its ancestors.
+        lineage = await _complete_lineage(archive, load_origin(Path(config.member_dir)))
+        await store_lineage(archive, cluster, lineage, [signer])
         listing = await list_backups(archive, cluster, limit=0)
         if any(backup.kind is BackupObjectKind.FULL for backup in listing.signed):
             return
@@ -257,6 +322,12 @@ async def store_first_backup(config: ServerConfig) -> None:
         await archive.upload_and_verify(backup, path)
         os.unlink(path)
     lg.info("stored the first backup", revision=revision, public_key=signer.public_key)
+
+
+async def _complete_lineage(archive: Archive, origin: Origin) -> Lineage:
+    clusters = summarize_clusters(await list_clusters([archive])) if origin.recoveries else []
+    recoveries = (record_recovery(clusters, survivor, at) for survivor, at in origin.recoveries)
+    return merge_lineages([origin.restored, *recoveries])
 
 
 @contextmanager

@@ -19,6 +19,7 @@ from kvorum.common.gocompat.text_format import format_byte_size
 from kvorum.config import ConfigError, ServerConfig
 from kvorum.member.backend import DB_FILE_NAME, BackendError, DatabaseLockedError
 from kvorum.member.bootstrap.initial_cluster import InitialCluster
+from kvorum.member.mvcc.offline_reader import read_last_revision
 from kvorum.member.server.errors import StartError
 from kvorum.member.server.repair.startup.file_checks import lock_database
 from kvorum.member.wal.errors import WALError
@@ -26,9 +27,11 @@ from kvorum.provisioning.bootstrap import run_privately
 from kvorum.provisioning.database_io import open_database_readonly, retry_while_locked
 from kvorum.provisioning.errors import SetupError
 from kvorum.provisioning.member_dir import MemberDir, write_private_file
+from kvorum.provisioning.origin import save_recovery
 from kvorum.provisioning.recovery_files import TOKEN_FILE, RecoveryFiles
 from kvorum.provisioning.successor import create_successor
 from kvorum.provisioning.survey import read_log_end
+from kvorum.sidecar.backup.lineage import Ancestor
 
 STOP_TIMEOUT_SECONDS: Final = 60.0
 """How long the member's process may take to release its files."""
@@ -79,6 +82,8 @@ def _build(
     cluster = InitialCluster(config.name, {config.name: config.initial_advertise_peer_urls}, token)
     with open_database_readonly(copy / "member" / "snap" / DB_FILE_NAME, 1.0) as source:
         create_successor(source, former_cluster, cluster, result, revision_bump=revision_bump)
+        survivor = Ancestor(former_cluster, max(1, read_last_revision(source.view)))
+    save_recovery(files.current, result / "member", survivor)
     return result / "member"
 
 

@@ -7,7 +7,7 @@ import base64
 import hashlib
 from collections.abc import Iterable, Mapping
 from pathlib import Path
-from typing import Any, Final
+from typing import Any
 
 import bcrypt
 
@@ -21,9 +21,7 @@ from kvorum.pb import etcdserverpb as pb
 from kvorum.provisioning.database_io import BucketBuffer, SourceDatabase, update_buckets
 from kvorum.provisioning.default_settings import BCRYPT_COST
 from kvorum.provisioning.restore import RestoreTarget, restore_data_dir
-
-REVISION_BUMP: Final = 1_000_000_000
-"""More revisions than the lost cluster can have written after its data was saved."""
+from kvorum.sidecar.backup.lineage import REVISION_BUMP
 
 
 def create_successor(

@@ -286,6 +286,24 @@ _CLUSTER_COMMANDS: Final = (
         "Manage continuous backups, including those of etcd clusters",
         commands=(
             Command(
+                "choose CLUSTER ARCHIVE [archive]",
+                "Choose the cluster to restore, if an archive has several lines of history",
+                ".ctl.backup_choose:run_backup_choose",
+                Flag(
+                    "secret-file",
+                    STRING,
+                    "sign with the secrets of embed.join in these files, separated by commas",
+                ),
+                Flag(
+                    "signed-by", STRING, "public keys of the cluster, if its private keys are lost"
+                ),
+                Flag(
+                    "signing-key",
+                    STRING,
+                    "sign with the key in this file (default: the key of this machine's member)",
+                ),
+            ),
+            Command(
                 "list [archive]",
                 "Show the times that can be restored",
                 ".ctl.backup_commands:run_backup_list",

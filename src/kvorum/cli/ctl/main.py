@@ -15,7 +15,7 @@ from kvorum.cli.framework.env_flags import apply_env_flags
 
 _GC_THRESHOLD: Final = 200_000
 """The garbage collector only runs after this number of new objects. Most commands finish before."""
-_OFFLINE_COMMANDS: Final = frozenset(("completion", "help", "options", "version"))
+_OFFLINE_COMMANDS: Final = frozenset(("backup choose", "completion", "help", "options", "version"))
 """The commands that do not connect to a server."""
 
 
@@ -37,7 +37,8 @@ def run_ctl_command(invocation: Invocation) -> int:
     """Run a command. Its flags may also come from etcdctl's environment variables, or from the file
     of a member that ``kvorum up`` created on this machine."""
     apply_env_flags(invocation, os.environ)
-    if invocation.path[1:] and invocation.path[1].name not in _OFFLINE_COMMANDS:
+    name = " ".join(command.name for command in invocation.path[1:])
+    if name and name not in _OFFLINE_COMMANDS:
         apply_local_member_defaults(invocation, os.environ)
     if invocation["debug"]:
         from kvorum.cli.ctl.global_flags import enable_debug_output

@@ -28,9 +28,9 @@ from kvorum.provisioning.member_certificate import load_member_config
 from kvorum.provisioning.member_dir import MemberDir, find_local_member_dir
 from kvorum.provisioning.recovery import recover
 from kvorum.provisioning.recovery_files import RecoveryFiles
-from kvorum.provisioning.successor import REVISION_BUMP
 from kvorum.provisioning.survey import Survey, survey_cluster
 from kvorum.provisioning.wait_reasons import Presence
+from kvorum.sidecar.backup.lineage import REVISION_BUMP
 from kvorum.sidecar.backup.object_names import format_time
 
 _NEXT_STEPS_FOR_JOIN: Final = (

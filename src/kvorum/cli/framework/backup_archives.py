@@ -62,13 +62,7 @@ class BackupArchiveReader:
     """
 
     def __init__(self, url: str, invocation: Invocation, directory: Path) -> None:
-        keys = [key for key in invocation["signed-by"].replace(" ", "").split(",") if key]
-        for key in keys:
-            if not is_public_key(key):
-                raise CommandError(
-                    f'"{key}" is not a valid public key: expected 64 hexadecimal digits',
-                    EXIT_BAD_ARGS,
-                )
+        keys = parse_public_keys(invocation["signed-by"])
         self.archive = Archive(url, identity=invocation["identity"], signed_by=keys)
         self._cluster, self._timeline = _parse_cluster_id(invocation["cluster-id"])
         self._accepts_unsigned = invocation["unsigned"]
@@ -184,6 +178,17 @@ class BackupArchiveReader:
     def _on_downloaded(self, size: int) -> None:
         self._remaining_bytes = max(0, self._remaining_bytes - size)
         self._bar.advance(size, self._remaining_bytes)
+
+
+def parse_public_keys(text: str) -> list[str]:
+    """Parse the value of ``--signed-by``."""
+    keys = [key for key in text.replace(" ", "").split(",") if key]
+    for key in keys:
+        if not is_public_key(key):
+            raise CommandError(
+                f'"{key}" is not a valid public key: expected 64 hexadecimal digits', EXIT_BAD_ARGS
+            )
+    return keys
 
 
 def _parse_cluster_id(text: str) -> tuple[int, str]:

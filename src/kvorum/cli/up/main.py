@@ -167,8 +167,8 @@ def build_parser() -> argparse.ArgumentParser:
     parser.add_argument(
         "--signed-by",
         metavar="KEY",
-        help="with --restore-from: only accept backups with this public key (default: the first"
-        " key in the archive, if it has only one cluster)",
+        help="with --restore-from: only accept backups with these public keys, separated by"
+        " commas (default: the first key in the archive, if it has only one cluster)",
     )
     parser.add_argument(
         "--identity", metavar="FILE", help="with --restore-from: the age key that decrypts backups"

@@ -26,12 +26,12 @@ def prepare_restore(
 ) -> DataCreator | None:
     """Choose the backups, and return what restores them; None if the archive is empty. Raises
     SetupError."""
-    if args.signed_by and not is_public_key(args.signed_by):
+    keys = args.signed_by.split(",") if args.signed_by else []
+    if not all(map(is_public_key, keys)):
         raise SetupError("--signed-by: expected a public key of 64 hexadecimal digits.")
-    keys = [args.signed_by] if args.signed_by else []
     with _as_sentence():
         archives = open_archives(args.restore_from, backup_to, keys, args.identity)
-        plan = plan_restore(archives, _KEY_ADVICE)
+        plan = plan_restore(archives, _KEY_ADVICE, has_secret=False)
     if plan is None:
         print_line("The archive has no backups, so the cluster starts empty.")
         return None

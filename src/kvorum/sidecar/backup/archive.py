@@ -237,6 +237,15 @@ class Archive:
         with self._wrap_store_errors("cannot be written"):
             await obstore.put_async(self._store, name, data)
 
+    async def read_object(self, name: str, size: int) -> bytes:
+        """Return the first ``size`` bytes of a small object."""
+        import obstore
+
+        if not size:
+            return b""
+        with self._wrap_store_errors("cannot be read"):
+            return bytes(await obstore.get_range_async(self._store, name, start=0, length=size))
+
     def _ensure_cluster_directory(self, cluster: int) -> None:
         """For a local archive, create the cluster's directory, readable only by its owner. Raises
         ArchiveAccessError if the archive itself is missing: if a network share is not mounted,

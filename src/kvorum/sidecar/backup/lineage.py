@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from enum import Enum, auto
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 REVISION_BUMP: Final = 1_000_000_000
 """More revisions than the lost cluster can have written after its data was saved."""
@@ -133,6 +133,17 @@ def record_choice(clusters: Sequence[ArchivedCluster], chosen: ArchivedCluster) 
         max([_find_highest_revision(clusters), *revisions]),
     )
     return Lineage(choices=(choice,))
+
+
+def parse_lineage(fields: Any) -> Lineage:
+    """Convert a lineage from JSON. Raises KeyError, TypeError and ValueError."""
+    return Lineage(
+        tuple(Ancestor(*ancestor) for ancestor in fields["ancestors"]),
+        tuple(
+            Choice(number, cluster, tuple(abandoned), revision)
+            for number, cluster, abandoned, revision in fields["choices"]
+        ),
+    )
 
 
 def merge_lineages(lineages: Iterable[Lineage]) -> Lineage:

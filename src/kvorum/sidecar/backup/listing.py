@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import AsyncIterator, Collection, Iterable
+from contextlib import suppress
+from datetime import datetime
 from typing import Final
 
 from kvorum.sidecar.backup.archive import Archive, StoredObjectInfo
@@ -33,6 +35,35 @@ MAX_CLUSTERS: Final = 1000
 that was not searched may be the right one."""
 
 
+class BackupExtent:
+    """The times and revisions that backups cover: see `lineage.ArchivedCluster`."""
+
+    def __init__(self) -> None:
+        self.created = self.last_revision = 0
+        self._last_revision_at = self._last_changes_at = 0
+
+    @property
+    def last_write(self) -> int:
+        # A full backup may be all that has the last revision. But a forged one with an early date
+        # must not hide later changes.
+        return max(self._last_revision_at, self._last_changes_at)
+
+    def add(self, backup: BackupObject) -> None:
+        if backup.kind not in (BackupObjectKind.FULL, BackupObjectKind.CHANGES):
+            return
+        # A timeline's name has its start, even after its first backups have expired.
+        started = backup.time
+        with suppress(ValueError):
+            started = int(datetime.fromisoformat(backup.timeline.partition("-")[0]).timestamp())
+        self.created = min(self.created or started, started)
+        if backup.last > self.last_revision:
+            self.last_revision, self._last_revision_at = backup.last, backup.time
+        elif backup.last == self.last_revision:
+            self._last_revision_at = min(self._last_revision_at, backup.time)
+        if backup.kind is BackupObjectKind.CHANGES and backup.after < backup.last:
+            self._last_changes_at = max(self._last_changes_at, backup.time)
+
+
 class BackupListing:
     """The backups of one cluster in an archive."""
 
@@ -50,8 +81,9 @@ class BackupListing:
         self.newest_unsigned_time = 0
         """The time in the name of the newest unsigned backup, ignoring those dated later than the
         store received them."""
-        self.oldest_unsigned_time = 0
-        """The same for the oldest one."""
+        self.signed_extent = BackupExtent()
+        self.unsigned_extent = BackupExtent()
+        """This also ignores backups that are dated later than the store received them."""
         self.last_stored_at = 0.0
         """When the store received the newest signed backup, by the store's clock."""
 
@@ -77,12 +109,11 @@ class BackupListing:
             if hash(info.name) in verified_hashes or self._has_trusted_signature(backup):
                 self.signed.append(backup._replace(is_signed=True))
                 self.last_stored_at = max(self.last_stored_at, info.time)
+                self.signed_extent.add(backup)
                 continue
             if backup.time <= info.time + MAX_FUTURE_SKEW_SECONDS:
                 self.newest_unsigned_time = max(self.newest_unsigned_time, backup.time)
-                self.oldest_unsigned_time = min(
-                    self.oldest_unsigned_time or backup.time, backup.time
-                )
+                self.unsigned_extent.add(backup)
             if len(self.unsigned) < limit:
                 self.unsigned.append(backup)
             else:
@@ -111,7 +142,7 @@ async def list_backups(
     if cluster:
         oldest_key = await _find_oldest_signing_key(archive, cluster)
         listing = BackupListing(
-            oldest_key, await _resolve_trusted_keys(archive, cluster, oldest_key)
+            oldest_key, await resolve_trusted_keys(archive, cluster, oldest_key)
         )
         async for page in archive.list_object_pages(f"{cluster:016x}"):
             await asyncio.to_thread(listing.add_objects, page, archive.verified_name_hashes, limit)
@@ -154,7 +185,9 @@ async def publish_key_endorsement(
         await archive.write_object(cluster, name, b"{}")
 
 
-async def _resolve_trusted_keys(archive: Archive, cluster: int, oldest_key: str) -> frozenset[str]:
+async def resolve_trusted_keys(
+    archive: Archive, cluster: int, oldest_key: str = ""
+) -> frozenset[str]:
     """Return the trusted keys of the archive, and all keys that they endorse. Without any trusted
     key, start with ``oldest_key``."""
     trusted = set(archive.trusted_keys or filter(None, [oldest_key]))

@@ -13,6 +13,7 @@ from __future__ import annotations
 import hashlib
 import re
 from base64 import urlsafe_b64decode, urlsafe_b64encode
+from collections.abc import Collection
 from functools import lru_cache
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -29,10 +30,17 @@ from cryptography.hazmat.primitives.serialization import (
 from kvorum.common.fsync import durable_rename
 from kvorum.sidecar.backup.compression_encryption import create_private_file
 from kvorum.sidecar.backup.errors import BackupError
-from kvorum.sidecar.backup.object_names import SIGNATURE_LENGTH, SIGNER_LENGTH, BackupObject
+from kvorum.sidecar.backup.object_names import (
+    DIGEST_LENGTH,
+    SIGNATURE_LENGTH,
+    SIGNER_LENGTH,
+    BackupObject,
+)
 
 KEYS_DIRECTORY: Final = "keys"
 """Name of the directory for key endorsements."""
+LINEAGE_DIRECTORY: Final = "lineage"
+"""Name of the directory for the records of `lineage`."""
 _DOMAIN_PREFIX: Final = b"kvorum backup "
 """Prefix of every signed text, so that signatures made for other purposes are not valid here."""
 _DIGEST_BYTES: Final = 24
@@ -40,6 +48,10 @@ _DIGEST_BYTES: Final = 24
 _PUBLIC_KEY_PATTERN: Final = re.compile(r"[0-9a-f]{64}", re.ASCII)
 _ENDORSEMENT_PATTERN: Final = re.compile(
     rf"[0-9a-f]{{16}}/{KEYS_DIRECTORY}/([0-9a-f]{{64}})-([0-9a-f]{{64}})-[\w-]{{{SIGNATURE_LENGTH}}}",
+    re.ASCII,
+)
+_LINEAGE_PATTERN: Final = re.compile(
+    rf"([0-9a-f]{{16}}/{LINEAGE_DIRECTORY}/([0-9a-f]{{64}})-([\w-]{{{DIGEST_LENGTH}}}))-([\w-]{{{SIGNATURE_LENGTH}}})",
     re.ASCII,
 )
 
@@ -104,6 +116,12 @@ class SigningKey:
         text = f"{cluster:016x}/{KEYS_DIRECTORY}/{key}-{self.public_key}"
         return f"{text}-{self._sign_text(text)}"
 
+    def sign_lineage(self, cluster: int, data: bytes) -> str:
+        """Return the object name of a lineage record with this content."""
+        digest = encode_digest(hashlib.sha256(data))
+        text = f"{cluster:016x}/{LINEAGE_DIRECTORY}/{self.public_key}-{digest}"
+        return f"{text}-{self._sign_text(text)}"
+
     def _sign_text(self, text: str) -> str:
         return _encode_base64url(self._key.sign(_DOMAIN_PREFIX + text.encode()))
 
@@ -119,6 +137,14 @@ def is_signed_by(backup: BackupObject, key: str) -> bool:
     return _verify_signature(
         f"{stem[: -SIGNATURE_LENGTH - 1]}{dot}{extension}", stem[-SIGNATURE_LENGTH:], key
     )
+
+
+def verify_lineage_name(name: str, keys: Collection[str]) -> str:
+    """Return the digest in a lineage record's name; empty unless one of ``keys`` has signed it."""
+    if (match := _LINEAGE_PATTERN.fullmatch(name)) is None:
+        return ""
+    text, key, digest, signature = match.groups()
+    return digest if key in keys and _verify_signature(text, signature, key) else ""
 
 
 class SigningKeyEndorsement(NamedTuple):

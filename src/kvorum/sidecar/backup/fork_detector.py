@@ -1,0 +1,68 @@
+"""Tells a running cluster whether its archive has another line of its history."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Final
+
+from kvorum.sidecar.backup.archive import Archive
+from kvorum.sidecar.backup.errors import BackupError
+from kvorum.sidecar.backup.lineage import ArchivedCluster, find_abandoned, find_conflicts
+from kvorum.sidecar.backup.lineage_records import (
+    describe_cluster,
+    format_choose_command,
+    list_cluster,
+    read_lineage,
+    summarize_clusters,
+)
+from kvorum.sidecar.backup.listing import MAX_CLUSTERS, resolve_trusted_keys
+
+RELIST_SECONDS: Final = 86400.0
+"""Seconds until a known cluster is listed again. It can have tens of thousands of objects."""
+
+
+class ForkDetector:
+    """Notices new clusters and choices at once, and a predecessor's new writes within a day."""
+
+    def __init__(self, archive: Archive, cluster: int) -> None:
+        self._archive = archive
+        self._cluster = cluster
+        self._known: dict[int, ArchivedCluster] = {}
+        self._relist_at = 0.0
+
+    async def check(self, now: float) -> str:
+        """Return the problem and the next step; empty if there is none. Raises BackupError."""
+        if now >= self._relist_at:
+            self._known, self._relist_at = {}, now + RELIST_SECONDS
+        clusters = await self._list_clusters()
+        if self._cluster in find_abandoned(clusters):
+            problem = "another cluster was chosen, so a restore ignores this cluster's writes"
+        elif others := await asyncio.to_thread(find_conflicts, clusters, self._cluster):
+            problem = (
+                "the archive has another line of this cluster's history, so a restore will not"
+                f" return this cluster's writes: {', '.join(map(describe_cluster, others))}"
+            )
+        else:
+            return ""
+        return (
+            f"{problem}. Stop the cluster that you do not need. Only if you keep this one, run on a"
+            f" member's machine: {format_choose_command(self._cluster, [self._archive])}"
+        )
+
+    async def _list_clusters(self) -> list[ArchivedCluster]:
+        archive, own = self._archive, self._cluster
+        ids = set(await archive.list_cluster_ids())
+        if ids <= {own}:
+            return []
+        if len(ids) > MAX_CLUSTERS:
+            raise BackupError(f"{archive.url} has more than {MAX_CLUSTERS} clusters")
+        lineage = await read_lineage(archive, own, await resolve_trusted_keys(archive, own))
+        # Skip all ancestors but the last, so that the cost does not grow with each restore.
+        ancestors = sorted(lineage.ancestors, key=lambda ancestor: ancestor.revision)
+        ids -= {ancestor.cluster for ancestor in ancestors[:-1]}
+        for new in ids - self._known.keys():
+            for cluster in summarize_clusters([await list_cluster(archive, new)]):
+                self._known[new] = cluster
+        if own in self._known:
+            self._known[own] = self._known[own]._replace(lineage=lineage)
+        return [self._known[cluster] for cluster in sorted(ids & self._known.keys())]
