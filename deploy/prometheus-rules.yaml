@@ -112,6 +112,14 @@ groups:
           summary: "{{ $labels.instance }} has failed requests because of an internal error"
           description: Its log has an error with a stack trace. Please report it.
 
+      - alert: KvorumBackupError
+        expr: max by (job) (kvorum_backup_errors) > 0
+        for: 2m
+        labels: { severity: warning }
+        annotations:
+          summary: "A member of {{ $labels.job }} reports a problem with the backups"
+          description: Run `kvorumctl backup list` to see the error.
+
       # Every member with --backup-to has kvorum_backup_waiting_bytes, but only the one that takes the backups has
       # their ages. So these two alerts also fire if no member takes backups, or if no test has ever succeeded.
       - alert: KvorumBackupLate

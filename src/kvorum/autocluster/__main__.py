@@ -78,6 +78,10 @@ def _run_member(node: LocalNode) -> int:
     controller = MembershipController(node)
     node.apps.is_member_needed = controller.is_member_needed
     start_thread_with_restarts("membership-controller", controller.run)
+    if node.options.backup_to:
+        from kvorum.autocluster.backup_monitor import monitor_backups
+
+        start_thread_with_restarts("backup-monitor", monitor_backups, node)
 
     log_file, reasons = node.member_dir.log_file, []
 

@@ -10,8 +10,8 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from kvorum.common.supervision import BackgroundTasks
-from kvorum.config import ServerConfig
+from kvorum.common.supervision import BackgroundTasks, run_with_restarts
+from kvorum.config import ConfigError, ServerConfig
 from kvorum.member.ipc.connection import MessageHandler
 from kvorum.member.ipc.sidecar_messages import decode_activity_report
 from kvorum.sidecar.insight.service import HttpResponseTuple, InsightService
@@ -66,15 +66,24 @@ class SidecarIpcHandlers:
         self.insight = InsightService(context, last_logged_report)
         self._tasks.spawn(self.insight.run_size_tracking())
         if settings.backup_to:
-            from kvorum.sidecar.backup.service import MemberBackupService
-
-            self.insight.backups = self._backups = MemberBackupService(self.insight)
-            self._tasks.spawn(self._backups.run())
+            self._start_backups()
         if settings.autopilot:
             from kvorum.sidecar.autopilot import Autopilot
 
             autopilot = Autopilot(self.server, context.files, self.insight.release_files_if_idle)
             self._tasks.spawn(autopilot.run())
+
+    def _start_backups(self) -> None:
+        from kvorum.sidecar.backup.service import MemberBackupService, UnavailableBackups
+
+        try:
+            self.insight.backups = self._backups = MemberBackupService(self.insight)
+        except ConfigError as error:
+            self.insight.backups = unavailable = UnavailableBackups(self.insight, str(error))
+            self._tasks.spawn(unavailable.report_and_retry(self._start_backups))
+        else:
+            self._tasks.spawn(self._backups.run())
+            self._tasks.spawn(run_with_restarts(self._backups.watch_for_forks))
 
     def _request_restart(self, error: BaseException) -> None:
         # Deferred, so that the server receives the log line about the failure first.

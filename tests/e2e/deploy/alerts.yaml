@@ -92,6 +92,8 @@ tests:
       - { series: 'kvorum_backup_age_seconds{job="well", instance="n1", of="test"}', values: 80000x55 stale }
       - { series: 'kvorum_backup_age_seconds{job="well", instance="n2", of="changes"}', values: _x62 5x70 }
       - { series: 'kvorum_backup_age_seconds{job="well", instance="n2", of="test"}', values: _x62 80000x70 }
+      - { series: 'kvorum_backup_errors{job="well", instance="n1"}', values: 0x60 1 0x60 }
+      - { series: 'kvorum_backup_errors{job="late"}', values: 1x70 0x60 }
       # Its last test is three days old after half an hour.
       - { series: 'kvorum_backup_waiting_bytes{job="old"}', values: 0x130 }
       - { series: 'kvorum_backup_age_seconds{job="old", of="changes"}', values: 5x130 }
@@ -107,6 +109,7 @@ tests:
         exp_samples:
           - { labels: '{alertname="KvorumBackupUntested", job="never"}', value: 1 }
           - { labels: '{alertname="KvorumBackupLate", job="late"}', value: 1 }
+          - { labels: '{alertname="KvorumBackupError", job="late"}', value: 1 }
       - expr: count by (alertname, job) (ALERTS{alertstate="firing"})
         eval_time: 95m
         exp_samples:

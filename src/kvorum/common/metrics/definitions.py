@@ -421,6 +421,9 @@ class BackupMetrics:
         self.pending_bytes = r.gauge_family(
             "kvorum_backup_waiting_bytes", "Changes that are waiting to be archived.", "archive"
         )
+        self.errors = r.gauge(
+            "kvorum_backup_errors", "Current problems with the backups that this member knows of."
+        )
 
 
 class AutopilotMetrics:

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
+from kvorum.common.log import get_logger
 from kvorum.common.redact import redact_text
 from kvorum.config import ConfigError, ServerConfig
 from kvorum.member.ipc.sidecar_messages import ServerActivityReport, ServerStatus
@@ -15,6 +16,7 @@ from kvorum.pb import insightpb as pb
 from kvorum.sidecar.backup.archive import Archive
 from kvorum.sidecar.backup.archive_summary import summarize_timelines
 from kvorum.sidecar.backup.errors import BackupError
+from kvorum.sidecar.backup.fork_detector import ForkDetector
 from kvorum.sidecar.backup.listing import list_backups, publish_key_endorsement
 from kvorum.sidecar.backup.member_source import MemberBackupSource
 from kvorum.sidecar.backup.object_names import BackupObjectKind
@@ -32,18 +34,23 @@ from kvorum.sidecar.insight.event_log import (
     SEVERITY_WARNING,
     ClusterEventRecord,
 )
+from kvorum.sidecar.insight.rules.backups import FORK_OPERATION
 from kvorum.sidecar.insight.service import InsightService
 
 SPOOL_DIRECTORY: Final = "backup"
 """Name of the directory, inside the data directory, for files waiting to be uploaded."""
 LISTING_CACHE_SECONDS: Final = 10.0
 """Seconds to cache the list of backups, so that many viewers do not cause many listings."""
+FORK_CHECK_SECONDS: Final = 60.0
+"""Seconds between two checks for other lines of history."""
 # Ranks of members: the one with the lowest rank takes the backups.
 RANK_FOLLOWER, RANK_LEADER, RANK_FAILING, RANK_INELIGIBLE = range(4)
 _KINDS_BY_REQUEST: Final = {
     pb.BackupsRequest.FULL: BackupObjectKind.FULL,
     pb.BackupsRequest.TEST: BackupObjectKind.TEST,
 }
+
+lg = get_logger()
 
 
 class BackupConfig(NamedTuple):
@@ -78,6 +85,35 @@ class BackupConfig(NamedTuple):
         return cls(archive, schedule)
 
 
+class UnavailableBackups:
+    """Reports why backups cannot start. The archive's directory or the signing key may have
+    disappeared since the member checked its settings."""
+
+    def __init__(self, insight: InsightService, error: str) -> None:
+        self._context = insight.context
+        self._error = error
+
+    async def report_and_retry(self, start: Callable[[], None]) -> None:
+        lg.warn("cannot start the backups", error=self._error)
+        self._context.server.notify("backup metrics", {}, {}, 1)
+        await asyncio.sleep(POLL_INTERVAL_SECONDS)
+        start()
+
+    def build_report(self, status: ServerStatus) -> pb.BackupReport:
+        return pb.BackupReport(
+            member=self._context.member_id,
+            name=self._context.config.name,
+            rank=RANK_INELIGIBLE,
+            errors=[f"start: {self._error}"],
+        )
+
+    def trigger(self, action: int) -> None:
+        """Do nothing, like any member that does not take the backups."""
+
+    async def list_archive(self) -> pb.BackupsResponse:
+        return pb.BackupsResponse(unlisted=self._error)
+
+
 class MemberBackupService:
     """Takes backups until the sidecar ends."""
 
@@ -104,9 +140,43 @@ class MemberBackupService:
         self._endorsed_keys = set[str]()
         self._active_member_report = pb.BackupReport()
         self._last_metrics: tuple[Any, ...] = ()
+        self._is_peer_taking = False
+        self._takeover_error = ""
+        """Why this member last failed to start the backups, as long as no member takes them."""
+        self._fork_errors: dict[str, str] = {}
 
     async def run(self) -> None:
         await self._scheduler.run()
+
+    async def watch_for_forks(self) -> None:
+        """Report other lines of history while this member takes the backups. The cluster keeps
+        serving, because only an operator knows which line is the right one."""
+        detector = ForkDetector(self._archive, self._context.cluster_id)
+        while True:
+            while not self._scheduler.is_active:
+                self._fork_errors.clear()
+                await asyncio.sleep(POLL_INTERVAL_SECONDS)
+            try:
+                problem = redact_text(await detector.check(self._context.loop.time()))
+            except BackupError as error:
+                if self._fork_errors.get("listing") != str(error):
+                    lg.warn("cannot check the archive for other clusters", error=error)
+                self._fork_errors["listing"] = str(error)
+            else:
+                if problem and problem != self._fork_errors.get(FORK_OPERATION):
+                    lg.error("the history in the archive has forked", error=problem)
+                self._fork_errors = {FORK_OPERATION: problem} if problem else {}
+            await asyncio.sleep(FORK_CHECK_SECONDS)
+
+    def _collect_errors(self) -> dict[str, str]:
+        """Return the errors that still matter, by operation."""
+        errors = self._scheduler.state.errors
+        if self._scheduler.is_active:
+            return errors | self._fork_errors
+        if self._is_peer_taking:
+            # This member no longer retries the other operations, so their errors would never end.
+            return {name: errors[name] for name in ("backups", "upload") if name in errors}
+        return ({"changes": self._takeover_error} if self._takeover_error else {}) | errors
 
     def on_server_report(self, report: ServerActivityReport) -> None:
         self._source.on_server_report(report)
@@ -150,6 +220,9 @@ class MemberBackupService:
             self._active_member_report = next(
                 (report for report in reports if report.taking), self._active_member_report
             )
+            self._is_peer_taking = any(report.taking for report in reports[1:])
+            # Members that fail take turns, and the scheduler forgets its error in between.
+            self._takeover_error = "" if local.taking else self._collect_errors().get("changes", "")
             if not local.taking:
                 # If the member that takes the backups is lost, its replacement must know that the
                 # newest backup is corrupt.
@@ -190,7 +263,7 @@ class MemberBackupService:
 
     # For metrics
 
-    def _collect_metrics(self) -> tuple[dict[str, float], dict[str, float]]:
+    def _collect_metrics(self) -> tuple[dict[str, float], dict[str, float], int]:
         state = self._scheduler.state
         # Anyone can read the metrics, but only root may see the location of the backups.
         pending = {self._config.backup_to.partition(":")[0]: float(state.pending_bytes)}
@@ -201,9 +274,8 @@ class MemberBackupService:
         }
         # Only the member that takes the backups reports their times. The others have outdated
         # values, which would cause false alarms.
-        return pending, {
-            kind: time for kind, time in times.items() if time and self._scheduler.is_active
-        }
+        times = {kind: time for kind, time in times.items() if time and self._scheduler.is_active}
+        return pending, times, len(self._collect_errors()) + bool(state.corruption)
 
     # For requests
 
@@ -217,7 +289,9 @@ class MemberBackupService:
             archived=self.archived_revision,
             rank=self._compute_candidate_rank(status),
             waiting=state.pending_bytes,
-            errors=[f"{operation}: {reason}" for operation, reason in state.errors.items()],
+            errors=[
+                f"{operation}: {reason}" for operation, reason in self._collect_errors().items()
+            ],
             encrypted=not self._schedule.verify,
             damage=state.corruption,
             signing_key=signer.public_key if signer else "",

@@ -141,11 +141,50 @@ async def test_revisions_compacted_during_archive_outage_are_backed_up(tmp_path:
         moved.rename(storage.directory)
         await wait_for_backup(member)
         assert (await get_backup_report(member)).archived == writer.last_revision
-        # Verification and cleanup are not retried until later, so their errors may remain.
-        retried_later = ("test", "old backups")
+        # These operations are not retried until later, so their errors may remain.
+        retried_later = ("test", "old backups", "listing")
         errors = (await get_backup_report(member)).errors
         assert not [error for error in errors if not error.startswith(retried_later)]
     await assert_revisions_restorable(storage, writer, *list(writer.states)[5:])
+
+
+def has_error_metric(member: Member, value: int) -> bool:
+    families = {family.name: family for family in member.server.telemetry.registry}
+    errors = families.get("kvorum_backup_errors")
+    return errors is not None and errors.with_labels().value == value
+
+
+@async_test
+async def test_failed_start_is_reported_and_retried(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(service, "POLL_INTERVAL_SECONDS", 0.05)
+    create = Mock(wraps=MemberBackupService, side_effect=ConfigError("no directory"))
+    monkeypatch.setattr(service, "MemberBackupService", create)
+    async with run_member_with_config(make_backup_config(tmp_path)) as (member, _):
+        await poll_until(lambda: has_error_metric(member, 1))
+        assert (await get_backup_report(member)).errors == ["start: no directory"]
+        create.side_effect = None
+        await wait_for_backup(member)
+        await poll_until(lambda: has_error_metric(member, 0))
+
+
+@async_test
+async def test_error_is_reported_until_another_member_takes_over(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(service, "POLL_INTERVAL_SECONDS", 0.05)
+    monkeypatch.setattr(Archive, "has_object", AsyncMock(side_effect=ArchiveAccessError("down")))
+    async with run_member_with_config(make_backup_config(tmp_path)) as (member, _):
+        await poll_until(lambda: has_error_metric(member, 1))
+        response = insightpb.BackupsResponse(reports=[insightpb.BackupReport(member=1)])
+        query = AsyncMock(return_value=[PeerResult(Any, response)])
+        monkeypatch.setattr((await get_sidecar_insight(member)).peers, "query_all_peers", query)
+        # It is the other member's turn, but that member has not succeeded either.
+        await poll_until(lambda: query.call_count > 3)
+        assert (await get_backup_report(member)).errors == ["changes: down"]
+        response.reports[0].taking = True
+        await poll_until(lambda: has_error_metric(member, 0))
 
 
 @async_test

@@ -437,6 +437,19 @@ def test_late_or_corrupt_backups_are_reported() -> None:
     assert bad.severity == pb.FAILING
 
 
+def test_backup_errors_are_reported_right_after_start() -> None:
+    def find_rules(*errors: str, damage: str = "") -> list[str]:
+        backup = pb.BackupReport(errors=errors, damage=damage)
+        report = make_report("n1", backup=backup, started=NOW_MS - 9000)
+        rules = ("backup-error", "backup-fork", "backup-bad", "backup-late")
+        return [rule for rule in rules if get_findings(rule, report)]
+
+    assert find_rules() == []
+    assert find_rules("changes: s3://b is down") == ["backup-error"]
+    assert find_rules("history: another cluster was chosen") == ["backup-fork"]
+    assert find_rules("test: x is damaged", damage="x is damaged") == ["backup-bad"]
+
+
 def test_byte_flood_is_detected_despite_client_with_more_requests() -> None:
     def make_two_client_traffic(size: float) -> pb.TrafficResponse:
         web = pb.Load(user="web", address="10.0.0.1", calls=900, bytes=1e6)

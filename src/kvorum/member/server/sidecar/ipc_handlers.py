@@ -229,11 +229,14 @@ class SidecarIpcHandlers:
                     await asyncio.sleep(0)
         return total, counted, list(counts.items())
 
-    def set_backup_metrics(self, pending: dict[str, float], times: dict[str, float]) -> None:
+    def set_backup_metrics(
+        self, pending: dict[str, float], times: dict[str, float], errors: int
+    ) -> None:
         """Set the metrics of this member's backups. ``times`` are Unix times, so that the ages grow
         even if the sidecar has failed."""
         if self._metrics is None:
             self._metrics = BackupMetrics(self.telemetry.registry)
+        self._metrics.errors.value = float(errors)
         self._metrics.pending_bytes.set_function(
             lambda: {(kind,): size for kind, size in pending.items()}
         )

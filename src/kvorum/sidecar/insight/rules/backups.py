@@ -15,6 +15,8 @@ old."""
 LAG_FAILURE_SECONDS: Final = 3600
 MAX_UNTESTED_SECONDS: Final = 3 * 86400
 """Seconds since the last successful test that call for a warning. Failed tests are retried soon."""
+FORK_OPERATION: Final = "history"
+"""The prefix of the error about another line of history in the archive."""
 _DASHBOARD_LINK: Final = "#/backups"
 
 
@@ -55,6 +57,39 @@ def check_backup_lag(cluster: ClusterState) -> Iterator[pb.Finding]:
     )
 
 
+def check_backup_errors(cluster: ClusterState) -> Iterator[pb.Finding]:
+    """Report an error as soon as a member knows it, unless another finding has it."""
+    errors = [
+        error
+        for report in get_backup_reports(cluster)
+        for error in report.errors
+        if not error.startswith(FORK_OPERATION)
+        if not (report.damage and error.endswith(report.damage))
+    ]
+    if errors and not any(check_backup_lag(cluster)):
+        yield pb.Finding(
+            severity=pb.WARNING,
+            fault="A backup operation is failing.",
+            figures=format_as_sentence(errors[0]),
+            command="kvorumctl backup list",
+            link=_DASHBOARD_LINK,
+        )
+
+
+def check_backup_fork(cluster: ClusterState) -> Iterator[pb.Finding]:
+    """Report another line of this cluster's history. The error has a command, so it is not
+    repeated here: see `report_sanitizer`."""
+    errors = [error for report in get_backup_reports(cluster) for error in report.errors]
+    if any(error.startswith(FORK_OPERATION) for error in errors):
+        yield pb.Finding(
+            severity=pb.FAILING,
+            fault="The archive has several lines of history.",
+            figures="A restore will not return this cluster's writes unless you choose its line.",
+            command="kvorumctl backup list",
+            link=_DASHBOARD_LINK,
+        )
+
+
 def check_backup_restorable(cluster: ClusterState) -> Iterator[pb.Finding]:
     """Report that the newest backup cannot be read, or differs from the cluster's data."""
     for report in get_backup_reports(cluster)[:1]:
@@ -75,11 +110,9 @@ def summarize_backups(cluster: ClusterState) -> pb.Fact | None:
     if not reports:
         return None
     report = reports[0]
+    checks = (check_backup_lag, check_backup_errors, check_backup_fork, check_backup_restorable)
     severity = max(
-        (
-            finding.severity
-            for finding in (*check_backup_lag(cluster), *check_backup_restorable(cluster))
-        ),
+        (finding.severity for check in checks for finding in check(cluster)),
         default=pb.SOUND,
     )
     if not report.newest:

@@ -120,6 +120,12 @@ RULES: Final = (
     ),
     DiagnosticRule("backup-late", backups.check_backup_lag, "Backups are up to date again."),
     DiagnosticRule(
+        "backup-fork", backups.check_backup_fork, "No member reports another line of history."
+    ),
+    DiagnosticRule(
+        "backup-error", backups.check_backup_errors, "No member reports a backup error any more."
+    ),
+    DiagnosticRule(
         "certificate",
         certificate_expiry.check_certificates_expiring_soon,
         "The certificate on {member} was replaced.",
@@ -147,7 +153,11 @@ RULES: Final = (
 RESOLVED_TEXTS: Final = {rule.name: rule.resolved_text for rule in RULES}
 _CLUSTER_WIDE_RESOLVED_TEXTS: Final = {"slow-disk": "The disks are fast again."}
 """The texts for resolved findings that were about all members, and so name none."""
-SUPERSEDED_BY: Final = {"nearly-full": ("full",), "autopilot": ("nearly-full", "full")}
+SUPERSEDED_BY: Final = {
+    "nearly-full": ("full",),
+    "autopilot": ("nearly-full", "full"),
+    "backup-error": ("backup-late", "backup-bad"),
+}
 """The rules that take over from a rule when its problem gets worse."""
 
 

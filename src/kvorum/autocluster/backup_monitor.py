@@ -1,0 +1,61 @@
+"""Runs in a thread alongside a node's member, and tells the application when backups fail."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from typing import Final, NoReturn
+
+from kvorum.autocluster.local_node import POLL_SECONDS, FixedEndpointClient, LocalNode
+from kvorum.client.errors import Error
+from kvorum.client.rpc_methods import RpcMethod
+from kvorum.pb import insightpb as pb
+
+_BACKUPS: Final = RpcMethod(
+    "/insightpb.Insight/Backups", pb.BackupsResponse, retryable=True, local=True
+)
+_CHECK_SECONDS: Final = 2.0
+
+
+def monitor_backups(node: LocalNode) -> NoReturn:
+    """Report each change in the errors of this node's member."""
+    while not node.is_serving:
+        time.sleep(POLL_SECONDS)
+    must_sign, reported = len(node.credentials) > 1, list[str]()
+    with FixedEndpointClient(node.access, [node.address]) as client:
+        while True:
+            errors = _sign_lineages(node) if must_sign else []
+            must_sign = bool(errors)
+            try:
+                response = client.cluster._call(_BACKUPS, pb.BackupsRequest(local=True))
+            except Error:
+                errors = reported  # the node reports a member that does not serve
+            else:
+                for report in response.reports:
+                    errors += report.errors
+                    if report.damage:
+                        errors.append(f"the newest backup cannot be restored: {report.damage}")
+            if errors != reported:
+                node.apps.report("warning", _describe(reported := errors))
+            time.sleep(_CHECK_SECONDS)
+
+
+def _describe(errors: list[str]) -> str:
+    if errors:
+        return f"the backups need attention: {'; '.join(errors)}"
+    return "this instance no longer has a problem with the backups"
+
+
+def _sign_lineages(node: LocalNode) -> list[str]:
+    """Keep the archive's records valid through a change of the secret, and return the errors. The
+    member cannot do this, because it only has the current key."""
+    from kvorum.sidecar.backup.archive import Archive
+    from kvorum.sidecar.backup.errors import BackupError
+    from kvorum.sidecar.backup.lineage_records import sign_lineages_again
+
+    signers = [credentials.signing_key for credentials in node.credentials]
+    try:
+        asyncio.run(sign_lineages_again(Archive(node.options.backup_to), signers))
+    except BackupError as error:
+        return [f"change of the secret: {error}"]
+    return []
