@@ -46,7 +46,7 @@ _CACHED: Final = {
 """Parsing addresses would take most of the time."""
 _IGNORED: Final = (
     *("install_ca", "TlsCredentials", "TlsConfig", "open_archives"),
-    *("prepare_for_new_member", "_print", "_describe_loss"),
+    *("prepare_for_new_member", "monitor_backups", "_print", "_describe_loss"),
 )
 
 
