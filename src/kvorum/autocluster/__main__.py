@@ -85,7 +85,11 @@ def _run_member(node: LocalNode) -> int:
         reasons.append(f"the member stopped: {exit_report.error} (see {log_file})")
         node.apps.report("failed", reasons[-1])
 
-    code = start_from_args(["--config-file", node.member_dir.config_file], on_member_exit)
+    code = start_from_args(
+        ["--config-file", node.member_dir.config_file],
+        on_member_exit,
+        lambda message: node.apps.report("failed", message),
+    )
     if code == EXIT_LOG_LOST and not node.is_only_node():
         problem = f"This instance's log is lost or damaged (see {log_file})"
         node.apps.report("warning", f"{problem}. It joins again once a majority is running")

@@ -54,9 +54,14 @@ class MemberDiedError(Exception):
     """Raised when a running member cannot continue. The exception's cause is the reason."""
 
 
-def run_member(config: ServerConfig, on_error: Callable[[MemberExitReport], None]) -> int:
+def run_member(
+    config: ServerConfig,
+    on_error: Callable[[MemberExitReport], None],
+    on_unsaved_changes: Callable[[str], object],
+) -> int:
     """Run a member until a signal arrives, which then terminates the process. Otherwise, return
-    one of the `exit_codes`. ``on_error`` is called with the reason for an error."""
+    one of the `exit_codes`. ``on_error`` is called with the reason for an error. For
+    ``on_unsaved_changes``, see `Member`."""
     exit_reporter = MemberExitReporter(config)
     exit_reporter.withdraw_previous_report()
 
@@ -65,7 +70,7 @@ def run_member(config: ServerConfig, on_error: Callable[[MemberExitReport], None
 
     with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
         try:
-            signum = runner.run(_serve_with_restarts(config, exit_reporter))
+            signum = runner.run(_serve_with_restarts(config, exit_reporter, on_unsaved_changes))
         except StartFailedError as failure:
             write_report(failure.__cause__ or failure)
             _log_failed_start(config, failure)
@@ -76,7 +81,9 @@ def run_member(config: ServerConfig, on_error: Callable[[MemberExitReport], None
 
 
 async def _serve_with_restarts(
-    config: ServerConfig, exit_reporter: MemberExitReporter
+    config: ServerConfig,
+    exit_reporter: MemberExitReporter,
+    on_unsaved_changes: Callable[[str], object],
 ) -> signal.Signals | None:
     """Run a member. Return the signal that stopped it, or None if it was removed from its cluster.
 
@@ -98,7 +105,8 @@ async def _serve_with_restarts(
         member = await start_task
         if member is None:
             return None
-        stop_signal = stop_signal or _watch_signals(loop)
+        member.on_unsaved_changes = on_unsaved_changes
+        stop_signal = stop_signal or _watch_signals(loop, takes_backups=bool(config.backup_to))
         # This comes after the start, which reads the report of the previous run, because it empties
         # the file.
         enable_crash_report(Path(config.snap_dir) / DB_FILE_NAME)
@@ -195,13 +203,18 @@ async def _stop_member(member: Member) -> None:
         raise MemberDiedError from error
 
 
-def _watch_signals(loop: asyncio.AbstractEventLoop) -> asyncio.Future[signal.Signals]:
+def _watch_signals(
+    loop: asyncio.AbstractEventLoop, *, takes_backups: bool
+) -> asyncio.Future[signal.Signals]:
     """Return a future for the first signal that stops the member. A second one terminates the
-    process immediately."""
+    process immediately, except for a SIGTERM that would cut the final backup short: under systemd,
+    the member of ``embed.join`` receives one directly, and another when its application leaves."""
     first_signal: asyncio.Future[signal.Signals] = loop.create_future()
 
     def on_signal(signum: signal.Signals) -> None:
         if first_signal.done():
+            if takes_backups and signum == signal.SIGTERM:
+                return
             process_setup.exit_by_signal(signum)
             # Only process 1 gets here, because signals do not terminate it.
             os._exit(0)

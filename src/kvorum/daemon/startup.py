@@ -31,10 +31,13 @@ lg = log.get_logger()
 
 
 def start_from_args(
-    args: list[str], on_error: Callable[[MemberExitReport], None] = lambda _: None
+    args: list[str],
+    on_error: Callable[[MemberExitReport], None] = lambda _: None,
+    on_unsaved_changes: Callable[[str], object] = lambda _: None,
 ) -> int:
     """Run ``kvorum`` with these arguments. Return one of the `exit_codes`. If the member stops
-    because of an error, ``on_error`` is called with the reason."""
+    because of an error, ``on_error`` is called with the reason. If it stops before its last changes
+    are in the backups, ``on_unsaved_changes`` is called with a message."""
     try:
         _start_failpoints()
         loaded = load_config(args, os.environ)
@@ -51,7 +54,7 @@ def start_from_args(
         return EXIT_BAD_FLAGS
     except ConfigError as error:
         return _report_bad_settings(args, error)
-    return _prepare_and_run(args, loaded, on_error)
+    return _prepare_and_run(args, loaded, on_error, on_unsaved_changes)
 
 
 def _start_failpoints() -> None:
@@ -74,7 +77,10 @@ def _report_bad_settings(args: list[str], error: ConfigError) -> int:
 
 
 def _prepare_and_run(
-    args: list[str], loaded: ResolvedConfig, on_error: Callable[[MemberExitReport], None]
+    args: list[str],
+    loaded: ResolvedConfig,
+    on_error: Callable[[MemberExitReport], None],
+    on_unsaved_changes: Callable[[str], object],
 ) -> int:
     lg.info("Running: ", args=redact_arguments([sys.argv[0], *args]))
     for level, msg, fields in loaded.notices:
@@ -91,7 +97,7 @@ def _prepare_and_run(
         from kvorum.daemon.member_runner import run_member
 
     _log_compilation_status()
-    return run_member(_start_maintenance_tasks(loaded.config), on_error)
+    return run_member(_start_maintenance_tasks(loaded.config), on_error, on_unsaved_changes)
 
 
 def _start_maintenance_tasks(config: ServerConfig) -> ServerConfig:

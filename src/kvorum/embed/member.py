@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack, closing, nullcontext
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, Self
@@ -60,6 +61,9 @@ on that: it hangs after 16 refused connections."""
 MAX_START_ATTEMPTS: Final = 3
 """Maximum number of startup attempts. Startup is retried if the member finds corruption while it
 catches up."""
+FINAL_BACKUP_SECONDS: Final = 7.0
+"""How long after the start of a stop the member gives up uploading its last changes. This is less
+than the `STOP_TIMEOUT_SECONDS` of ``embed.join``, and than the 10 seconds that Docker allows."""
 _INTERRUPT_ERRORS: Final = (KeyboardInterrupt, SystemExit)
 
 lg = get_logger()
@@ -82,6 +86,8 @@ class Member:
         self.starts_sidecar_eagerly = bool(config.backup_to) or config.autopilot
         """Whether the sidecar process is started together with the member, and not when something
         needs it."""
+        self.on_unsaved_changes: Callable[[str], object] = lambda _: None
+        """Called with a message if the member stops before its last changes are in the backups."""
         self._reset_state()
 
     def _reset_state(self) -> None:
@@ -475,9 +481,34 @@ class Member:
             stack.callback(self._peer_listeners.close)
             stack.push_async_callback(self._peer_listeners.drain)
             if self._server is not None:
-                stack.push_async_callback(self._server.stop)
+                stack.push_async_callback(self._server.stop, self._prepare_final_backup())
             stack.push_async_callback(self._client_listeners.drain)
         lg.info("closed etcd server", name=self.config.name, data_dir=self.config.data_dir)
+
+    def _prepare_final_backup(self) -> Callable[[], Awaitable[None]] | None:
+        """Return what uploads the last changes, if this is a planned stop of a serving member."""
+        server = self.server
+        if not self.config.backup_to or self._released is None or self.failure is not None:
+            return None
+        deadline = server.loop.time() + FINAL_BACKUP_SECONDS
+        is_data_trusted = server.health.may_send_data
+
+        async def store_final_backup() -> None:
+            # Otherwise, watches would wait for the upload before they switch to another member.
+            self._client_listeners.close()
+            revision = int(server.state.store.rev)
+            if is_data_trusted and self.failure is None:
+                unsaved = await server.sidecar.store_final_backup(revision, deadline)
+            else:
+                unsaved = f"its latest revisions, up to {revision}: its data may be damaged"
+            if unsaved:
+                lg.error("stopping without a complete backup", unsaved=unsaved)
+                self.on_unsaved_changes(
+                    f"the member stopped without backing up {unsaved}. Unless other members are"
+                    f" still running, keep {self.config.data_dir} and start the member again"
+                )
+
+        return store_final_backup
 
     async def _release_fork_guard(self) -> None:
         guard, self._fork_guard = self._fork_guard, None

@@ -763,6 +763,7 @@ class BackupReport(_message.Message):
     DAMAGE_FIELD_NUMBER: _builtins.int
     SIGNING_KEY_FIELD_NUMBER: _builtins.int
     ARCHIVED_FIELD_NUMBER: _builtins.int
+    FULL_NAME_FIELD_NUMBER: _builtins.int
     member: _builtins.int
     name: _builtins.str
     archive: _builtins.str
@@ -785,6 +786,8 @@ class BackupReport(_message.Message):
     """the public key, in hexadecimal"""
     archived: _builtins.int
     """it needs the history after this revision; absent if another member takes the backups"""
+    full_name: _builtins.str
+    """the object with the full backup that its changes continue; empty if there is no usable one"""
     @_builtins.property
     def errors(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     def __init__(
@@ -804,10 +807,11 @@ class BackupReport(_message.Message):
         damage: _builtins.str = ...,
         signing_key: _builtins.str = ...,
         archived: _builtins.int | None = ...,
+        full_name: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_archived", b"_archived", "_full", b"_full", "_newest", b"_newest", "_tested", b"_tested", "archived", b"archived", "full", b"full", "newest", b"newest", "tested", b"tested"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_archived", b"_archived", "_full", b"_full", "_newest", b"_newest", "_tested", b"_tested", "archive", b"archive", "archived", b"archived", "damage", b"damage", "encrypted", b"encrypted", "errors", b"errors", "full", b"full", "member", b"member", "name", b"name", "newest", b"newest", "rank", b"rank", "signing_key", b"signing_key", "taking", b"taking", "tested", b"tested", "waiting", b"waiting"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_archived", b"_archived", "_full", b"_full", "_newest", b"_newest", "_tested", b"_tested", "archive", b"archive", "archived", b"archived", "damage", b"damage", "encrypted", b"encrypted", "errors", b"errors", "full", b"full", "full_name", b"full_name", "member", b"member", "name", b"name", "newest", b"newest", "rank", b"rank", "signing_key", b"signing_key", "taking", b"taking", "tested", b"tested", "waiting", b"waiting"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__archived: _TypeAlias = _typing.Literal["archived"]  # noqa: Y015
     _WhichOneofArgType__archived: _TypeAlias = _typing.Literal["_archived", b"_archived"]  # noqa: Y015

@@ -74,6 +74,8 @@ def _lower_session_priority(*_: object) -> None:
 
 def main(fd: str) -> None:
     os.nice(NICENESS)
+    # systemd sends this to all processes of a service, but the server needs the final backup first.
+    signal.signal(signal.SIGTERM, lambda *_: None)
     if sys.platform == "linux":
         # If this process loops forever, it does not notice that the server has exited.
         LIBC.prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)

@@ -48,6 +48,8 @@ class SidecarIpcHandlers:
             "open files": self.open_database,
             "compacting": self.wait_until_safe_to_compact,
             "archived revision": lambda: self._backups.archived_revision if self._backups else 0,
+            "saved revision": lambda: self._backups.saved_revision if self._backups else 0,
+            "final backup": self.store_final_backup,
         }
 
     def start(
@@ -111,6 +113,14 @@ class SidecarIpcHandlers:
         """Return as soon as the revisions up to this one may be deleted."""
         if self._backups is not None:
             await self._backups.wait_until_saved(revision)
+
+    async def store_final_backup(self, revision: int) -> str:
+        """Stop all other work, and complete the backups. Return why that failed; empty if it
+        succeeded."""
+        if self._backups is None:
+            return "the backups could not start"
+        await self._tasks.stop()
+        return await self._backups.store_final_backup(revision)
 
     async def close(self) -> None:
         """Cancel all tasks. The sidecar process just exits instead."""

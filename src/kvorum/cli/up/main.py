@@ -393,7 +393,11 @@ def _run_member(member_dir: MemberDir) -> int:
         )
 
     try:
-        code = start_from_args(["--config-file", member_dir.config_file], on_exit_report)
+        code = start_from_args(
+            ["--config-file", member_dir.config_file],
+            on_exit_report,
+            lambda message: _report_failure(f"Warning: {message}."),
+        )
     except SystemExit as error:
         code = error.code if isinstance(error.code, int) else 1
     if reports:

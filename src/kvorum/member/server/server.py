@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 import time
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from contextlib import ExitStack, suppress
 from functools import partial
 from random import Random
@@ -257,8 +257,11 @@ class Server:
             self.state.lessor.demote()  # the next leader would not know about renewals
         await self.leader_transfer.transfer_after_fatal_error()
 
-    async def stop(self) -> None:
+    async def stop(self, after_leaving: Callable[[], Awaitable[None]] | None = None) -> None:
         """Fail all waiting requests, write everything to disk, and close the files.
+
+        ``after_leaving`` runs once the member applies no more entries, while its sidecar can still
+        read the database.
 
         Raises:
             WALError, BackendError: not everything could be written. The files are closed anyway,
@@ -268,13 +271,16 @@ class Server:
             return
         self._stopping = True
         try:
+            await self._leave_consensus()
+            if after_leaving is not None:
+                await after_leaving()
             await self._stop_components()
         except BaseException:
             self._stopping = False  # the files are still open, so the next call must try again
             raise
         await self._close_files()
 
-    async def _stop_components(self) -> None:
+    async def _leave_consensus(self) -> None:
         consensus = self.consensus
         # Reject clients first, so that they switch to another member while this one stops.
         consensus.proposer.close(errors.Stopped)
@@ -294,6 +300,8 @@ class Server:
         self.health.handle(HealthEvent.MEMBER_STOPPED)
         await consensus.raft.transport.close()
         await self.peers.installer.stop()
+
+    async def _stop_components(self) -> None:
         await self.reporter.save_remaining_authors()
         await self.sidecar.stop()
         self.authn.logins.hasher.close()

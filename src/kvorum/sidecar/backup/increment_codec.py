@@ -242,6 +242,8 @@ def _check_content_matches_name(
 def find_revision_at_time(metadata: pb.Increment, time: float) -> int:
     """Return the newest revision that is known to have been written by ``time``; 0 if all of them
     may be later."""
+    if not metadata.writings:  # only leases or users have changed
+        return 0
     newest = 0
     ends = [write.revision - 1 for write in metadata.writings[1:]] + [metadata.last]
     for write, end in zip(metadata.writings, ends, strict=True):

@@ -154,6 +154,16 @@ async def publish_key_endorsement(
         await archive.write_object(cluster, name, b"{}")
 
 
+async def is_signer_endorsed(archive: Archive, cluster: int) -> bool:
+    """Whether another member has endorsed the signing key, or no other key was there before it."""
+    assert archive.signer is not None
+    key = archive.signer.public_key
+    async for endorsement in _iter_key_endorsements(archive, cluster):
+        if endorsement.key == key and endorsement.endorser != key:
+            return True
+    return await _find_oldest_signing_key(archive, cluster) in ("", key)
+
+
 async def _resolve_trusted_keys(archive: Archive, cluster: int, oldest_key: str) -> frozenset[str]:
     """Return the trusted keys of the archive, and all keys that they endorse. Without any trusted
     key, start with ``oldest_key``."""

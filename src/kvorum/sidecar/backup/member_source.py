@@ -52,6 +52,8 @@ class MemberBackupSource:
     def __init__(self, context: SidecarContext, writers: RevisionAuthorTracker) -> None:
         self.flush_needed = asyncio.Event()
         self.cluster = context.cluster_id
+        self.is_member_stopping = False
+        """Whether the member has left the cluster, so that its data may be out of date."""
         self._context = context
         self._writers = writers
         self._report_number = 0
@@ -101,7 +103,7 @@ class MemberBackupSource:
         self.stop_collecting()
         # Otherwise, a member that is not up to date would conclude that the archive has a different
         # history.
-        reason = await self._call_server("wait_until_up_to_date")
+        reason = "" if self.is_member_stopping else await self._call_server("wait_until_up_to_date")
         if reason:
             raise BackupError(f"this member cannot reach a majority of the cluster: {reason}")
         store = await self._context.files.refresh()
@@ -113,7 +115,7 @@ class MemberBackupSource:
                     f"the backups reach revision {end.revision}, but the cluster is only at"
                     f" {store.rev} because it was restored from a backup"
                 )
-            if _read_revision_crc(store, after) != end.revision_crc:
+            if end.revision_crc not in (None, _read_revision_crc(store, after)):
                 await self._check_not_compacted(after)
                 raise HistoryGapError(
                     f"revision {after} in the cluster differs from the one in the backups"
@@ -175,7 +177,10 @@ class MemberBackupSource:
             leases = batch.attached_leases + leases
             self._users_at, users_at = users_at, 0
         elif not self._has_saved_all_leases:
-            self._has_saved_all_leases, leases_at = True, batch.last
+            self._has_saved_all_leases = True
+            # The others may have granted more leases at this revision, which a list that claims to
+            # be complete would delete.
+            leases_at = 0 if self.is_member_stopping else batch.last
             leases = batch.leases + leases
         self._last_revision, self._revision_crc = (
             batch.last,

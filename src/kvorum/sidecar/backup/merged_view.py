@@ -53,10 +53,13 @@ class MergedBackupView:
     def _apply_lease_and_auth_changes(self, increment: pb.Increment) -> None:
         self._apply_lease_changes(increment)
         if 0 < increment.users_at <= self._revision:
-            for bucket in increment.users:
-                self._unversioned_buckets[bucket.name] = dict(
-                    zip(bucket.keys, bucket.values, strict=True)
-                )
+            buckets = {
+                bucket.name: dict(zip(bucket.keys, bucket.values, strict=True))
+                for bucket in increment.users
+            }
+            # A member that was behind when it stopped may have stored older users later.
+            if _get_auth_version(buckets) >= _get_auth_version(self._unversioned_buckets):
+                self._unversioned_buckets.update(buckets)
 
     def _apply_lease_changes(self, increment: pb.Increment) -> None:
         """When in doubt, keep a lease: without its lease, a key would never expire."""
@@ -130,3 +133,10 @@ class MergedBackupView:
         if not prefix:
             return items
         return [item for item in items if decode_key(item[1]).startswith(prefix)]
+
+
+def _get_auth_version(buckets: dict[str, dict[bytes, bytes]]) -> tuple[bytes, bytes]:
+    """Return a value that grows with every change of users and roles. Enabling authentication is
+    the only change that keeps their revision, which is stored in big-endian order."""
+    auth = buckets.get(Bucket.AUTH, {})
+    return auth.get(b"authRevision", b""), auth.get(b"authEnabled", b"")

@@ -85,10 +85,11 @@ class HistoryGapError(Exception):
 
 
 class LastArchivedRevision(NamedTuple):
-    """The last revision of the changes in an archive, with its checksum."""
+    """The last revision of the changes in an archive, with its checksum. That is None if the
+    history is already known to be the same."""
 
     revision: int
-    revision_crc: int
+    revision_crc: int | None = None
 
 
 class PendingUpload(NamedTuple):
@@ -237,7 +238,7 @@ class BackupScheduler:
 
     async def _run_tasks(self) -> None:
         await run_in_thread_to_completion(self._recover_pending_uploads)
-        await run_in_thread_to_completion(self._load_signing_key)
+        await run_in_thread_to_completion(self.load_signing_key)
         self.state.errors.pop("backups", None)
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(self._collect_changes_loop())
@@ -253,6 +254,25 @@ class BackupScheduler:
                         BackupObjectKind.TEST, self._is_verification_due, self._verify_newest_backup
                     )
                 )
+
+    @property
+    def usable_full_name(self) -> str:
+        """The name of the full backup that this process's changes continue; empty if there is none,
+        or if it cannot be restored."""
+        full = self._newest_full
+        return full.name if full and self.is_active and not self.state.corruption else ""
+
+    async def store_remaining_changes(self, timeline: str, after_time: int = 0) -> None:
+        """After `run` was canceled, add all changes of the source to a timeline."""
+        self._timeline = timeline
+        self._last_increment_at = max(self._last_increment_at, after_time)
+        while True:
+            batch = await self._source.take_changes()
+            if not batch.is_empty:
+                await self._spool_increment(batch, 0.0)
+                await self.upload_pending()
+            if not batch.has_more:
+                return
 
     def trigger_now(self, kind: BackupObjectKind) -> None:
         """Request a full backup or a test now. The error of an earlier attempt is cleared, so that
@@ -350,7 +370,7 @@ class BackupScheduler:
             try:
                 batch = await self._source.take_changes()
             except HistoryGapError as error:
-                await self._start_new_timeline(str(error))
+                await self.start_new_timeline(str(error))
                 continue
             if not batch.is_empty or elapsed >= IDLE_BACKUP_INTERVAL_SECONDS:
                 await self._spool_increment(batch, 0.0 if batch.has_more else started_at)
@@ -366,10 +386,10 @@ class BackupScheduler:
         elapsed = self._unix_time() - time
         return elapsed if elapsed > -TIMESTAMP_SLACK_SECONDS else inf
 
-    async def _list_archive(self) -> BackupListing:
+    async def list_archive(self) -> BackupListing:
         """List the archive, after making sure that it has an endorsement of the signing key."""
         cluster, signer = self._source.cluster, self.archive.signer
-        assert signer is not None, "_load_signing_key was not called"
+        assert signer is not None, "load_signing_key was not called"
         for endorser in (signer, self._local_key):
             if endorser is not None:
                 await publish_key_endorsement(self.archive, cluster, signer.public_key, endorser)
@@ -400,7 +420,7 @@ class BackupScheduler:
     async def _resume_or_start_timeline(self) -> None:
         """Continue the newest timeline that shares the cluster's history, no matter which member
         wrote it."""
-        listing = await self._list_archive()
+        listing = await self.list_archive()
         all_timelines = await self._build_and_check_timelines(listing)
         self.state.last_verified_at = _last_verification_time(all_timelines)
         reason = ""
@@ -417,7 +437,7 @@ class BackupScheduler:
             self._resume_timeline(timeline)
             break
         else:
-            await self._start_new_timeline(reason)
+            await self.start_new_timeline(reason)
         self.is_active = True
 
     def _resume_timeline(self, timeline: Timeline) -> None:
@@ -437,7 +457,7 @@ class BackupScheduler:
             self._requested.add(BackupObjectKind.FULL)
         lg.info("taking over the backups", timeline=timeline.name, revision=end.last)
 
-    async def _start_new_timeline(self, reason: str) -> None:
+    async def start_new_timeline(self, reason: str) -> None:
         await self._source.start_collecting(None)
         self._timeline = generate_timeline_name(self._unix_time())
         self.state.archived_revision = 0
@@ -501,7 +521,7 @@ class BackupScheduler:
         for backup in sorted(backups, key=lambda backup: (backup.time, backup.last)):
             self._enqueue_upload(PendingUpload(backup, backup.time - TIMESTAMP_SLACK_SECONDS))
 
-    def _load_signing_key(self) -> None:
+    def load_signing_key(self) -> None:
         """Use this machine's own signing key, unless another one was configured. In that case, this
         machine's key, if it exists, endorses the configured one."""
         if self.archive.signer is None:
@@ -511,26 +531,29 @@ class BackupScheduler:
             self._local_key = load_machine_key(self._directory)
 
     async def _upload_loop(self) -> None:
-        """Upload waiting files, oldest first, so that the archive never has a gap."""
         while True:
             await self._has_uploads.wait()
-            backup, complete_until = self._upload_queue[0]
-
-            async def upload(backup: BackupObject = backup) -> None:
-                await self._check_full_backup_exists()
-                await self.archive.upload_and_verify(backup, self._spool_path(backup))
-
-            if not await self._run_and_record_error("upload", upload):
+            if not await self._run_and_record_error("upload", self._upload_oldest):
                 await asyncio.sleep(POLL_INTERVAL_SECONDS)
-                continue
-            self._upload_queue.popleft()
-            self._spool_path(backup).unlink(missing_ok=True)
-            self.state.pending_bytes -= backup.size
-            if backup.timeline == self._timeline:
-                self.state.archived_revision = backup.last
-            self.state.complete_until = complete_until or self.state.complete_until
-            if not self._upload_queue:
-                self._has_uploads.clear()
+
+    async def upload_pending(self) -> None:
+        """After `run` was canceled, upload all waiting files."""
+        while self._upload_queue:
+            await self._upload_oldest()
+
+    async def _upload_oldest(self) -> None:
+        """Upload the file that has waited the longest, so that the archive never has a gap."""
+        backup, complete_until = self._upload_queue[0]
+        await self._check_full_backup_exists()
+        await self.archive.upload_and_verify(backup, self._spool_path(backup))
+        self._spool_path(backup).unlink(missing_ok=True)
+        self._upload_queue.popleft()
+        self.state.pending_bytes -= backup.size
+        if backup.timeline == self._timeline:
+            self.state.archived_revision = backup.last
+        self.state.complete_until = complete_until or self.state.complete_until
+        if not self._upload_queue:
+            self._has_uploads.clear()
 
     # Full backups
 
@@ -547,7 +570,14 @@ class BackupScheduler:
         return due or BackupObjectKind.FULL in self._requested
 
     async def _take_full_backup(self) -> None:
-        path = self._directory / "full"
+        await self.store_full_backup("full")
+        # Deleting is reported separately, because the full backup succeeded even if the archive
+        # does not permit deletions.
+        await self._run_and_record_error("old backups", self._delete_expired_backups)
+
+    async def store_full_backup(self, file_name: str) -> BackupObject:
+        """Write a full backup to a temporary file with this name, and upload it."""
+        path = self._directory / file_name
         # A file made for an earlier timeline is useless, because changes between it and this
         # timeline are missing.
         if self._pending_full is None or self._pending_full.timeline != self._timeline:
@@ -571,15 +601,13 @@ class BackupScheduler:
             self.state.last_full_at, self._newest_full = backup.time, backup
         self._requested.discard(BackupObjectKind.FULL)
         self._on_event(f"Full backup completed: {format_byte_size(backup.size)}", False)
-        # Deleting is reported separately, because the full backup succeeded even if the archive
-        # does not permit deletions.
-        await self._run_and_record_error("old backups", self._delete_expired_backups)
+        return backup
 
     async def _delete_expired_backups(self) -> None:
         """Delete the backups that the rules do not keep."""
         # List even if nothing is ever deleted, because this also detects other clusters that write
         # here.
-        retention, listing = self._schedule.retention, await self._list_archive()
+        retention, listing = self._schedule.retention, await self.list_archive()
         all_timelines = await self._build_and_check_timelines(listing)
         if not self._schedule.verify:
             # Encrypted backups are tested elsewhere, and only the archive shows when.

@@ -15,6 +15,7 @@ from kvorum.pb import insightpb as pb
 from kvorum.sidecar.backup.archive import Archive
 from kvorum.sidecar.backup.archive_summary import summarize_timelines
 from kvorum.sidecar.backup.errors import BackupError
+from kvorum.sidecar.backup.final_backup import FinalBackup
 from kvorum.sidecar.backup.listing import list_backups, publish_key_endorsement
 from kvorum.sidecar.backup.member_source import MemberBackupSource
 from kvorum.sidecar.backup.object_names import BackupObjectKind
@@ -38,6 +39,8 @@ SPOOL_DIRECTORY: Final = "backup"
 """Name of the directory, inside the data directory, for files waiting to be uploaded."""
 LISTING_CACHE_SECONDS: Final = 10.0
 """Seconds to cache the list of backups, so that many viewers do not cause many listings."""
+FINAL_POLL_TIMEOUT_SECONDS: Final = 1.0
+"""Seconds that a stopping member waits for the reports of the others."""
 # Ranks of members: the one with the lowest rank takes the backups.
 RANK_FOLLOWER, RANK_LEADER, RANK_FAILING, RANK_INELIGIBLE = range(4)
 _KINDS_BY_REQUEST: Final = {
@@ -103,10 +106,38 @@ class MemberBackupService:
         self._is_elected = False
         self._endorsed_keys = set[str]()
         self._active_member_report = pb.BackupReport()
+        self._active_member_seen_at = 0.0
         self._last_metrics: tuple[Any, ...] = ()
 
     async def run(self) -> None:
         await self._scheduler.run()
+
+    @property
+    def saved_revision(self) -> int:
+        """The newest revision that is known to be restorable from the archive, or 0."""
+        if self._scheduler.usable_full_name:
+            return self._scheduler.state.archived_revision
+        return self._active_member_report.archived if self._active_member_report.full_name else 0
+
+    async def store_final_backup(self, revision: int) -> str:
+        """After `run` was canceled, upload everything up to the revision at which the member has
+        stopped. Return why that failed; empty if it succeeded."""
+        final = FinalBackup(self._scheduler, self._source, revision, self._context.started_at)
+        try:
+            self._scheduler.load_signing_key()
+            with suppress(TimeoutError):
+                async with asyncio.timeout(FINAL_POLL_TIMEOUT_SECONDS):
+                    await self._poll_members()
+            # An older report could name a timeline that has ended since.
+            age = self._context.loop.time() - self._active_member_seen_at
+            is_recent = age < 2 * POLL_INTERVAL_SECONDS
+            await final.store(
+                self._active_member_report if is_recent else pb.BackupReport(),
+                needs_endorsement=not self._schedule.trusts_one_key,
+            )
+        except (BackupError, OSError) as error:
+            return str(error)
+        return ""
 
     def on_server_report(self, report: ServerActivityReport) -> None:
         self._source.on_server_report(report)
@@ -139,28 +170,32 @@ class MemberBackupService:
         # seconds. Do not poll the other members each time.
         if now - self._polled_at >= POLL_INTERVAL_SECONDS - 1:
             self._polled_at = now
-            request = pb.BackupsRequest(local=True)
-            results = await self._insight.peers.query_all_peers(
-                "Backups", request, pb.BackupsResponse
-            )
-            local = self.build_report(await self._context.fetch_status())
-            reports = [local]
-            for result in results:
-                reports += result.response.reports if result.response is not None else ()
-            self._active_member_report = next(
-                (report for report in reports if report.taking), self._active_member_report
-            )
-            if not local.taking:
-                # If the member that takes the backups is lost, its replacement must know that the
-                # newest backup is corrupt.
-                self._scheduler.state.corruption = self._active_member_report.damage
-            if not self._schedule.trusts_one_key:
-                await self._endorse_peer_keys({report.signing_key for report in reports})
+            reports = await self._poll_members()
+            local = reports[0]
             if local.taking:
                 reports = [report for report in reports if report.taking]
             best = min(reports, key=lambda report: (report.rank, not report.taking, report.member))
             self._is_elected = best is local and local.rank != RANK_INELIGIBLE
         return self._is_elected
+
+    async def _poll_members(self) -> list[pb.BackupReport]:
+        """Return the reports of all members that respond, this one's first."""
+        request = pb.BackupsRequest(local=True)
+        results = await self._insight.peers.query_all_peers("Backups", request, pb.BackupsResponse)
+        local = self.build_report(await self._context.fetch_status())
+        reports = [local]
+        for result in results:
+            reports += result.response.reports if result.response is not None else ()
+        if active := [report for report in reports if report.taking]:
+            self._active_member_report = active[0]
+            self._active_member_seen_at = self._context.loop.time()
+        if not local.taking:
+            # If the member that takes the backups is lost, its replacement must know that the
+            # newest backup is corrupt.
+            self._scheduler.state.corruption = self._active_member_report.damage
+        if not self._schedule.trusts_one_key:
+            await self._endorse_peer_keys({report.signing_key for report in reports})
+        return reports
 
     async def _endorse_peer_keys(self, keys: set[str]) -> None:
         """Endorse the keys of the other members, so that the key of any member is enough to
@@ -215,6 +250,7 @@ class MemberBackupService:
             archive=redact_text(self._config.backup_to),
             taking=scheduler.is_active,
             archived=self.archived_revision,
+            full_name=scheduler.usable_full_name,
             rank=self._compute_candidate_rank(status),
             waiting=state.pending_bytes,
             errors=[f"{operation}: {reason}" for operation, reason in state.errors.items()],

@@ -71,7 +71,7 @@ FIELD_VISIBILITY: Final[Mapping[str, _FieldVisibility]] = {
     "insightpb.Alarm": _FieldVisibility("member name"),
     "insightpb.BackupReport": _FieldVisibility(
         "member name taking rank newest full tested waiting encrypted archived",
-        root="archive signing_key",
+        root="archive signing_key full_name",
         masked="errors damage",
     ),
     "insightpb.LastWords": _FieldVisibility(

@@ -1,7 +1,7 @@
 """Runs the sidecar process (`kvorum.sidecar`), and exchanges messages with it.
 
-Nothing here ever waits for the sidecar, except for clients that have sent it a request. If it does
-not keep up, reports are dropped. If it does not respond, it is killed and started again.
+Only compactions, the final backup, and clients that have sent it a request wait for the sidecar. If
+it does not keep up, reports are dropped. If it does not respond, it is killed and started again.
 """
 
 from __future__ import annotations
@@ -160,6 +160,26 @@ class SidecarSupervisor:
                 lg.warn(
                     "a compaction deletes revisions that are not in the backups", revision=revision
                 )
+
+    async def store_final_backup(self, revision: int, deadline: float) -> str:
+        """Complete the backups of a member that has stopped at this revision, until the event
+        loop's time ``deadline``. Return what was not saved, and why; empty if everything was."""
+        saved = 0
+        try:
+            async with asyncio.timeout_at(deadline):
+                saved = await self.call("saved revision")
+                reason = await self.call("final backup", revision)
+        except TimeoutError:
+            reason = "the upload did not finish in time"
+        except EtcdError as error:
+            reason = str(error)
+        if not reason or saved > revision:
+            return ""
+        if saved == revision:
+            return f"any changes to leases and users since revision {revision}: {reason}"
+        if saved:
+            return f"revisions {saved + 1} to {revision}: {reason}"
+        return f"its latest revisions, up to {revision}: {reason}"
 
     def tick(self) -> None:
         """Send a report, and check whether the sidecar responds. Call this every
