@@ -97,7 +97,7 @@ class BoltFile:
         self._fd = os.open(self.path, os.O_RDONLY | getattr(os, "O_BINARY", 0))
         try:
             self._lock_file(exclusive)
-            self.size = os.fstat(self._fd).st_size
+            self.size = self._read_size()
             self.meta = self._find_meta()
             self._check_meta()
             self._buckets = self._read_buckets()
@@ -214,6 +214,9 @@ class BoltFile:
         except BlockingIOError:
             state = "open" if exclusive else "open for writing"
             raise BoltLockedError(self.path, f"{state} in another process") from None
+
+    def _read_size(self) -> int:
+        return os.fstat(self._fd).st_size
 
     def _pread(self, size: int, offset: int) -> bytes:
         if hasattr(os, "pread"):

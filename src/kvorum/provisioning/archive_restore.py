@@ -35,6 +35,7 @@ from kvorum.sidecar.backup.download import BackupDownloader
 from kvorum.sidecar.backup.errors import BackupError
 from kvorum.sidecar.backup.listing import BackupListing, list_backups, publish_key_endorsement
 from kvorum.sidecar.backup.member_source import write_full_backup
+from kvorum.sidecar.backup.merged_view import ViewScope
 from kvorum.sidecar.backup.object_names import (
     BackupObject,
     BackupObjectKind,
@@ -198,9 +199,9 @@ def restore(
             raise BackupError("the archive that was chosen is no longer configured")
         loader = BackupDownloader(archives[plan.archive], downloads)
         timeline = asyncio.run(_find_timeline(archives[plan.archive], plan))
-        chain = asyncio.run(loader.download_for_revision(timeline, plan.revision))
-        path = loader.local_path(chain.full)
-        with loader.open_merged_view(chain, plan.revision) as view:
+        # The first start would compact the history anyway.
+        with loader.open_merged_view(timeline, ViewScope(plan.revision, plan.revision)) as view:
+            path = loader.local_path(view.full)
             create_successor(
                 SourceDatabase(path, True, path.stat().st_size, view, plan.revision),
                 plan.cluster,

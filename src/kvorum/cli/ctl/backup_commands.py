@@ -192,10 +192,14 @@ def run_backup_test(invocation: Invocation) -> int:
 
 
 def _test_archive_locally(invocation: Invocation) -> int:
+    import asyncio
+
     from kvorum.cli.ctl.async_helpers import ClusterConnections, run_with_connections
     from kvorum.cli.framework.backup_archives import open_archive
+    from kvorum.member.mvcc.hash import KeyValueHash
     from kvorum.sidecar.backup.client_source import ClientBackupSource
     from kvorum.sidecar.backup.errors import VerificationError
+    from kvorum.sidecar.backup.timelines import Timeline
     from kvorum.sidecar.backup.verify import (
         check_hash_matches_cluster,
         download_and_hash,
@@ -205,25 +209,21 @@ def _test_archive_locally(invocation: Invocation) -> int:
 
     with open_archive(invocation.args[0], invocation) as archive:
 
-        async def verify_newest_backup(connections: ClusterConnections) -> None:
+        async def find_newest(connections: ClusterConnections) -> tuple[Timeline, KeyValueHash]:
             source = await ClientBackupSource.connect(
                 connections.transport, connections.view, time.time
             )
             newest = await archive.find_newest_timeline(source.cluster)
-            expected = await source.fetch_majority_hash(newest.last_revision)
-            revision, compacted = expected.rev, expected.compact_rev
-            try:
-                check_hash_matches_cluster(
-                    await download_and_hash(archive.loader, newest, revision, compacted),
-                    newest,
-                    expected,
-                )
-            except VerificationError as error:
-                await write_corruption_markers(archive.archive, newest, error)
-                raise
-            await write_verification_marker(archive.archive, newest, expected, time.time())
+            return newest, await source.fetch_majority_hash(newest.last_revision)
 
-        run_with_connections(invocation, verify_newest_backup)
+        newest, expected = run_with_connections(invocation, find_newest)
+        try:
+            actual = download_and_hash(archive.loader, newest, expected.rev, expected.compact_rev)
+            check_hash_matches_cluster(actual, newest, expected)
+        except VerificationError as error:
+            asyncio.run(write_corruption_markers(archive.archive, newest, error))
+            raise
+        asyncio.run(write_verification_marker(archive.archive, newest, expected, time.time()))
     write_stdout("The newest backup can be restored: all of its keys match the cluster\n")
     return 0
 

@@ -8,7 +8,7 @@ import sys
 import tempfile
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, closing, contextmanager
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -21,7 +21,7 @@ from kvorum.sidecar.backup.archive import Archive
 from kvorum.sidecar.backup.download import BackupDownloader
 from kvorum.sidecar.backup.errors import ArchiveAccessError, BackupError, NoMatchingBackupError
 from kvorum.sidecar.backup.listing import BackupListing, list_backups
-from kvorum.sidecar.backup.merged_view import MergedBackupView
+from kvorum.sidecar.backup.merged_view import MergedBackupView, ViewScope
 from kvorum.sidecar.backup.object_names import BackupObject, format_time
 from kvorum.sidecar.backup.restore_point import parse_revision_or_time, resolve_restore_point
 from kvorum.sidecar.backup.signing import is_public_key
@@ -173,17 +173,23 @@ class BackupArchiveReader:
                 " because they are not signed with this key or a key that it vouches for"
             )
 
-    def download(self, point: RestorePoint) -> RestoreChain:
-        """Load the files for a revision, and show the progress. Return the files."""
+    @contextmanager
+    def open_view(
+        self, point: RestorePoint, prefix: bytes, *, keep_history: bool = False
+    ) -> Iterator[MergedBackupView]:
+        """Provide the keys with a prefix as of a revision, and show the download's progress."""
         self._remaining_bytes = point.size
-        try:
-            return asyncio.run(self.loader.download_for_revision(point.timeline, point.revision))
-        finally:
-            self._bar.close()
+        scope = ViewScope(point.revision, 0 if keep_history else point.revision, prefix)
+        with ExitStack() as stack:
+            with closing(self._bar):
+                view = stack.enter_context(self.loader.open_merged_view(point.timeline, scope))
+            self._remaining_bytes = 0
+            yield view
 
     def _on_downloaded(self, size: int) -> None:
-        self._remaining_bytes = max(0, self._remaining_bytes - size)
-        self._bar.advance(size, self._remaining_bytes)
+        if self._remaining_bytes:
+            self._remaining_bytes = max(0, self._remaining_bytes - size)
+            self._bar.advance(size, self._remaining_bytes)
 
 
 def _parse_cluster_id(text: str) -> tuple[int, str]:
@@ -248,9 +254,7 @@ def open_archive_at_revision(
     """Return the revision for ``--at``, and the keys with a prefix as of that revision."""
     with open_archive(url, invocation) as archive:
         point = archive.find_restore_point(invocation["at"])
-        with archive.loader.open_merged_view(
-            archive.download(point), point.revision, prefix
-        ) as view:
+        with archive.open_view(point, prefix) as view:
             yield point.revision, view
 
 

@@ -18,7 +18,6 @@ from kvorum.cli.framework.errors import EXIT_BAD_ARGS, EXIT_INTERRUPTED, Command
 from kvorum.cli.framework.go_format import encode_lossless
 from kvorum.cli.utl.data_dir_files import translate_file_errors
 from kvorum.cli.utl.restore_snapshot import parse_restore_target
-from kvorum.cli.utl.snapshot_digest import DigestVerifier
 from kvorum.common.gocompat.text_format import format_byte_size
 from kvorum.member.backend import Bucket
 from kvorum.provisioning.database_io import SourceDatabase
@@ -43,20 +42,19 @@ def run_archive_restore(invocation: Invocation) -> int:
         archive = BackupArchiveReader(invocation.args[0], invocation, directory)
         point = archive.find_restore_point(invocation["at"])
         _confirm_restore(point, target.data_dir, assume_yes=invocation["yes"])
-        chain, revision = archive.download(point), point.revision
-        full_backup = archive.loader.local_path(chain.full)
+        revision = point.revision
         prefix = encode_lossless(invocation["prefix"])
         with (
             translate_file_errors(),
-            archive.loader.open_merged_view(chain, revision, prefix) as view,
-            DigestVerifier(full_backup, required=True) as digest,
+            # With a higher revision, the first start would compact the history anyway.
+            archive.open_view(point, prefix, keep_history=not target.revision_bump) as view,
         ):
             if prefix and not any(view.chunks(Bucket.KEY, 1)):
                 raise CommandError(f"no key starts with {invocation['prefix']}")
+            full_backup = archive.loader.local_path(view.full)
             restore_data_dir(
                 SourceDatabase(full_backup, True, full_backup.stat().st_size, view, revision),
                 target,
-                digest.check,
             )
     sys.stdout.write(f"Restored revision {revision} to {target.data_dir}\n")
     return 0

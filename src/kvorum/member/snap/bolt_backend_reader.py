@@ -8,6 +8,7 @@ from typing import Final
 
 from kvorum.bolt.reader import BoltFile
 from kvorum.common.types import KeyValuePair
+from kvorum.member.backend.read_view import CHUNK_BYTES
 
 ITEMS_PER_BATCH: Final = 2000
 """The number of records to read at a time when searching for one."""
@@ -29,6 +30,7 @@ class BoltView:
     ) -> Iterator[list[KeyValuePair]]:
         name = bucket.encode()
         batch: list[KeyValuePair] = []
+        batch_bytes = 0
         for leaf in self._file.iter_leaves(name) if name in self._buckets else ():
             if leaf and leaf[0][0] < lo:
                 leaf = [item for item in leaf if item[0] >= lo]
@@ -36,8 +38,9 @@ class BoltView:
                 batch += [item for item in leaf if item[0] < hi]
                 break
             batch += leaf
-            if len(batch) >= size:
+            batch_bytes += sum(len(value) for _, value in leaf)
+            if len(batch) >= size or batch_bytes >= CHUNK_BYTES:
                 yield batch
-                batch = []
+                batch, batch_bytes = [], 0
         if batch:
             yield batch

@@ -9,13 +9,12 @@ from pathlib import Path
 from typing import IO, Any, Final, NamedTuple
 
 from kvorum.common.worker_processes import Worker, WorkerError
+from kvorum.sidecar.backup.disk_space import check_free_space
 from kvorum.sidecar.backup.errors import BackupError
 
 MISSING_LIBRARIES_MESSAGE: Final = (
     "backups need libraries that are not installed: pip install obstore pyrage zstandard"
 )
-MIN_FREE_BYTES: Final = 512 << 20
-"""Bytes to leave free on a disk, because a member stops if it has no space for its log."""
 MAX_INLINE_ENCRYPT_BYTES: Final = 128 << 10
 """Maximum bytes to encrypt in this process. This takes a few milliseconds, during which the GIL is
 held."""
@@ -41,7 +40,7 @@ class CompressedWriter(NamedTuple):
     stream: IO[bytes]
 
     def write(self, data: bytes) -> None:
-        check_free_space(self.file)
+        check_free_space(Path(self.file.name).parent, len(data), self.file.tell())
         self.stream.write(data)
 
 
@@ -63,18 +62,8 @@ def open_compressed_writer(path: Path) -> Iterator[CompressedWriter]:
         raise
 
 
-def check_free_space(file: IO[bytes]) -> None:
-    """Raises BackupError if there is too little disk space to continue writing a file."""
-    disk = os.fstatvfs(file.fileno())
-    if disk.f_bavail * disk.f_frsize < MIN_FREE_BYTES:
-        raise BackupError(
-            f"not enough disk space for {file.name}: at least {MIN_FREE_BYTES >> 20} MiB must stay"
-            " free"
-        )
-
-
-def iter_decompressed_chunks(path: Path) -> Iterator[bytes]:
-    """Yield the content of a compressed file, in chunks of at most `DECOMPRESS_CHUNK_BYTES` bytes.
+def iter_decompressed_chunks(path: Path, size: int = DECOMPRESS_CHUNK_BYTES) -> Iterator[bytes]:
+    """Yield the content of a compressed file, in chunks of ``size`` bytes, except for the last.
 
     Raises ValueError if it is corrupt. A truncated file is not detected here, but by the checksum
     in the object's name.
@@ -84,7 +73,7 @@ def iter_decompressed_chunks(path: Path) -> Iterator[bytes]:
     decompressor = zstandard.ZstdDecompressor(max_window_size=_MAX_WINDOW_BYTES)
     try:
         with path.open("rb") as file, decompressor.stream_reader(file) as reader:
-            while chunk := reader.read(DECOMPRESS_CHUNK_BYTES):
+            while chunk := reader.read(size):
                 yield chunk
     except zstandard.ZstdError as error:
         raise ValueError(str(error)) from None
@@ -104,7 +93,9 @@ def validate_age_recipient(key: str) -> None:
 def encrypt_file(source: Path, target: Path, recipient: str) -> None:
     """Encrypt a file. Large files are encrypted in another process, because the library does not
     release the GIL."""
-    if source.stat().st_size <= MAX_INLINE_ENCRYPT_BYTES:
+    size = source.stat().st_size
+    check_free_space(target.parent, size)
+    if size <= MAX_INLINE_ENCRYPT_BYTES:
         _encrypt_in_process(source, target, recipient)
         return
     try:

@@ -3,37 +3,41 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterator
-from contextlib import AbstractAsyncContextManager, contextmanager, nullcontext
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Final
 
-from kvorum.bolt.reader import BoltFile
+from kvorum.common.fsync import durable_rename
 from kvorum.common.log import get_logger
 from kvorum.member.snap.bolt_backend_reader import BoltView
 from kvorum.pb import backuppb as pb
 from kvorum.sidecar.backup.archive import Archive
-from kvorum.sidecar.backup.compression_encryption import (
-    check_free_space,
-    create_private_file,
-    iter_decompressed_chunks,
-)
+from kvorum.sidecar.backup.compressed_bolt import CompressedBoltFile, convert_to_blocks
+from kvorum.sidecar.backup.disk_space import check_free_space
 from kvorum.sidecar.backup.errors import CorruptBackupError, NoMatchingBackupError
 from kvorum.sidecar.backup.increment_codec import IncrementalBackupReader
-from kvorum.sidecar.backup.merged_view import MergedBackupView
+from kvorum.sidecar.backup.live_index import LiveKeyIndex
+from kvorum.sidecar.backup.merged_view import MergedBackupView, ViewScope
 from kvorum.sidecar.backup.object_names import BackupObject, BackupObjectKind
 from kvorum.sidecar.backup.timelines import RestoreChain, Timeline, find_restore_chain
 
 MAX_CONCURRENT_DOWNLOADS: Final = 16
 """Number of parallel downloads. Most objects are small, so latency dominates."""
+BATCH_BYTES: Final = 16 << 20
+"""Disk space for the changes that are downloaded together, unless a single object is larger."""
+_FILE_OVERHEAD_BYTES: Final = 4096
 _PARTIAL_SUFFIX: Final = ".part"
-_NO_LOCK: Final = nullcontext()
+_INDEX_FILE: Final = "index"
+_DOWNLOAD_PATTERN: Final = "[0-9]" * 20 + "-*"
+"""The names of objects start with a revision."""
 
 lg = get_logger()
 
 
 class BackupDownloader:
-    """Downloads backups to ``directory``, except those that are already there.
+    """Downloads backups to ``directory``, except those that are already there. It keeps one full
+    backup and one batch of changes at a time.
 
     ``on_downloaded`` is called with the size of each object that has arrived. With
     ``keep_free_space``, some disk space is left free for a member that uses the same disk.
@@ -56,8 +60,9 @@ class BackupDownloader:
 
     def local_path(self, backup: BackupObject) -> Path:
         """Return the path of a downloaded backup: changes are stored as they are, a full backup as
-        a database."""
-        return self._directory / backup.name.rpartition("/")[2]
+        a `CompressedBoltFile`."""
+        path = self._directory / backup.name.rpartition("/")[2]
+        return path.with_suffix(".blk") if backup.kind is BackupObjectKind.FULL else path
 
     async def fetch_increment_metadata(self, backup: BackupObject) -> pb.Increment:
         """Download one object with changes, and return everything except the records. Raises
@@ -67,98 +72,116 @@ class BackupDownloader:
             IncrementalBackupReader(self.local_path(backup), backup).read_metadata
         )
 
-    async def download_for_revision(self, timeline: Timeline, revision: int) -> RestoreChain:
-        """Download everything that is needed for a revision. If an object is corrupt, use an older
-        full backup and the changes after it, if possible.
+    @contextmanager
+    def open_merged_view(self, timeline: Timeline, scope: ViewScope) -> Iterator[MergedBackupView]:
+        """Open the backups as one database. If an object is corrupt, use an older full backup and
+        the changes after it, if possible. This blocks, and must not be called in an event loop.
 
-        Raises BackupError if that is not possible, or if the archive does not respond.
+        Raises BoltError, and BackupError if no intact backups have the revision, or if the archive
+        does not respond. Reading the view can raise them, too.
         """
-        corrupt = self.corrupt
         while True:
-            try:
-                chain = find_restore_chain(timeline, revision)
-            except NoMatchingBackupError as error:
-                if corrupt:
-                    suffix = f" and {len(corrupt) - 1} more" if len(corrupt) > 1 else ""
-                    names = f"{corrupt[0].display_name}{suffix}"
-                    reason = error if timeline.fulls else "no full backup is intact"
-                    raise NoMatchingBackupError(f"{reason}. Damaged or missing: {names}") from None
-                raise
-            failed = await self._download_chain(chain)
-            if not failed:
-                return chain
-            corrupt += failed
-            timeline = timeline.exclude_backups(failed)
+            chain = self._find_intact_chain(timeline, scope.revision)
+            with ExitStack() as stack:
+                try:
+                    view = self._open_chain(chain, scope, stack)
+                except CorruptBackupError as error:
+                    self._record_corruption(error)
+                    continue
+                yield view
+                return
 
-    async def _download_chain(self, chain: RestoreChain) -> list[BackupObject]:
-        """Download the objects, and return the corrupt ones."""
-        semaphore, lock = asyncio.Semaphore(MAX_CONCURRENT_DOWNLOADS), asyncio.Lock()
+    def _find_intact_chain(self, timeline: Timeline, revision: int) -> RestoreChain:
+        corrupt = self.corrupt
+        timeline = timeline.exclude_backups(corrupt)
+        try:
+            return find_restore_chain(timeline, revision)
+        except NoMatchingBackupError as error:
+            if not corrupt:
+                raise
+            suffix = f" and {len(corrupt) - 1} more" if len(corrupt) > 1 else ""
+            names = f"{corrupt[0].display_name}{suffix}"
+            reason = error if timeline.fulls else "no full backup is intact"
+            raise NoMatchingBackupError(f"{reason}. Damaged or missing: {names}") from None
+
+    def _record_corruption(self, error: CorruptBackupError) -> None:
+        if error.backup not in self.corrupt:
+            lg.warn("a backup is damaged, trying others", error=str(error))
+            self.corrupt.append(error.backup)
+
+    def _open_chain(
+        self, chain: RestoreChain, scope: ViewScope, stack: ExitStack
+    ) -> MergedBackupView:
+        def fetch(changes: Sequence[BackupObject]) -> Iterator[IncrementalBackupReader]:
+            for batch in _split_into_batches(changes):
+                self._replace_downloads([chain.full, *batch])
+                for backup in batch:
+                    yield IncrementalBackupReader(self.local_path(backup), backup)
+
+        self._replace_downloads([chain.full])
+        file = stack.enter_context(CompressedBoltFile(self.local_path(chain.full)))
+        index = LiveKeyIndex(self._directory / _INDEX_FILE, self._check_space)
+        stack.callback(index.close)
+        return MergedBackupView(BoltView(file), chain, scope, fetch=fetch, index=index)
+
+    def _replace_downloads(self, backups: Sequence[BackupObject]) -> None:
+        """Download these objects, and delete the earlier downloads."""
+        paths = {self.local_path(backup): backup for backup in backups}
+        present = set(self._directory.glob(_DOWNLOAD_PATTERN))
+        for path in present - paths.keys():
+            path.unlink()
+        missing = [backup for path, backup in paths.items() if path not in present]
+        self._check_space(sum(backup.size for backup in missing), 0)
+        errors = list(filter(None, asyncio.run(self._download_all(missing))))
+        for error in errors:
+            if not isinstance(error, CorruptBackupError):
+                raise error
+            self._record_corruption(error)
+        if errors:
+            raise errors[0]
+
+    async def _download_all(self, backups: Sequence[BackupObject]) -> list[BaseException | None]:
+        semaphore = asyncio.Semaphore(MAX_CONCURRENT_DOWNLOADS)
 
         async def download(backup: BackupObject) -> None:
             async with semaphore:
-                await self._download_and_verify(backup, lock)
+                await self._download_and_verify(backup)
 
-        backups = (chain.full, *chain.changes)
-        # Every download runs to completion, even if others fail. This way, all corrupt objects are
-        # found at once, and nothing writes to the directory afterwards.
-        results = await asyncio.gather(*map(download, backups), return_exceptions=True)
-        corrupt = []
-        for result in results:
-            if isinstance(result, CorruptBackupError):
-                lg.warn("a backup is damaged, trying others", error=str(result))
-                corrupt.append(result.backup)
-            elif result is not None:
-                raise result
-        return corrupt
+        # Every download runs to completion, even if others fail. This way, their corrupt objects
+        # are found at once, and nothing writes to the directory afterwards.
+        return await asyncio.gather(*map(download, backups), return_exceptions=True)
 
-    async def _download_and_verify(
-        self, backup: BackupObject, lock: AbstractAsyncContextManager[None] = _NO_LOCK
-    ) -> None:
-        """Download and verify an object. It is decompressed while holding ``lock``, so that memory
-        use does not depend on the number of parallel downloads."""
+    async def _download_and_verify(self, backup: BackupObject) -> None:
         path = self.local_path(backup)
-        if path.exists():
-            return
         partial_path = path.with_name(path.name + _PARTIAL_SUFFIX)
         await self._archive.download(backup, partial_path)
-        verify = (
-            self._decompress_in_place
-            if backup.kind is BackupObjectKind.FULL
-            else _verify_increment_file
-        )
-        async with lock:
-            await asyncio.to_thread(verify, partial_path, backup)
-        # A file gets its final name only after it was verified, so an interrupted restore can
-        # continue with the files that it has.
-        partial_path.replace(path)
+        if backup.kind is BackupObjectKind.FULL:
+            await asyncio.to_thread(self._convert_full_backup, partial_path, backup)
+        else:
+            partial_path.replace(path)
         self._on_downloaded(backup.size)
 
-    def _decompress_in_place(self, path: Path, backup: BackupObject) -> None:
-        """Replace a compressed file with its content."""
-        decompressed = path.with_name(f"{path.name}.db")
+    def _convert_full_backup(self, download: Path, backup: BackupObject) -> None:
+        converted = download.with_suffix(".new")
         try:
-            with create_private_file(decompressed) as file:
-                for chunk in iter_decompressed_chunks(path):
-                    if self._keep_free_space:
-                        check_free_space(file)
-                    file.write(chunk)
+            convert_to_blocks(download, converted, self._check_space)
         except ValueError as error:
             raise CorruptBackupError(backup, str(error)) from None
-        decompressed.replace(path)
+        download.unlink()
+        # An interrupted restore continues with this file.
+        durable_rename(converted, self.local_path(backup))
 
-    @contextmanager
-    def open_merged_view(
-        self, chain: RestoreChain, revision: int, prefix: bytes = b""
-    ) -> Iterator[MergedBackupView]:
-        """Open the downloaded backups as one database. Raises BoltError."""
-        changes = [
-            IncrementalBackupReader(self.local_path(backup), backup) for backup in chain.changes
-        ]
-        with BoltFile(self.local_path(chain.full)) as file:
-            full = BoltView(file)
-            yield MergedBackupView(full, chain.full.last, changes, revision=revision, prefix=prefix)
+    def _check_space(self, size: int, written: int) -> None:
+        if self._keep_free_space:
+            check_free_space(self._directory, size, written)
 
 
-def _verify_increment_file(path: Path, backup: BackupObject) -> None:
-    """Raises CorruptBackupError if the content of a file does not match its name."""
-    IncrementalBackupReader(path, backup).read_metadata()
+def _split_into_batches(changes: Sequence[BackupObject]) -> Iterator[list[BackupObject]]:
+    batch, size = list[BackupObject](), 0
+    for backup in changes:
+        if batch and size + backup.size > BATCH_BYTES:
+            yield batch
+            batch, size = [], 0
+        batch.append(backup)
+        size += backup.size + _FILE_OVERHEAD_BYTES
+    yield batch

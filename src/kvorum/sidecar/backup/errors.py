@@ -20,6 +20,10 @@ class ArchiveAccessError(BackupError):
     """Raised when the archive does not respond, or refuses a request."""
 
 
+class DiskSpaceError(BackupError):
+    """Raised when this machine cannot hold a temporary file."""
+
+
 class NoMatchingBackupError(BackupError):
     """Raised when no backup contains the requested revision or time."""
 

@@ -115,16 +115,12 @@ class IncrementalBackupReader(NamedTuple):
     def read_metadata(self) -> pb.Increment:
         """Read the whole file, and return everything except the records."""
         metadata = pb.Increment()
-        for _ in self._decode_records(metadata):
+        for _ in self.iter_records(metadata):
             pass
         return metadata
 
-    def iter_records(self) -> Iterator[list[KeyValuePair]]:
-        """Yield the records in order."""
-        return self._decode_records(pb.Increment())
-
-    def _decode_records(self, metadata: pb.Increment) -> Iterator[list[KeyValuePair]]:
-        """Yield the records, and add everything else to ``metadata``."""
+    def iter_records(self, metadata: pb.Increment) -> Iterator[list[KeyValuePair]]:
+        """Yield the records in order, and add everything else to ``metadata``."""
         revisions, records, last_key, memory_bytes = list[bytes](), list[bytes](), b"", 0
         try:
             for part in _iter_partial_messages(self.path):

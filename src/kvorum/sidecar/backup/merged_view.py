@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from bisect import bisect_right
-from collections.abc import Iterator, Sequence
+from bisect import bisect_left, bisect_right
+from collections.abc import Callable, Iterator, Sequence
 from itertools import chain
-from typing import Final
+from typing import Final, NamedTuple
 
 from kvorum.common.types import KeyValuePair, LeaseID
 from kvorum.member.backend import Bucket
@@ -15,40 +15,79 @@ from kvorum.member.mvcc.kv_codec import decode_key
 from kvorum.member.mvcc.revision import main_revision, rev_lower_bound
 from kvorum.pb import backuppb as pb
 from kvorum.sidecar.backup.increment_codec import FALLBACK_TTL_SECONDS, IncrementalBackupReader
+from kvorum.sidecar.backup.live_index import LiveKeyIndex
+from kvorum.sidecar.backup.object_names import BackupObject
+from kvorum.sidecar.backup.timelines import RestoreChain
 
 RECORDS_PER_BATCH: Final = 2000
 """Number of changed records to yield at a time."""
 
+IncrementFetcher = Callable[[Sequence[BackupObject]], Iterator[IncrementalBackupReader]]
+"""Yields a reader for each object. A reader is only valid until the next one is requested."""
+
+
+class ViewScope(NamedTuple):
+    """The keys that start with ``prefix``, as of ``revision``. Records that were overwritten or
+    deleted by the revision ``compacted`` are left out."""
+
+    revision: int
+    compacted: int
+    prefix: bytes = b""
+
 
 class MergedBackupView:
-    """The database of the full backup ``base`` with ``changes`` applied, as of ``revision``.
+    """The database ``base`` of a chain's full backup, with the chain's changes applied.
 
-    The full backup is complete up to revision ``base_revision``. Only keys that start with
-    ``prefix`` are included.
-
-    Changes are read on demand, so that only part of one object is in memory at a time.
+    The changes can be far larger than the database, so they are never all on this machine. They are
+    read once to fill the empty ``index``, and again on demand if they have records in the view.
     """
 
     def __init__(
         self,
         base: DatabaseView,
-        base_revision: int,
-        changes: Sequence[IncrementalBackupReader],
+        backups: RestoreChain,
+        scope: ViewScope,
         *,
-        revision: int,
-        prefix: bytes = b"",
+        fetch: IncrementFetcher,
+        index: LiveKeyIndex,
     ) -> None:
-        assert 0 < base_revision <= revision, (base_revision, revision)
+        assert 0 < backups.full.last <= scope.revision, (backups.full.last, scope)
+        self.full = backups.full
         self._base = base
-        self._base_revision = base_revision
-        self._changes = changes
-        self._revision = revision
-        self._prefix = prefix
+        self._revision, self._compacted, self._prefix = scope
+        self._compacted_end = rev_lower_bound(self._compacted + 1)
+        self._fetch = fetch
+        self._index = index
         leases = dict(chain.from_iterable(base.chunks(Bucket.LEASE, RECORDS_PER_BATCH)))
         self._unversioned_buckets: dict[str, dict[bytes, bytes]] = {Bucket.LEASE: leases}
         """Buckets that can change without a new revision, as of ``revision``."""
-        for file in changes:
-            self._apply_lease_and_auth_changes(file.read_metadata())
+        self._starts: dict[BackupObject, bytes] = {}
+        """Where the records of each object begin that no earlier one has. Two members may have
+        written the same changes."""
+        self._scan(backups.changes)
+        self._changes = self._select_needed(backups.changes)
+
+    def _scan(self, changes: Sequence[BackupObject]) -> None:
+        for items in self._read_base(RECORDS_PER_BATCH, b"", self._compacted_end):
+            self._index.add(items)
+        last_revision = self.full.last
+        for file in self._fetch(changes):
+            self._starts[file.backup] = rev_lower_bound(last_revision + 1)
+            metadata = pb.Increment()
+            for items in self._read_increment(file, b"", self._compacted_end, metadata):
+                self._index.add(items)
+            self._apply_lease_and_auth_changes(metadata)
+            last_revision = file.backup.last
+
+    def _select_needed(self, changes: Sequence[BackupObject]) -> list[BackupObject]:
+        """Return the objects that have records in the view."""
+        ends = [backup.last for backup in (self.full, *changes)]
+        live = {bisect_left(ends, revision) for revision in self._index.iter_revisions()}
+        return [
+            backup
+            for position, backup in enumerate(changes, 1)
+            if position in live or backup.last > self._compacted
+        ]
 
     def _apply_lease_and_auth_changes(self, increment: pb.Increment) -> None:
         self._apply_lease_changes(increment)
@@ -110,23 +149,33 @@ class MergedBackupView:
     ) -> Iterator[list[KeyValuePair]]:
         end = rev_lower_bound(self._revision + 1)
         end = end if hi is None else min(end, hi)
+        changes = [
+            backup
+            for backup in self._changes
+            if max(lo, self._starts[backup]) < min(end, rev_lower_bound(backup.last + 1))
+        ]
+        later = (
+            self._read_increment(file, lo, end, pb.Increment()) for file in self._fetch(changes)
+        )
+        for items in chain(self._read_base(size, lo, end), chain.from_iterable(later)):
+            split = bisect_right(items, self._compacted, key=lambda item: main_revision(item[0]))
+            if kept := self._index.select_live(items[:split]) + items[split:]:
+                yield kept
+
+    def _read_base(self, size: int, lo: bytes, hi: bytes) -> Iterator[list[KeyValuePair]]:
         # The full backup may also contain some later revisions, written while it was starting. They
         # are skipped here, because the changes include them, too.
-        for chunk in self._base.chunks(
-            Bucket.KEY, size, lo, min(end, rev_lower_bound(self._base_revision + 1))
-        ):
-            if matching := self._filter_by_prefix(chunk):
-                yield matching
-        last_revision = self._base_revision
-        for file in self._changes:
-            for items in file.iter_records():
-                # Two members may have written the same changes. Use each revision only once.
-                start = bisect_right(items, last_revision, key=lambda item: main_revision(item[0]))
-                items = [item for item in items[start:] if lo <= item[0] < end]
-                for start in range(0, len(items), RECORDS_PER_BATCH):
-                    if matching := self._filter_by_prefix(items[start : start + RECORDS_PER_BATCH]):
-                        yield matching
-            last_revision = max(last_revision, file.backup.last)
+        hi = min(hi, rev_lower_bound(self.full.last + 1))
+        return map(self._filter_by_prefix, self._base.chunks(Bucket.KEY, size, lo, hi))
+
+    def _read_increment(
+        self, file: IncrementalBackupReader, lo: bytes, hi: bytes, metadata: pb.Increment
+    ) -> Iterator[list[KeyValuePair]]:
+        lo = max(lo, self._starts[file.backup])
+        for items in file.iter_records(metadata):
+            in_range = [item for item in items if lo <= item[0] < hi]
+            for start in range(0, len(in_range), RECORDS_PER_BATCH):
+                yield self._filter_by_prefix(in_range[start : start + RECORDS_PER_BATCH])
 
     def _filter_by_prefix(self, items: list[KeyValuePair]) -> list[KeyValuePair]:
         prefix = self._prefix

@@ -24,9 +24,11 @@ from kvorum.common.supervision import log_failure
 from kvorum.common.thread_pool import run_in_thread_to_completion
 from kvorum.member.mvcc.hash import KeyValueHash
 from kvorum.sidecar.backup.archive import Archive
+from kvorum.sidecar.backup.disk_space import get_backlog_limit
 from kvorum.sidecar.backup.errors import (
     ArchiveAccessError,
     BackupError,
+    DiskSpaceError,
     NoMatchingBackupError,
     VerificationError,
 )
@@ -58,9 +60,6 @@ MAX_BACKOFF_SECONDS: Final = 640.0
 """Maximum seconds between retries."""
 RESTART_DELAY_SECONDS: Final = 30.0
 """Seconds to wait before restarting after an unexpected error."""
-MAX_PENDING_UPLOAD_BYTES: Final = 1 << 30
-"""Maximum bytes of changes that wait on this machine for the upload. Later changes are read from
-the database, unless they are compacted by then."""
 SLOW_ARCHIVE_QUEUE_LENGTH: Final = 3
 """With this many files waiting, the archive is slow, and fewer but larger files are more
 efficient."""
@@ -214,6 +213,7 @@ class BackupScheduler:
         self._on_event = on_event
         self._upload_queue: deque[PendingUpload] = deque()
         self._has_uploads = asyncio.Event()
+        self._was_uploaded = asyncio.Event()
         self._timeline = ""
         self._last_increment_at = 0.0
         self._pending_full: BackupObject | None = None
@@ -362,10 +362,12 @@ class BackupScheduler:
                 and elapsed < SLOW_ARCHIVE_INTERVAL_SECONDS
             ):
                 return
-            if self.state.pending_bytes >= MAX_PENDING_UPLOAD_BYTES:
-                # Nothing is taken, so ``flush_needed`` stays set. Without this pause,
-                # `_collect_changes_loop` would loop without waiting.
-                await asyncio.sleep(POLL_INTERVAL_SECONDS)
+            if self.state.pending_bytes > get_backlog_limit(self._directory):
+                self._was_uploaded.clear()
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(POLL_INTERVAL_SECONDS):
+                        await self._was_uploaded.wait()
+                    continue
                 return
             try:
                 batch = await self._source.take_changes()
@@ -459,7 +461,8 @@ class BackupScheduler:
 
     async def start_new_timeline(self, reason: str) -> None:
         await self._source.start_collecting(None)
-        self._timeline = generate_timeline_name(self._unix_time())
+        # Round down, because a restore refuses a cluster that was created in the future.
+        self._timeline = generate_timeline_name(int(self._unix_time()))
         self.state.archived_revision = 0
         # These times make a full backup and changes, even empty ones, due immediately. Another
         # member needs the revision checksum of the changes to continue this timeline.
@@ -549,6 +552,7 @@ class BackupScheduler:
         self._spool_path(backup).unlink(missing_ok=True)
         self._upload_queue.popleft()
         self.state.pending_bytes -= backup.size
+        self._was_uploaded.set()
         if backup.timeline == self._timeline:
             self.state.archived_revision = backup.last
         self.state.complete_until = complete_until or self.state.complete_until
@@ -653,8 +657,8 @@ class BackupScheduler:
         started_at = self._unix_time()
         try:
             await verify_in_subprocess(self.archive, newest, expected, directory)
-        # If the archive does not respond, this says nothing about the backup.
-        except ArchiveAccessError:
+        # If the archive does not respond or the disk is full, this says nothing about the backup.
+        except (ArchiveAccessError, DiskSpaceError):
             raise
         except BackupError as error:
             if isinstance(error, VerificationError):

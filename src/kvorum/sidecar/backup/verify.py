@@ -20,10 +20,12 @@ from kvorum.sidecar.backup.download import BackupDownloader
 from kvorum.sidecar.backup.errors import (
     ArchiveAccessError,
     BackupError,
+    CorruptBackupError,
     NoMatchingBackupError,
     VerificationError,
 )
 from kvorum.sidecar.backup.listing import list_backups
+from kvorum.sidecar.backup.merged_view import ViewScope
 from kvorum.sidecar.backup.object_names import BackupObject, BackupObjectKind
 from kvorum.sidecar.backup.timelines import Timeline, find_restore_chain, group_into_timelines
 
@@ -59,17 +61,13 @@ def _hash_backup(
     url: str, keys: Sequence[str], timeline: Timeline, expected: KeyValueHash, directory: Path
 ) -> int:
     """Return the hash of a backup at the revision of ``expected``. Raises BackupError."""
-
-    async def list_and_hash() -> int:
-        archive = Archive(url, signed_by=keys)
-        # The caller's list could be out of date, and backups must be found as a restore finds them.
-        listing = await list_backups(archive, timeline.cluster, limit=0)
-        [listed] = [t for t in group_into_timelines(listing.signed) if t.name == timeline.name]
-        downloader = BackupDownloader(archive, directory, keep_free_space=True)
-        return await download_and_hash(downloader, listed, expected.rev, expected.compact_rev)
-
+    archive = Archive(url, signed_by=keys)
+    # The caller's list could be out of date, and backups must be found as a restore finds them.
+    listing = asyncio.run(list_backups(archive, timeline.cluster, limit=0))
+    [listed] = [t for t in group_into_timelines(listing.signed) if t.name == timeline.name]
     directory.mkdir(mode=0o700, exist_ok=True)
-    return asyncio.run(list_and_hash())
+    downloader = BackupDownloader(archive, directory, keep_free_space=True)
+    return download_and_hash(downloader, listed, expected.rev, expected.compact_rev)
 
 
 def check_hash_matches_cluster(actual: int, timeline: Timeline, expected: KeyValueHash) -> None:
@@ -83,23 +81,22 @@ def check_hash_matches_cluster(actual: int, timeline: Timeline, expected: KeyVal
         )
 
 
-async def download_and_hash(
+def download_and_hash(
     downloader: BackupDownloader, timeline: Timeline, revision: int, compact_rev: int
 ) -> int:
     """Download everything up to a revision, and return its hash. Raises BackupError, which is
     VerificationError if an object is corrupt, even if an older backup can replace it."""
     try:
-        chain = await downloader.download_for_revision(timeline, revision)
-    except NoMatchingBackupError as error:
+        with downloader.open_merged_view(timeline, ViewScope(revision, compact_rev)) as view:
+            if not downloader.corrupt:
+                return hash_at_revision(view, revision, compact_rev).hash
+    except (NoMatchingBackupError, CorruptBackupError) as error:
         raise VerificationError(str(error), downloader.corrupt) from None
-    if downloader.corrupt:
-        names = ", ".join(backup.display_name for backup in downloader.corrupt)
-        raise VerificationError(f"damaged or missing: {names}", downloader.corrupt)
-    try:
-        with downloader.open_merged_view(chain, revision) as view:
-            return hash_at_revision(view, revision, compact_rev).hash
     except BoltError as error:
-        raise VerificationError(str(error), [chain.full]) from None
+        chain = find_restore_chain(timeline.exclude_backups(downloader.corrupt), revision)
+        raise VerificationError(str(error), [*downloader.corrupt, chain.full]) from None
+    names = ", ".join(backup.display_name for backup in downloader.corrupt)
+    raise VerificationError(f"damaged or missing: {names}", downloader.corrupt)
 
 
 async def write_corruption_markers(

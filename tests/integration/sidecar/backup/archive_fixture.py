@@ -12,6 +12,7 @@ from kvorum.member.mvcc.offline_reader import read_last_revision, read_live_reco
 from kvorum.sidecar.backup.archive import Archive
 from kvorum.sidecar.backup.download import BackupDownloader
 from kvorum.sidecar.backup.listing import list_backups
+from kvorum.sidecar.backup.merged_view import ViewScope
 from kvorum.sidecar.backup.object_names import BackupObject, BackupObjectKind
 from kvorum.sidecar.backup.restore_point import parse_revision_or_time, resolve_restore_point
 from kvorum.sidecar.backup.timelines import group_into_timelines
@@ -52,12 +53,15 @@ class ArchiveFixture:
         timeline, revision = await resolve_restore_point(
             all_timelines, target, loader.fetch_increment_metadata
         )
-        loaded = await loader.download_for_revision(timeline, revision)
-        with loader.open_merged_view(loaded, revision, prefix) as view:
-            leases = [key for key, _ in chain.from_iterable(view.chunks(Bucket.LEASE, 9))]
-            assert read_last_revision(view) <= revision
-            roles = [key for key, _ in chain.from_iterable(view.chunks(Bucket.AUTH_ROLES, 9))]
-            return revision, read_live_records(view), leases, roles
+
+        def read() -> tuple[int, dict[bytes, bytes], list[bytes], list[bytes]]:
+            with loader.open_merged_view(timeline, ViewScope(revision, revision, prefix)) as view:
+                leases = [key for key, _ in chain.from_iterable(view.chunks(Bucket.LEASE, 9))]
+                assert read_last_revision(view) <= revision
+                roles = [key for key, _ in chain.from_iterable(view.chunks(Bucket.AUTH_ROLES, 9))]
+                return revision, read_live_records(view), leases, roles
+
+        return await asyncio.to_thread(read)
 
     def restore_keys(self, at: object = "", prefix: bytes = b"") -> tuple[int, dict[bytes, bytes]]:
         """Restore the state as of `at`, which is a revision or a time. Return (revision, live

@@ -38,15 +38,9 @@ def make_corrupt_archive(directory: Path, *objects: tuple[BackupObjectKind, int]
         path = storage.list_files(kind)[number]
         path.write_bytes(path.read_bytes()[::-1])
     timeline = load_timeline(storage)
+    downloader = BackupDownloader(storage.archive, storage.work_dir)
     with pytest.raises(VerificationError) as failure:
-        asyncio.run(
-            download_and_hash(
-                BackupDownloader(storage.archive, storage.work_dir),
-                timeline,
-                timeline.last_revision,
-                0,
-            )
-        )
+        download_and_hash(downloader, timeline, timeline.last_revision, 0)
     asyncio.run(write_corruption_markers(storage.archive, timeline, failure.value))
     return storage
 

@@ -44,11 +44,18 @@ def test_restore_creates_etcd_data_dir_at_revision(utl: KvorumutlRunner) -> None
     assert not (utl.directory / "new.loaded").exists()
     with BoltFile(utl.directory / "new" / "member" / "snap" / "db") as file:
         # The last record bumps the revision far above any that clients have seen.
-        assert list(file.items(b"key"))[:-1] == HISTORY.get_items_between(0, 33)
+        live = [item for item in HISTORY.items if item[1] in HISTORY.states[33].values()]
+        assert list(file.items(b"key"))[:-1] == live
         assert int.from_bytes(file.last_key(b"key")[:8], "big") == 1_000_000_033
         assert dict(file.items(b"lease")) == HISTORY.leases[33]
     second_run = utl("restore", get_archive_url(utl), "--data-dir", "new")
     assert "not empty" in second_run.error
+
+
+def test_restore_without_revision_bump_keeps_history(utl: KvorumutlRunner) -> None:
+    utl("restore", get_archive_url(utl), "--bump-revision=0", "--data-dir", "new", "--to-etcd")
+    with BoltFile(utl.directory / "new" / "member" / "snap" / "db") as file:
+        assert list(file.items(b"key")) == HISTORY.items
 
 
 def test_restore_of_prefix_creates_kvorum_data_dir(utl: KvorumutlRunner) -> None:

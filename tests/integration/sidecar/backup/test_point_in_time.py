@@ -221,7 +221,7 @@ def test_encrypted_backups_require_private_key(tmp_path: Path) -> None:
     objects = [path for kind in BackupObjectKind for path in storage.list_files(kind)]
     assert all(path.read_bytes().startswith(b"age-encryption.org") for path in objects)
     assert storage.restore_keys() == (history.last_revision, history.states[-1])
-    (storage.work_dir / storage.list_files(BackupObjectKind.FULL)[0].name).unlink()
+    shutil.rmtree(storage.work_dir)
     with pytest.raises(BackupError, match="pass the file with the private key"):
         ArchiveFixture(tmp_path).restore_keys()
     with pytest.raises(BackupError, match="not a valid age public key"):
