@@ -42,9 +42,10 @@ def test_only_readable_and_authentic_archive_is_restored(tmp_path: Path) -> None
     with pytest.raises(InvalidRequest, match="cannot restore the backups"):
         join_empty().__enter__()
     (tmp_path / "archive").mkdir()
-    with join_empty() as db:  # lost before its first regular backup
-        db.put("key", "not backed up")
+    with join_empty() as db:  # stops before its first regular backup
+        db.put("key", "after the creation")
     with join_empty() as db:
+        assert db.get("key", default="").text == "after the creation"
         revision = db.put("key", "value")
         assert revision > 10**9
         back_up_now(MemberDir(str(directory)))
@@ -55,10 +56,11 @@ def test_only_readable_and_authentic_archive_is_restored(tmp_path: Path) -> None
         join_empty(create=False, timeout=5).__enter__()
     with join_empty(secret=OTHER_SECRET, fallback_secrets=[CLUSTER_SECRET]) as db:
         assert db.get("key", default="").text == "value"
-        later = db.put("key", "not backed up")
+        later = db.put("key", "after the restore")
         assert later > revision + 10**9
     # The restored cluster's first backup has the new key, so the old secret is no longer needed.
     with join_empty(secret=OTHER_SECRET) as db:
+        assert db.get("key", default="").text == "after the restore"
         assert db.put("key", "") > later
         assert old_access is not None
         command = f"kvorumctl --user kvorum:{old_access.password} get key"
