@@ -62,7 +62,7 @@ class MemberIO:
         self._archive.list_clusters()  # this fails if the archive is down
         self._archive.upload(self._volume.data)
 
-    def start_from_args(self, _: object, on_error: Callable[[Any], None]) -> int:
+    def start_from_args(self, _: object, on_error: Callable[[Any], None], __: object) -> int:
         data, remotes = self._volume.data, tuple[ClusterMember, ...]()
         try:
             if data is None:
