@@ -7,16 +7,21 @@ from typing import Any, Final, NamedTuple
 from unittest.mock import patch
 
 from kvorum.autocluster import bootstrap_protocol, diagnosis, identity, standby
-from kvorum.autocluster.bootstrap_protocol import NodeStatusMessage, PeerStatuses
+from kvorum.autocluster.bootstrap_protocol import (
+    NodeStatusMessage,
+    PeerStatuses,
+    _find_remaining_data,
+)
+from kvorum.autocluster.inspection import JoinInspection
 from kvorum.autocluster.node_addresses import ResolvedAddress
 from kvorum.sidecar.backup import lineage
 from sim.lifecycle.run import Report, run_seed
 
-MAX_SEEDS: Final = 2000
+MAX_SEEDS: Final = 5000
 
 
 class Bug(NamedTuple):
-    module: Any
+    owner: Any
     function: str
     replacement: Any
     symptom: str
@@ -28,6 +33,10 @@ def _trust_one_lookup(listed: Sequence[ResolvedAddress], *_: object) -> tuple[st
 
 def _never_restore_known_cluster(own: NodeStatusMessage, others: PeerStatuses) -> str:
     return own.state.cluster or bootstrap_protocol.find_blocker(own, others)
+
+
+def _ignore_known_members(own: NodeStatusMessage, statuses: PeerStatuses) -> str:
+    return _find_remaining_data(own._replace(known_members=()), statuses)
 
 
 BUGS: Final = {
@@ -43,6 +52,12 @@ BUGS: Final = {
     "restore-beside-data": Bug(
         bootstrap_protocol, "_find_remaining_data", lambda *_: "", "with data"
     ),
+    "forget-members": Bug(
+        bootstrap_protocol, "_find_remaining_data", _ignore_known_members, "a silent instance"
+    ),
+    "ignore-backups": Bug(standby, "choose_backup", lambda _: "", "ignores the backups"),
+    "ignore-other-cluster": Bug(diagnosis, "find_conflict", lambda *_: "", "beside its successor"),
+    "recover-older-log": Bug(JoinInspection, "get_last_entry", lambda *_: None, "a newer log"),
     "own-passwords": Bug(standby, "complete_proposal", lambda _, state: state, "different data"),
     "ignore-duplicates": Bug(diagnosis, "find_duplicates", lambda _: {}, "beside its duplicate"),
 }
@@ -52,7 +67,7 @@ def find_bug(name: str) -> Report | None:
     """Return the first run that shows the bug's symptom, and passes without the bug."""
     bug = BUGS[name]
     for seed in range(1, MAX_SEEDS):
-        with patch.object(bug.module, bug.function, bug.replacement):
+        with patch.object(bug.owner, bug.function, bug.replacement):
             report = run_seed(seed)
         if bug.symptom in report.violation.partition("\n")[0] and not run_seed(seed).violation:
             return report

@@ -7,13 +7,21 @@ happened whether one applies, not from what the nodes believe.
 from __future__ import annotations
 
 import re
+from collections import Counter
 from pathlib import Path
 from typing import Final
 
-from kvorum.autocluster.bootstrap_protocol import PersistentNodeState, get_directory_id
+from kvorum.autocluster.bootstrap_protocol import (
+    PersistentNodeState,
+    get_directory_id,
+    is_successor,
+)
+from sim.lifecycle.archive import Archive
 from sim.lifecycle.world import Log, MemberData, Process, Volume, World
 
 _GUIDE: Final = Path(__file__).parents[2] / "docs" / "guide" / "join.md"
+_MAX_WRITES_BESIDE_SUCCESSOR: Final = 25
+"""There is one write per second, and a member that serves contacts the others every ten."""
 TWO_CLUSTERS, LOST_WRITES, LOWER_REVISIONS = "two clusters", "lost writes", "lower revisions"
 
 
@@ -30,8 +38,8 @@ EXCEPTIONS: Final = read_exceptions()
 class Checker:
     """Its methods raise AssertionError."""
 
-    def __init__(self, world: World) -> None:
-        self._world = world
+    def __init__(self, world: World, archive: Archive) -> None:
+        self._world, self._archive = world, archive
         self.exceptions: set[str] = set()
         """Those that have applied in this run."""
         self.is_void = False
@@ -43,6 +51,7 @@ class Checker:
         """Those of all clusters, in the order of their creation."""
         self._uninformed: set[Process] = set()
         """Members that have started while they could not have known of a newer cluster."""
+        self._writes_beside_successor = Counter[Process]()
         self._acknowledged = self._given_up = self._highest_revision = 0
 
     def _allow(self, exception: str, *effects: str) -> None:
@@ -63,13 +72,17 @@ class Checker:
         if old and old.proposal and state.cluster == old.proposal.token not in self._tokens:
             self._tokens.append(state.cluster)
             assert old.proposal.backup or not old.cluster, "an empty cluster replaces a known one"
+            # A backup may have arrived since the last listing.
+            created = [cluster.created for cluster in self._archive.clusters.values()]
+            has_backups = any(time < self._world.now - 10 for time in created)
+            assert old.proposal.backup or not has_backups, "an empty cluster ignores the backups"
             assert process.options.create, "a cluster was created with create=False"
         if state.proposal and not (old and old.proposal):
             data = volume.data or volume.discarded
             assert data is None, "an instance with data has prepared"
-            assert len({process, *process.seen}) >= len(state.proposal.nodes), (
-                "a silent instance was taken for an empty one"
-            )
+            needed = {*dict(state.proposal.nodes), *(one.address for one in volume.known.members)}
+            responding = {one.node.address for one in (process, *process.seen) if one.node}
+            assert needed <= responding, "a silent instance was taken for an empty one"
 
     def on_founding(self, data: MemberData, password_hash: str, archived: int | None) -> None:
         """``archived`` has the writes that were in the archive, or is None for an empty cluster."""
@@ -94,6 +107,12 @@ class Checker:
 
     def on_recovery(self, survivor: MemberData, data: MemberData, *, was_serving: bool) -> None:
         self._require(not was_serving, "a cluster was recovered while it was serving")
+        for other in self._world.process.seen:
+            volume = other.machine.volume
+            if volume.data and volume.data.has_wal and volume.data.cluster == survivor.cluster:
+                is_newer = volume.data.log.last_index > survivor.log.last_index
+                is_refusing = other.node and other.node.start_problem
+                self._require(is_refusing or not is_newer, "a recovery has ignored a newer log")
         self._allow("a recovery", LOST_WRITES)
         self._tokens.append(data.recovered_as)
         self._given_up |= self._acknowledged & ~data.log.writes
@@ -137,6 +156,15 @@ class Checker:
             return
         if cluster != next(reversed(self.latest)):
             self._require(process in self._uninformed, "a cluster serves beside its successor")
+            writes = self._writes_beside_successor
+            writes[process] = writes[process] + 1 if self._can_reach_successor(process) else 0
+            assert writes[process] < _MAX_WRITES_BESIDE_SUCCESSOR, "it ignores its successor"
             self._allow("an old cluster", TWO_CLUSTERS, LOST_WRITES, LOWER_REVISIONS)
         self._acknowledged |= after.writes
         self._highest_revision = max(self._highest_revision, after.revision)
+
+    def _can_reach_successor(self, process: Process) -> bool:
+        assert process.node is not None
+        others = (self._world.connect_verified(process, address) for address in process.node.view)
+        tokens = (other.node.state.cluster for other in others if other and other.node)
+        return any(is_successor(token, process.node.state.cluster) for token in tokens)

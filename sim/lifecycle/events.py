@@ -26,7 +26,7 @@ class Events:
             *(self.lose_volumes, self.lose_volumes, self.lose_volumes_in_turn, self.lose_log),
             *(self.toggle_mounts, self.roll_back, self.copy_volume, self.toggle_partition),
             *(self.toggle_slow_dns, self.toggle_archive, self.resize, self.change_secret),
-            *(self.forbid_creation, self.recover),
+            *(self.unlist, self.forbid_creation, self.recover),
         ]
         self._deployment.start(self._world.listed)
         chosen = self._rng.sample(kinds, self._rng.randint(1, 5))
@@ -111,9 +111,11 @@ class Events:
 
     def roll_back(self) -> None:
         """Deploy without the volumes by mistake, and then undo that."""
-        self.toggle_mounts(self._world.listed)
+        listed = self._world.listed
+        machines = self._rng.choice([listed, [one for one in listed if one.volume.data]]) or listed
+        self.toggle_mounts(machines)
         self._pause()
-        self.toggle_mounts(self._world.listed)
+        self.toggle_mounts(machines)
 
     def copy_volume(self) -> None:
         if len(self._world.listed) > 1:
@@ -151,6 +153,15 @@ class Events:
         self._pause()
         self._roll_out()
         deployment.stop([machine for machine in before if machine not in self._world.listed])
+
+    def unlist(self) -> None:
+        """Take the first instance off the list. It keeps running, perhaps cut off from the rest."""
+        world = self._world
+        if len(world.listed) > self._deployment.members:
+            world.listed[0].side = self._rng.randrange(2)
+            world.listed = world.listed[1:]
+            world.update_dns()
+            self._roll_out()
 
     def change_secret(self) -> None:
         deployment = self._deployment

@@ -60,6 +60,10 @@ class Directory(MemberDir):
     def has_wal(self) -> bool:
         return bool(self._volume.data and self._volume.data.has_wal)
 
+    def read_log_end(self) -> tuple[int, ...]:
+        data = self._volume.data
+        return (data.cluster, 0, data.log.last_index) if data else ()
+
     def has_served(self) -> bool:
         return bool(self._volume.data and self._volume.data.has_served)
 

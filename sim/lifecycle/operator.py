@@ -61,6 +61,7 @@ class Operator:
             machine.side = 0
             if world.rng.random() < 0.5:
                 machine.unmounted = None  # it is lost for good
+        self._deployment.stop([one for one in world.machines if one not in world.listed])
         self._restart([one for one in world.listed if not self._deployment.is_current(one)])
 
     def _is_healthy(self) -> bool:

@@ -28,7 +28,8 @@ class Report(NamedTuple):
 
 def run_seed(seed: int, on_trace: Callable[[str], object] | None = None) -> Report:
     world = World(seed, on_trace)
-    archive, checker, deployment = Archive(world), Checker(world), Deployment(world)
+    archive, deployment = Archive(world), Deployment(world)
+    checker = Checker(world, archive)
     members, events = Members(world, archive, checker), Events(world, deployment, archive)
     operator = Operator(members, deployment, archive, checker)
 

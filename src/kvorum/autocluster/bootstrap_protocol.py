@@ -18,7 +18,7 @@ all known members say that they have no data. The result is a successor, like th
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from enum import StrEnum
 from typing import Final, NamedTuple
 
@@ -124,6 +124,8 @@ class NodeStatusMessage(NamedTuple):
     is_empty: bool | None = None
     """Whether it has no database or log of any kind, and is not about to get one. Earlier releases
     do not say."""
+    log_end: Sequence[int] = ()
+    """With ``has_data``: the log's cluster ID, and the term and the index of its last entry."""
 
     @property
     def directory(self) -> str:
@@ -324,9 +326,11 @@ def _advance_prepared(
         # other restore has to wait until they respond without data.
         return aborted, ""
     if coordinator is not own:
-        if coordinator is not None and coordinator.state.proposal != proposal:
+        if coordinator is None:
+            return state, _describe_open_proposal(proposal)
+        if coordinator.state.proposal != proposal:
             return aborted, ""
-        return state, _describe_open_proposal(proposal)
+        return state, f"{coordinator.address} is creating the cluster"
     # There may be newer backups by now, or a volume may have returned.
     if own.backup != proposal.backup or find_blocker(own, others):
         return aborted, ""

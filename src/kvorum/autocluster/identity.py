@@ -41,15 +41,15 @@ def choose_address(
     several entries fit equally well."""
     local = [entry.address for entry in listed if entry.local_ips]
     names = [entry for entry in listed if not is_ip(entry.host)]
-    expected = [entry for entry in names if entry.address == stored]
-    if len(matching := [e for e in names if f"{e.host}.".startswith(f"{hostname}.")]) == 1:
-        expected += matching
+    kept = [entry for entry in names if entry.address == stored]
+    matching = [entry for entry in names if f"{entry.host}.".startswith(f"{hostname}.")]
+    expected = kept + matching if len(matching) == 1 else kept
     for address in (stored, *(entry.address for entry in expected)):
         if address in local:
             return address, ""
     # A name server may still have the old address of this node's name, and may even lead another
     # name to this machine. But the directory may also be a copy, whose original has that name.
-    if expected and (not local or waited < STALE_DNS_SECONDS):
+    if (kept and not local) or (expected and waited < STALE_DNS_SECONDS):
         return "", (
             f"this instance is {expected[0].host}, but that name resolves to"
             f" {', '.join(expected[0].ips) or 'nothing'} instead of this machine. If that lasts,"
@@ -72,8 +72,7 @@ def choose_listen_host(own: ResolvedAddress, listed: Sequence[ResolvedAddress]) 
     for ip in own.local_ips:
         if is_one_machine or own.host in (ip, "localhost") or not ip_address(ip).is_loopback:
             return ip
-    remote = [ip for entry in (own, *listed) for ip in entry.ips if not ip_address(ip).is_loopback]
-    return "::" if remote and ":" in remote[0] else "0.0.0.0"
+    return "0.0.0.0"
 
 
 def make_known_member(name: str, peer_url: str, *, is_learner: bool) -> KnownMember:

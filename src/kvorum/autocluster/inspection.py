@@ -93,6 +93,14 @@ class JoinInspection:
     def get_presence(self, member: ClusterMember) -> Presence:
         return get_member_presence(_to_known_member(member), self._statuses, self.cluster)
 
+    def get_last_entry(self, member: ClusterMember, cluster_id: int) -> tuple[int, int] | None:
+        """Return where the log of a member ends that its node has given up."""
+        node = find_node(_to_known_member(member), self._statuses)
+        if node is None or not (node.has_data and node.log_end):
+            return None
+        cluster, term, index = node.log_end
+        return (term, index) if cluster == cluster_id else None
+
     def find_latest_token(self) -> str:
         states = (status.state for status in list_responses(self._statuses))
         return find_latest_token(self.cluster, (self._state, *states))

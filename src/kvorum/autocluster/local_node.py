@@ -104,6 +104,8 @@ class LocalNode:
         self.known = member_dir.load_cluster() if self.state.cluster else KnownCluster()
         """It is saved because none of the members may be in the list after a deployment."""
         self._adopt_recovered_member()
+        has_old_log = not self.state.has_member and member_dir.has_wal()
+        self._log_end = member_dir.read_log_end() if has_old_log else ()
         apps.listen(self._check_compatible_options)
         self.credentials = list(map(DerivedCredentials, options.secrets))
         """One for each accepted secret, starting with the current one."""
@@ -259,6 +261,7 @@ class LocalNode:
             has_space=self.has_space,
             known_members=tuple(map(self._locate, known.members)),
             cluster_id=known.id,
+            log_end=self._log_end,
             is_empty=not (is_running or self.member_dir.has_any_data()),
         )
 
@@ -355,6 +358,10 @@ class LocalNode:
         own = self.build_status()
         reason = diagnosis.explain_no_majority(own, others, self.member_dir)
         sentences = [reason or f"cannot resolve {', '.join(self.options.copies)}"]
+        if self.state.successor:
+            sentences.append(
+                "This member has stopped because its cluster was restored or recovered"
+            )
         has_member = any(
             one.state.has_member and not one.cannot_start for one in list_responses(others)
         )

@@ -200,12 +200,20 @@ class MembershipController:
         is_only_member = len(known) == 1 and known[0].address not in serving
         members = [] if is_only_member or not serving else node.fetch_members(serving)
         own = find_own_member(members, node.state.name, node.address)
-        if members and node.has_started and not node.start_problem:
+        url = peer_url_for(node.address)
+        holder = next((one for one in members if one is not own and url in one.peer_urls), None)
+        if own and holder:
+            # Only a member that has reached itself at this address may take it.
+            node.apps.report_waiting(
+                f"the member {holder.name} has this instance's address, {node.address}. Unless it"
+                " has just moved, give each instance its own address"
+            )
+        elif members and node.has_started and not node.start_problem:
             node.apps.report_waiting("this instance's member is catching up")
         elif node.has_started or node.start_problem:
             node.apps.report_waiting(node.explain_unavailable_cluster(others))
         if own is not None:
-            if not node.find_conflict(others):
+            if not (holder or node.find_conflict(others)):
                 self._update_peer_url(node.get_client(serving), members, own)
         elif members:
             lg.warn("this member was removed from its cluster while it was away")

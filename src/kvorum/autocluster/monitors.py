@@ -35,7 +35,9 @@ def watch_addresses(node: LocalNode) -> NoReturn:
         time.sleep(_LOOKUP_INTERVAL_SECONDS)
         if node.is_serving and (conflict := node.find_conflict(node.poll_peers())):
             node.apps.report("warning", conflict)
-        if node.options.address or node.apps.is_leaving:
+        # One odd response must not stop a member that works, unless it has yet to take its name.
+        is_settled = node.is_serving and (node.address_list.is_dns or node.address in node.view)
+        if is_settled or node.options.address or node.apps.is_leaving:
             continue
         local = [entry.address for entry in node.address_list.look_up() if entry.local_ips]
         if len(local) == 1 and node.address not in local:

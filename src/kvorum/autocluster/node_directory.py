@@ -23,6 +23,7 @@ from kvorum.embed.join_ipc import (
     connect_to_member_process,
 )
 from kvorum.member.server.repair import datadir_manifest
+from kvorum.member.wal.errors import WALError
 from kvorum.member.wal.segment_names import wal_exists
 from kvorum.provisioning import default_settings
 from kvorum.provisioning.cluster_settings import find_generated_flags, has_old_config_file
@@ -135,6 +136,15 @@ class NodeDirectory(MemberDir):
 
     def has_wal(self) -> bool:
         return wal_exists(Path(self.data_dir, "member", "wal"))
+
+    def read_log_end(self) -> tuple[int, ...]:
+        """See `NodeStatusMessage.log_end`. It is empty if the log cannot be read."""
+        from kvorum.provisioning.survey import read_log_end  # a standby rarely needs the server
+
+        with suppress(OSError, SetupError, WALError):
+            log = read_log_end(load_member_config(self.config_file))
+            return log.cluster, *log.last_entry
+        return ()
 
     def has_served(self) -> bool:
         """Whether a member has run since the data was restored or recovered."""

@@ -264,12 +264,16 @@ def _connect_to_first(addresses: list[Address]) -> socket.socket:
 
 def _open_status_listener(url: URL) -> socket.socket:
     """Listen for status messages, after checking that the member's ports are available, too."""
-    family = socket.AF_INET6 if ":" in url.host else socket.AF_INET
+    # As for the member's ports, the wildcard includes IPv6.
+    is_dual = url.host == "0.0.0.0" and socket.has_dualstack_ipv6()
+    host = "::" if is_dual else url.host
+    family = socket.AF_INET6 if ":" in host else socket.AF_INET
+    listen = partial(socket.create_server, family=family, dualstack_ipv6=is_dual)
     *others, last = range(url.port, url.port + PORTS_PER_NODE)
     try:
         for port in others:
-            socket.create_server((url.host, port), family=family).close()
-        return socket.create_server((url.host, last), family=family)
+            listen((host, port)).close()
+        return listen((host, last))
     except OSError as error:
         raise SetupError(
             f"cannot listen on ports {url.port} to {last} of {url.host}:"

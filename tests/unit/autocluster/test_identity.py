@@ -36,6 +36,7 @@ def resolve(records: str) -> list[ResolvedAddress]:
         ("a=10.0.0.9 b=10.0.0.1", "a", "b", 0, "b"),
         ("a=10.0.0.1 b=10.0.0.2", "10.0.0.7", "pod", 0, "a"),
         ("a=10.0.0.9 b=10.0.0.2", "", "pod", 0, ""),
+        ("a.blue=10.0.0.9 b.blue=10.0.0.2", "", "a", 61, ""),
     ],
 )
 def test_own_address(records: str, stored: str, hostname: str, waited: int, expected: str) -> None:
@@ -48,7 +49,6 @@ def test_own_address(records: str, stored: str, hostname: str, waited: int, expe
     [
         ("a=10.0.0.1 b=10.0.0.2", "10.0.0.1"),
         ("a=127.0.1.1 b=10.0.0.2", "0.0.0.0"),
-        ("a=127.0.1.1 b=fd00::2", "::"),
         ("a=127.0.1.1 b=127.0.0.1", "127.0.1.1"),
         ("localhost=127.0.0.1 b=10.0.0.2", "127.0.0.1"),
     ],

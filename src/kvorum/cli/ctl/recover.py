@@ -103,6 +103,8 @@ def _inspect(
         presence = survey.get_presence(other)
         if join and presence is Presence.DOWN:
             presence = join.get_presence(other.member)
+            last_entry = join.get_last_entry(other.member, survey.log.cluster)
+            survey.members[survey.members.index(other)] = other._replace(last_entry=last_entry)
         presences[other.member.id] = presence
     if join and join.is_outdated:
         presences[survey.log.member] = Presence.OUTDATED
@@ -130,16 +132,14 @@ def check_recovery_needed(survey: Survey, presences: Mapping[int, Presence]) -> 
             " not serve, start this member, and run `kvorumctl doctor`. Nothing was changed"
         )
     for other in survey.others:
-        if presences[other.member.id] is not Presence.RUNNING:
-            continue
-        if other.last_entry is None:
+        if presences[other.member.id] is Presence.RUNNING and other.last_entry is None:
             raise SetupError(
                 f"{other.name} is running, but does not say how recent its data is. Try again in a"
                 " moment, or stop it to give up its data. Nothing was changed"
             )
         # The log with the later last entry has all that the other one has committed (Raft paper,
         # section 5.4.1).
-        if other.last_entry > survey.log.last_entry:
+        if other.last_entry and other.last_entry > survey.log.last_entry:
             raise SetupError(
                 f"{other.name} has more recent data, so run this command there. Nothing was changed"
             )
