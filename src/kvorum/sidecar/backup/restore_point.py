@@ -9,7 +9,7 @@ from typing import Final
 from kvorum.pb import backuppb as pb
 from kvorum.sidecar.backup.errors import BackupError, NoMatchingBackupError
 from kvorum.sidecar.backup.increment_codec import find_revision_at_time
-from kvorum.sidecar.backup.object_names import BackupObject, format_time
+from kvorum.sidecar.backup.object_names import BackupObject, format_compact_timestamp, format_time
 from kvorum.sidecar.backup.timelines import (
     Timeline,
     find_timeline_by_revision,
@@ -72,7 +72,8 @@ async def resolve_restore_point(
     if not timelines:
         raise NoMatchingBackupError("there are no backups here")
     if target is None:
-        return timelines[-1], timelines[-1].last_revision
+        newest = _find_newest_timeline(timelines)
+        return newest, newest.last_revision
     if isinstance(target, int):
         return find_timeline_by_revision(timelines, target), target
     time = target.timestamp()
@@ -97,6 +98,18 @@ async def resolve_restore_point(
             f" {format_time(timeline.end_time)}"
         )
     return timeline, revision
+
+
+def _find_newest_timeline(timelines: Sequence[Timeline]) -> Timeline:
+    """Members that stop at once may each start a timeline, and the last of them may be behind."""
+    last = timelines[-1]
+    simultaneous = [
+        timeline
+        for timeline in timelines
+        if timeline.fulls and timeline.end_time >= last.end_time - _MAX_CLOCK_SKEW_SECONDS
+        if format_compact_timestamp(timeline.end_time) >= last.name.partition("-")[0]
+    ]
+    return max([last, *simultaneous], key=lambda timeline: timeline.last_revision)
 
 
 def _find_first_increment_after(

@@ -13,9 +13,13 @@ from kvorum.bolt.reader import BoltFile
 from kvorum.pb import mvccpb
 from kvorum.sidecar.backup.archive import Archive
 from kvorum.sidecar.backup.compression_encryption import open_compressed_writer
-from kvorum.sidecar.backup.object_names import BackupObject, BackupObjectKind
+from kvorum.sidecar.backup.object_names import (
+    BackupObject,
+    BackupObjectKind,
+    generate_timeline_name,
+)
 from tests.integration.cli.utl_runners import KvorumutlRunner
-from tests.integration.sidecar.backup.synthetic_history import SyntheticHistory
+from tests.integration.sidecar.backup.synthetic_history import START_TIME, SyntheticHistory
 
 HISTORY = SyntheticHistory(12)
 
@@ -127,3 +131,15 @@ def test_synthetic_records_match_protobuf_encoding() -> None:
     for record in HISTORY.states[-1].values():
         kv = mvccpb.KeyValue.FromString(record)
         assert kv.SerializeToString(deterministic=True) == record
+
+
+@pytest.mark.parametrize(("started", "expected"), [(60, 60), (62, 58)])
+def test_member_that_was_behind_at_a_stop_does_not_hide_later_revisions(
+    utl: KvorumutlRunner, started: int, expected: int
+) -> None:
+    """But a timeline that starts after the other has ended is from a restored cluster."""
+    archive, timeline = Archive(get_archive_url(utl)), generate_timeline_name(START_TIME + started)
+    full = asyncio.run(HISTORY.save_full_backup(archive, utl.directory, 58))
+    late = full._replace(timeline=timeline, time=START_TIME + 63)
+    asyncio.run(archive.upload_and_verify(late, utl.directory / "full"))
+    assert f"revision {expected} " in utl("restore", archive.url, "--data-dir", "new").out
