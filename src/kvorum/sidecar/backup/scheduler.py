@@ -47,6 +47,7 @@ from kvorum.sidecar.backup.timelines import (
     Timeline,
     detect_cluster_id_conflict,
     group_into_timelines,
+    is_complete,
 )
 from kvorum.sidecar.backup.verify import (
     verify_in_subprocess,
@@ -451,7 +452,9 @@ class BackupScheduler:
         self._last_increment_at = end.time
         # If a clock was set back, the time in the name may be in the future.
         self.state.complete_until = min(end.time - TIMESTAMP_SLACK_SECONDS, self._unix_time())
-        self._newest_full = timeline.fulls[-1] if timeline.fulls else None
+        # While the secret changes, a stopping member may have continued changes that have the other
+        # key. With this key alone, they are a gap, which calls for a full backup.
+        self._newest_full = timeline.fulls[-1] if is_complete(timeline) else None
         self.state.last_full_at = self._newest_full.time if self._newest_full else 0
         if self.state.corruption:
             # The member that found the corruption may have stopped before it took another full

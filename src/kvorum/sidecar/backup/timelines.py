@@ -193,6 +193,15 @@ def find_restore_chain(timeline: Timeline, revision: int) -> RestoreChain:
     )
 
 
+def is_complete(timeline: Timeline) -> bool:
+    """Whether a full backup is followed by all changes up to the timeline's last revision."""
+    try:
+        find_restore_chain(timeline, timeline.last_revision)
+    except NoMatchingBackupError:
+        return False
+    return True
+
+
 def iter_contiguous_increments(
     full: BackupObject, changes: Sequence[BackupObject], revision: int
 ) -> Iterable[BackupObject]:

@@ -248,3 +248,40 @@ async def test_hanging_archive_ends_with_the_unsaved_revisions(
         monkeypatch.setattr(member_module, "FINAL_BACKUP_SECONDS", 2)
         monkeypatch.setattr(Archive, "upload_and_verify", lambda *_: asyncio.Event().wait())
     assert "revisions 6 to 8: the upload did not finish in time" in messages[0]
+
+
+@pytest.mark.slow
+@async_test
+async def test_stop_during_change_of_secret_leaves_no_gap_for_the_new_key(tmp_path: Path) -> None:
+    old, new = (SigningKey.load_or_create(tmp_path / name) for name in ("old", "new"))
+
+    async def use_key(name: str, key: SigningKey) -> Any:
+        backups = await get_service(cluster.members[name])
+        backups._archive.signer = key
+        backups._schedule = backups._schedule._replace(trusts_one_key=True)
+        backups._scheduler._schedule = backups._schedule
+        return backups._scheduler
+
+    async def take_turn(name: str, key: SigningKey) -> None:
+        for member in cluster.members.values():
+            (await get_service(member))._scheduler.is_active = False
+        backups = await use_key(name, key)
+        await backups._resume_or_start_timeline()
+        await writer.write(cluster.clients[name], 3)
+        await backups._spool_pending_changes()
+        if backups._is_full_backup_due():
+            await backups.store_full_backup("full")
+        await poll_until(lambda: not backups.state.pending_bytes)
+        await cluster.wait_for_same_applied_index()
+
+    storage, writer = ArchiveFixture(tmp_path), RandomWriter()
+    storage.archive.signer = new
+    settings = {"backup_to": storage.archive.url, "backup_signing_key": str(tmp_path / "new")}
+    async with run_three_member_cluster(tmp_path, election_timeout=1000, **settings) as cluster:
+        for _ in range(2):
+            await take_turn("a", old)
+            await use_key("b", new)
+            await cluster.stop("b")
+            await cluster.start("b")
+            await take_turn("b", new)
+        await assert_revisions_restorable(storage, writer, writer.last_revision)
