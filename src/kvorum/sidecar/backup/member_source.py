@@ -175,7 +175,7 @@ class MemberBackupSource:
         if has_more:
             # What has happened to other leases may be unknown, but each key needs its lease.
             leases = batch.attached_leases + leases
-            self._users_at, users_at = users_at, 0
+            self._users_at, users_at = users_at or self._users_at, 0
         elif not self._has_saved_all_leases:
             self._has_saved_all_leases = True
             # The others may have granted more leases at this revision, which a list that claims to

@@ -15,7 +15,7 @@ import pytest
 
 from kvorum.embed import Member
 from kvorum.embed import member as member_module
-from kvorum.sidecar.backup import scheduler, service
+from kvorum.sidecar.backup import member_source, scheduler, service
 from kvorum.sidecar.backup.archive import Archive
 from kvorum.sidecar.backup.listing import publish_key_endorsement
 from kvorum.sidecar.backup.object_names import BackupObjectKind, format_time
@@ -285,3 +285,17 @@ async def test_stop_during_change_of_secret_leaves_no_gap_for_the_new_key(tmp_pa
             await cluster.start("b")
             await take_turn("b", new)
         await assert_revisions_restorable(storage, writer, writer.last_revision)
+
+
+@async_test
+async def test_role_that_is_added_during_a_large_batch_is_saved(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with run_member_with_config(make_backup_config(tmp_path)) as (member, client):
+        await take_over_backups(member)
+        backups = await get_service(member)
+        await RandomWriter().write(client, 3)
+        await client.call(ROLE_ADD, name="reader")
+        monkeypatch.setattr(member_source, "READ_BATCH_BYTES", 1)
+        await backups._scheduler._spool_pending_changes()
+    assert (await ArchiveFixture(tmp_path).restore())[3] == [b"reader"]
