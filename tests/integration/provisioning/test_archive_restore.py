@@ -265,3 +265,13 @@ def test_running_clusters_notice_fork(history: History, key: SigningKey) -> None
     assert not asyncio.run(old.check(2))
     expected = "another cluster was chosen" if key is KEY else "cluster a ("
     assert expected in asyncio.run(new.check(RELIST_SECONDS + 1))
+
+
+def test_empty_cluster_with_the_same_secret_notices_fork(history: History) -> None:
+    history.back_up(D, 5, OTHER_KEY, at=START - 10)
+    history.back_up(B, 500)
+    assert not asyncio.run(ForkDetector(history.open(), B).check(0))
+    detector = ForkDetector(history.open(), B, has_secret=True)
+    assert re.findall(r"cluster (\w) \(", asyncio.run(detector.check(0))) == ["a"]
+    history.choose(B)
+    assert not asyncio.run(detector.check(1))

@@ -24,9 +24,10 @@ RELIST_SECONDS: Final = 86400.0
 class ForkDetector:
     """Notices new clusters and choices at once, and a predecessor's new writes within a day."""
 
-    def __init__(self, archive: Archive, cluster: int) -> None:
+    def __init__(self, archive: Archive, cluster: int, *, has_secret: bool = False) -> None:
         self._archive = archive
         self._cluster = cluster
+        self._has_secret = has_secret
         self._known: dict[int, ArchivedCluster] = {}
         self._relist_at = 0.0
 
@@ -37,7 +38,9 @@ class ForkDetector:
         clusters = await self._list_clusters()
         if self._cluster in find_abandoned(clusters):
             problem = "another cluster was chosen, so a restore ignores this cluster's writes"
-        elif others := await asyncio.to_thread(find_conflicts, clusters, self._cluster):
+        elif others := await asyncio.to_thread(
+            find_conflicts, clusters, self._cluster, has_secret=self._has_secret
+        ):
             problem = (
                 "the archive has another line of this cluster's history, so a restore will not"
                 f" return this cluster's writes: {', '.join(map(describe_cluster, others))}"

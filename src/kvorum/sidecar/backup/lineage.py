@@ -166,14 +166,18 @@ def find_abandoned(clusters: Sequence[ArchivedCluster]) -> set[int]:
     return sets[0].intersection(*sets) if sets else set()
 
 
-def find_conflicts(clusters: Sequence[ArchivedCluster], running: int) -> list[ArchivedCluster]:
+def find_conflicts(
+    clusters: Sequence[ArchivedCluster], running: int, *, has_secret: bool
+) -> list[ArchivedCluster]:
     """Return the other lines of a running cluster's history, such as its successors. Unrelated
-    clusters may share the archive."""
+    clusters may share the archive, unless they have the same secret of ``embed.join``."""
     own = next((cluster for cluster in clusters if cluster.id == running), None)
     if own is None:
         return []
     family, abandoned = _find_family(own, clusters), find_abandoned(clusters)
     kept = [cluster for cluster in clusters if cluster.id not in abandoned]
+    if has_secret:
+        family |= {cluster.id for cluster in kept if cluster.trusted_revision}
     ignored = {running} | _find_replaced(kept, clusters)
     return [one for one in kept if one.id not in ignored and family & _find_family(one, clusters)]
 

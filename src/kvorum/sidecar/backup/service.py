@@ -155,7 +155,9 @@ class MemberBackupService:
     async def watch_for_forks(self) -> None:
         """Report other lines of history while this member takes the backups. The cluster keeps
         serving, because only an operator knows which line is the right one."""
-        detector = ForkDetector(self._archive, self._context.cluster_id)
+        detector = ForkDetector(
+            self._archive, self._context.cluster_id, has_secret=self._schedule.trusts_one_key
+        )
         while True:
             while not self._scheduler.is_active:
                 self._fork_errors.clear()
