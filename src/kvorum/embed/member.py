@@ -505,8 +505,8 @@ class Member:
             if unsaved:
                 lg.error("stopping without a complete backup", unsaved=unsaved)
                 self.on_unsaved_changes(
-                    f"the member stopped without backing up {unsaved}. Unless other members are"
-                    f" still running, keep {self.config.data_dir} and start the member again"
+                    f"the member stopped without backing up {unsaved}. Unless the cluster is still"
+                    f" serving, keep {self.config.data_dir} and start all members again"
                 )
 
         return store_final_backup
