@@ -101,10 +101,24 @@ class StatusClient:
         return status
 
 
+class Event(threading.Event):
+    def __init__(self, world: World) -> None:
+        super().__init__()
+        self._world = world
+
+    def wait(self, timeout: float | None = None) -> bool:
+        assert timeout is not None
+        deadline = self._world.now + timeout
+        while not self.is_set() and self._world.now < deadline:
+            self._world.sleep(1)
+        return self.is_set()
+
+
 class Exchanger(NodeStatusExchanger):
     def __init__(self, world: World, _: object, url: URL, get_status: Any) -> None:
         self._world, self._get_status, self._lock = world, get_status, threading.Lock()
         self._standbys, self.successor = {}, None
+        self.callback_needed = Event(world)
         self._client: Any = StatusClient(world)
         self._pool: Any = SimpleNamespace(map=map)
         world.process.node, world.process.listen_host = get_status.__self__, url.host

@@ -41,7 +41,7 @@ _CACHED: Final = {
     "peer_url_for": cache(node_addresses.peer_url_for),
     "address_from_peer_url": cache(node_addresses.address_from_peer_url),
     "make_known_member": cache(identity.make_known_member),
-    "NodeAddressList": lambda entries, members: _make_address_list(tuple(entries), members),
+    "NodeAddressList": lambda entries, *rest: _make_address_list(tuple(entries), *rest),
 }
 """Parsing addresses would take most of the time."""
 _IGNORED: Final = (

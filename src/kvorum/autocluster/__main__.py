@@ -16,6 +16,7 @@ from kvorum.autocluster.membership_controller import REMOVED_MESSAGE, Membership
 from kvorum.autocluster.node_addresses import peer_url_for
 from kvorum.autocluster.node_directory import AlreadyRunningError
 from kvorum.autocluster.standby import Standby
+from kvorum.autocluster.standby_gateway import forward_clients
 from kvorum.common.exit_codes import EXIT_LOG_LOST
 from kvorum.common.supervision import start_thread_with_restarts
 from kvorum.daemon import process_setup
@@ -84,7 +85,10 @@ def _become_member(node: LocalNode) -> str:
             )
         node.apps.report("cluster", state.cluster)
         if state.stage is NodeLifecycleStage.STANDBY:
-            if initial_cluster := standby.wait_until_added_as_learner():
+            with forward_clients(node):
+                initial_cluster = standby.wait_until_added_as_learner()
+            if initial_cluster:
+                node.apps.report_waiting("this instance is becoming a member")
                 node.enter_stage(NodeLifecycleStage.MEMBER)
                 return initial_cluster
         elif state.proposal or node.member_dir.has_wal():

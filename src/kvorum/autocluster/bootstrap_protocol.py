@@ -126,6 +126,11 @@ class NodeStatusMessage(NamedTuple):
     do not say."""
     log_end: Sequence[int] = ()
     """With ``has_data``: the log's cluster ID, and the term and the index of its last entry."""
+    process: str = ""
+    """Random for each start. Earlier releases have none."""
+    reached: Mapping[str, str] = {}
+    """The addresses of the serving members that responded in its last exchange, by ``process``."""
+    is_ready: bool = True
 
     @property
     def directory(self) -> str:

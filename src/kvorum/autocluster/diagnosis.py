@@ -117,6 +117,23 @@ def _list_voters(
     return voters
 
 
+def find_missing_connection(own: NodeStatusMessage, others: PeerStatuses, voters: int) -> str:
+    """Return which of the serving members cannot connect to this one, or the reverse. One direction
+    is enough to serve. But the next member that restarts needs the other one, and DNS may lag."""
+    peers = [p for p in list_responses(others) if p.serves and p.state.cluster == own.state.cluster]
+    advice = "If this lasts, check DNS and the firewall"
+    if len(peers) < voters // 2:
+        return f"this instance cannot reach a majority of the members yet. {advice}"
+    processes = {own.process, *(peer.process for peer in peers)}
+    for peer in peers:
+        if peer.process and own.process not in peer.reached:
+            return f"{peer.address} cannot reach this instance at {own.address} yet. {advice}"
+        for process, address in peer.reached.items():
+            if process not in processes:
+                return f"this instance cannot reach {address} yet. {advice}"
+    return ""
+
+
 def describe_resize(size: int, target: int) -> str:
     """Return what a node is waiting for while the members are changing."""
     if size == target:

@@ -28,6 +28,7 @@ from kvorum.autocluster.bootstrap_protocol import (
 )
 from kvorum.autocluster.derived_credentials import DerivedCredentials, install_ca
 from kvorum.autocluster.identity import KnownCluster
+from kvorum.autocluster.member_settings import apply_overrides
 from kvorum.autocluster.membership_policy import to_known_member
 from kvorum.autocluster.node_addresses import NodeAddressList, ResolvedAddress
 from kvorum.autocluster.node_directory import NodeDirectory
@@ -90,6 +91,7 @@ class LocalNode:
         """The result of the last `poll_peers`, and this node's own status."""
         self._local_cluster: KnownCluster | None = None
         """The cluster according to this node's member, which needs no quorum."""
+        self._process = secrets.token_hex(4)
         self._save_lock = threading.RLock()
         _parse_address_list(options)
         # Opening a directory would create it, which must not look like an empty archive.
@@ -246,6 +248,9 @@ class LocalNode:
     def build_status(self) -> NodeStatusMessage:
         state, local = self.state, self._local_cluster
         known = local if local and local.members else self.known
+        peers = [
+            one for one in list_responses(self._statuses) if one.state.cluster == state.cluster
+        ]
         is_running = state.has_member and not self.start_problem
         return NodeStatusMessage(
             self.address,
@@ -262,6 +267,9 @@ class LocalNode:
             known_members=tuple(map(self._locate, known.members)),
             cluster_id=known.id,
             log_end=self._log_end,
+            process=self._process,
+            reached={one.process: one.address for one in peers if one.serves and one.process},
+            is_ready=self.is_ready,
             is_empty=not (is_running or self.member_dir.has_any_data()),
         )
 
@@ -389,6 +397,10 @@ class LocalNode:
             and status.state.cluster == self.state.cluster
         ]
 
+    def list_serving_peers(self) -> list[str]:
+        """Like `filter_serving_peers`, as of the last exchange."""
+        return self.filter_serving_peers(self._statuses)
+
     # The cluster and the applications
 
     def report_ready(self, size: int) -> None:
@@ -447,6 +459,7 @@ class LocalNode:
     def write_member_config(self, cluster: dict[str, Any]) -> None:
         """Write the member's settings, and the files that they refer to."""
         settings = build_member_settings(self.member_dir, self.state.name, self._urls)
+        settings = apply_overrides(settings, self.options.overrides)
         self.member_dir.save_config(settings | cluster, self.credentials, self.options.backup_to)
 
 
@@ -462,4 +475,4 @@ def _check_archive(url: str) -> None:
 
 
 def _parse_address_list(options: JoinOptions) -> NodeAddressList:
-    return NodeAddressList(options.copies, options.members)
+    return NodeAddressList(options.copies, options.members, options.address)

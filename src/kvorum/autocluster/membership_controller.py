@@ -11,7 +11,7 @@ from functools import partial
 from typing import Final, NoReturn
 
 from kvorum.autocluster.bootstrap_protocol import PeerStatuses
-from kvorum.autocluster.diagnosis import describe_resize
+from kvorum.autocluster.diagnosis import describe_resize, find_missing_connection
 from kvorum.autocluster.local_node import (
     FAST_POLL_SECONDS,
     POLL_SECONDS,
@@ -95,8 +95,10 @@ class MembershipController:
             self._options = node.options
             node.poll_peers()
         if node.apps.is_leaving:
-            self._is_member_needed = bool(self._describe_pending_change(members, own))
-        elif not node.is_ready and (reason := self._describe_pending_change(members, own)):
+            self._is_member_needed = bool(
+                self._describe_pending_change(members, own, node.poll_peers())
+            )
+        elif not node.is_ready and (reason := self._explain_not_ready(members, own)):
             node.apps.report_waiting(reason)
         else:
             node.report_ready(len(members))
@@ -159,11 +161,19 @@ class MembershipController:
                 )
                 os._exit(1)
 
-    def _describe_pending_change(self, members: list[Member], own: Member) -> str:
+    def _explain_not_ready(self, members: list[Member], own: Member) -> str:
+        """Return why it is not yet safe to stop another node; empty if it is."""
+        others, voters = self._node.poll_peers(), sum(not member.learner for member in members)
+        missing = find_missing_connection(self._node.build_status(), others, voters)
+        return self._describe_pending_change(members, own, others) or missing
+
+    def _describe_pending_change(
+        self, members: list[Member], own: Member, polled: PeerStatuses
+    ) -> str:
         """Describe what the leader is about to change; empty if it has no reason to. Until then, it
         is not safe to stop a node. Waiting for `replace_after` does not count."""
         node = self._node
-        others = {**node.exchanger.get_live_standbys(), **node.poll_peers()}
+        others = {**node.exchanger.get_live_standbys(), **polled}
         others[node.address] = node.build_status()
         healths = [assess_member(member, others, node.state.cluster) for member in members]
         healths = [

@@ -32,7 +32,8 @@ def watch_addresses(node: LocalNode) -> NoReturn:
     """Repeat the lookups from which the node has chosen its address. Also exchange statuses for a
     member that serves, whose own work must not wait for slow lookups or dead machines."""
     while True:
-        time.sleep(_LOOKUP_INTERVAL_SECONDS)
+        node.exchanger.callback_needed.wait(_LOOKUP_INTERVAL_SECONDS)
+        node.exchanger.callback_needed.clear()
         if node.is_serving and (conflict := node.find_conflict(node.poll_peers())):
             node.apps.report("warning", conflict)
         # One odd response must not stop a member that works, unless it has yet to take its name.

@@ -37,11 +37,14 @@ class ResolvedAddress(NamedTuple):
 
 class NodeAddressList:
     """The first argument of `kvorum.embed.join`: one address for each node, or a single DNS name
-    for all of them. Raises `SetupError` if it is invalid."""
+    for all of them. With one member, a single name is that member's if the node's ``own`` address
+    is a host name, too. Raises `SetupError` if it is invalid."""
 
-    def __init__(self, entries: list[str], members: int) -> None:
+    def __init__(self, entries: list[str], members: int, own: str = "") -> None:
         self._entries = sorted({parse_address(entry) for entry in entries})
-        self.is_dns = len(self._entries) == 1 and not is_ip(client_url_for(self._entries[0]).host)
+        has_name = bool(own) and not is_ip(client_url_for(parse_address(own)).host)
+        is_shared = len(self._entries) == 1 and not (has_name and members == 1)
+        self.is_dns = is_shared and not is_ip(client_url_for(self._entries[0]).host)
         """Whether the list comes from DNS, so that it may be incomplete."""
         if not self.is_dns and not members <= len(self._entries) <= MAX_NODES:
             raise SetupError(

@@ -80,6 +80,8 @@ class NodeStatusExchanger:
         """When each standby of this cluster last called, and its status."""
         self.successor: NodeStatusMessage | None = None
         """A caller that knows of a recovery of this node's cluster."""
+        self.callback_needed = threading.Event()
+        """Set when a caller only becomes ready once this node has reached it."""
         self._pool = ThreadPoolExecutor(MAX_NODES, "status-exchange")
         serving = self._serve(_open_status_listener(listen_url))
         start_thread("status-exchange", asyncio.run, serving, on_failure=exit_process)
@@ -119,6 +121,8 @@ class NodeStatusExchanger:
     def respond(self, caller: NodeStatusMessage) -> NodeStatusMessage:
         own = self._get_status()
         self._record_standby(caller)
+        if caller.serves and not caller.is_ready and own.serves and own.is_ready:
+            self.callback_needed.set()
         if is_successor(caller.state.cluster, own.state.cluster):
             self.successor = caller
         return own

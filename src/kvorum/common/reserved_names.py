@@ -15,6 +15,8 @@ SETTING_ROLE_PREFIX: Final = "kvorum-config:"
 """The prefix of the roles that store the cluster's settings."""
 JOIN_USER_PREFIX: Final = "kvorum-join-"
 """The prefix of the user and the role that each join token has."""
+NO_AUTH_ROLE_PREFIX: Final = "kvorum-no-auth-"
+"""The prefix of the role that records that ``kvorum up --no-auth`` was applied to a cluster."""
 AUTOPILOT_PAUSED_ROLE: Final = "kvorum-autopilot-paused"
 """The autopilot is paused while this role exists."""
 

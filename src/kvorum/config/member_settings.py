@@ -79,6 +79,12 @@ class MemberSettings:
     listen_client_http_urls: tuple[URL, ...] = setting(
         (), "URLs to listen on for HTTP clients. If set, listen-client-urls serves only gRPC."
     )
+    listen_admin_urls: tuple[URL, ...] = setting(
+        (),
+        "URLs on which to serve the cluster's own tools, with the peer certificate. "
+        "advertise-client-urls must then lead here, and other clients see the scheme and port of "
+        "listen-client-urls in the member list. kvorum up --instances sets this. Kvorum only.",
+    )
     max_snapshots: int = setting(
         5,
         "Maximum number of Raft snapshot files to keep (see snapshot-count); 0 keeps all.",

@@ -46,6 +46,12 @@ def build_client_tls_policy(config: ServerConfig) -> TlsConfig | None:
     )
 
 
+def build_admin_tls_policy(config: ServerConfig) -> TlsConfig:
+    """Return the policy for ``listen_admin_urls``, whose clients log in with passwords."""
+    options = _get_version_and_cipher_options(config)
+    return TlsConfig(config.peer_cert_file, config.peer_key_file, verify_peer=False, **options)
+
+
 def build_peer_tls_policy(config: ServerConfig) -> TlsConfig | None:
     """Return the policy for peer listeners; None if there is no certificate."""
     cert, key = config.peer_cert_file, config.peer_key_file

@@ -30,6 +30,7 @@ class Settings(TypedDict, total=False):
     listen_peer_urls: Urls
     listen_client_urls: Urls
     listen_client_http_urls: Urls
+    listen_admin_urls: Urls
     max_snapshots: int
     max_wals: int
     memory_mlock: bool

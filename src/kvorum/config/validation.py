@@ -52,6 +52,7 @@ def _check_listen_urls(config: ServerConfig) -> None:
         config.listen_peer_urls,
         config.listen_client_urls,
         config.listen_client_http_urls,
+        config.listen_admin_urls,
         config.listen_metrics_urls,
     ):
         for url in listen_urls:
@@ -59,6 +60,8 @@ def _check_listen_urls(config: ServerConfig) -> None:
                 raise ConfigError(f"expected IP in URL for binding ({url})")
     if not config.listen_client_urls or not config.listen_peer_urls:
         raise ConfigError("--listen-client-urls and --listen-peer-urls must not be empty")
+    if any(url.scheme != "https" or not config.peer_cert_file for url in config.listen_admin_urls):
+        raise ConfigError("--listen-admin-urls requires https and --peer-cert-file")
     shared = set(config.listen_client_urls) & set(config.listen_client_http_urls)
     if shared:
         raise ConfigError(

@@ -109,7 +109,7 @@ def join(
     if this instance cannot run with these addresses or this directory. If the cluster's only member
     loses its data, the client's calls raise InvalidRequest.
     """
-    options = _build_join_options(
+    options = build_join_options(
         instances,
         secret,
         data_dir,
@@ -118,12 +118,20 @@ def join(
         replace_after=replace_after,
         create=create,
     )._replace(
-        fallback_secrets=_encode_fallback_secrets(fallback_secrets),
+        fallback_secrets=encode_fallback_secrets(fallback_secrets),
         backup_to=_check_archive("backup_to", backup_to),
         restore_from=_check_archive("restore_from", restore_from),
         settings=_check_settings(quota_backend_bytes, auto_compaction_retention, log_level),
     )
-    timeout = _check_timeout(timeout, wait=wait)
+    with run_instance(options, wait=wait, timeout=_check_timeout(timeout, wait=wait)) as client:
+        yield client
+
+
+@contextmanager
+def run_instance(
+    options: JoinOptions, *, wait: bool, timeout: float | None = None
+) -> Iterator[InstanceClient]:
+    """Do the work of `join`, with options that have been checked."""
     client = InstanceClient(_NO_ENDPOINT)
     supervisor = client._supervisor = MemberSupervisor(options, client._view.session, waits=wait)
     try:
@@ -160,7 +168,7 @@ async def join_async(
     timeout: float | None = None,  # noqa: ASYNC109 - its error says what the join was waiting for
 ) -> AsyncIterator[AsyncInstanceClient]:
     """Do the same as `join` for ``async with``, and return an AsyncClient."""
-    options = _build_join_options(
+    options = build_join_options(
         instances,
         secret,
         data_dir,
@@ -169,7 +177,7 @@ async def join_async(
         replace_after=replace_after,
         create=create,
     )._replace(
-        fallback_secrets=_encode_fallback_secrets(fallback_secrets),
+        fallback_secrets=encode_fallback_secrets(fallback_secrets),
         backup_to=_check_archive("backup_to", backup_to),
         restore_from=_check_archive("restore_from", restore_from),
         settings=_check_settings(quota_backend_bytes, auto_compaction_retention, log_level),
@@ -212,7 +220,7 @@ def _encode_secret(name: str, secret: str | bytes) -> str:
     return raw.hex()
 
 
-def _encode_fallback_secrets(secrets: Iterable[str | bytes]) -> list[str]:
+def encode_fallback_secrets(secrets: Iterable[str | bytes]) -> list[str]:
     if isinstance(secrets, str | bytes) or not isinstance(secrets, Iterable):
         raise TypeError("fallback_secrets must be a list of secrets")
     return [_encode_secret("each of fallback_secrets", secret) for secret in secrets]
@@ -244,7 +252,7 @@ def _check_timeout(timeout: float | None, *, wait: bool) -> float | None:
     return None if timeout is None else check_seconds("timeout", timeout)
 
 
-def _build_join_options(
+def build_join_options(
     instances: str | Iterable[str],
     secret: str | bytes,
     data_dir: str | os.PathLike[str],

@@ -7,7 +7,7 @@ import socket
 import sys
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 JOIN_SOCKET_NAME: Final = "join.sock"
 """The Unix socket in the data directory through which other applications share the member."""
@@ -44,6 +44,8 @@ class JoinOptions(NamedTuple):
     restore_from: str = ""
     settings: dict[str, str] = {}  # noqa: RUF012 - a default, which is never changed
     """The initial values of a new cluster's settings, by name."""
+    overrides: dict[str, Any] = {}  # noqa: RUF012
+    """The member's settings from ``kvorum up --config-file``."""
 
     @property
     def secrets(self) -> list[str]:

@@ -108,6 +108,11 @@ class MemberSupervisor:
             " Kvorum, or it is paused or stuck"
         )
 
+    @property
+    def cluster(self) -> str:
+        """The cluster's token, which changes with each restore or recovery."""
+        return self._options.cluster
+
     def check_ready(self) -> None:
         """Raise InvalidRequest or Unavailable unless the application can continue."""
         if self._session.fatal_reason:

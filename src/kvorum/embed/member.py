@@ -159,6 +159,7 @@ class Member:
         self._bound = {
             "listen_client_urls": clients.bind(config.listen_client_urls, shared=True),
             "listen_client_http_urls": clients.bind(config.listen_client_http_urls, shared=True),
+            "listen_admin_urls": clients.bind(config.listen_admin_urls),
             "listen_metrics_urls": clients.bind(config.listen_metrics_urls),
             # The peers' address comes last. Linux lets two sockets bind the same address as long as
             # neither listens, so a conflict with a client address is only noticed once those
@@ -235,6 +236,10 @@ class Member:
                 acceptor=acceptor,
             )
             await self._serve_clients(http_only, {}, http.handle, traffic="http", acceptor=acceptor)
+            admin, acceptor = bound["listen_admin_urls"], tls.admin_acceptor
+            await self._serve_clients(
+                admin, methods, http.handle, traffic="admin", acceptor=acceptor
+            )
             self._mark_serving()
         except BaseException as start_error:
             try:

@@ -25,7 +25,9 @@ def run_privately(settings: Mapping[str, Any]) -> Iterator[str]:
     errors of `kvorum.embed.run`."""
     with tempfile.TemporaryDirectory() as directory:  # the path of a socket must be short
         url = f"unix://{directory}/kvorum"
-        with embed.run(**{**settings, "listen_client_urls": url}):
+        public = "listen_admin_urls", "listen_client_http_urls"
+        private = {name: value for name, value in settings.items() if name not in public}
+        with embed.run(**private | {"listen_client_urls": url}):
             yield url
 
 

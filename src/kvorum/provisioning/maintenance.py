@@ -163,4 +163,4 @@ def join_url_lists(url_lists: Iterable[Iterable[str]]) -> str:
 
 def get_local_client_url(config: ServerConfig) -> str:
     """Return the URL at which this member serves clients on the same machine."""
-    return str(config.listen_client_urls[0].local_url)
+    return str((config.listen_admin_urls or config.listen_client_urls)[0].local_url)

@@ -48,6 +48,7 @@ def write_member_certificate(member_dir: MemberDir, config: ServerConfig) -> boo
         *config.advertise_client_urls,
         *config.initial_advertise_peer_urls,
         *config.listen_client_urls,
+        *config.listen_admin_urls,
     )
     hosts = {url.host for url in urls if url.host}
     write_private_file(

@@ -47,6 +47,20 @@ def test_listed_names_are_kept_while_dns_is_stale(
     wait_for_members(writers, ids)
 
 
+def test_instance_is_ready_once_running_members_reach_it(
+    lan: Lan, writer_factory: WriterFactory
+) -> None:
+    writers = moved, _, last = create_on_lan(writer_factory, lan)
+    start_all(writers)
+    moved.stop()
+    moved.machine.move(dns_lag=math.inf)
+    moved.start()
+    moved.wait_for_line(".*cannot reach this instance")
+    last.stop()  # a member that is down must not keep it waiting
+    moved.machine.update_dns()
+    moved.wait_for_line("ready")
+
+
 def test_all_addresses_of_one_dns_name_change(lan: Lan, writer_factory: WriterFactory) -> None:
     writers = create_on_lan(writer_factory, lan, instances=SERVICE_NAME)
     start_all(writers)

@@ -75,6 +75,7 @@ def test_flag_declaration_matches_etcd(row: dict[str, Any]) -> None:
 
 KVORUM_ONLY_FLAGS = {
     "admin-password-file",
+    "listen-admin-urls",
     "autopilot",
     "autopilot-min-history",
     "backup-full",

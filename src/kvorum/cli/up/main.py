@@ -46,20 +46,38 @@ _DEFAULT_LISTEN_ADDRESS: Final = "0.0.0.0:2379"
 _LOG_TAIL_BYTES: Final = 1 << 16
 """How much of the end of the log to search for the reason for a failed start."""
 
+_ONLY_WITH_INSTANCES: Final = (
+    *("secret-file", "members", "no-create", "no-auth", "config-file", "listen-probes"),
+)
+_NOT_WITH_INSTANCES: Final = (
+    "join",
+    "replace",
+    "name",
+    "listen",
+    "signed-by",
+    "identity",
+    "no-tls",
+)
+
 _DESCRIPTION: Final = """\
 Start a member with secure defaults: TLS, authentication, a quota, and automatic compaction. The
 first run creates a new cluster, or joins an existing one if you pass --join. Later runs start the
 same member again; with --listen or --advertise, they move it to another address. Its settings are
-in kvorum.yaml, which you can edit.
+in kvorum.yaml, which you can edit. With --instances, the same command runs on every machine
+instead, and the machines form and maintain the cluster by themselves.
 """
 
 
 def main(argv: list[str]) -> int:
     """Return the exit code. If a signal stops the member, the process exits by that signal."""
-    args = build_parser().parse_args(argv)
+    args = _parse_arguments(argv)
     process_setup.configure_signals()
     member_dir = MemberDir(args.data_dir or get_default_member_path(os.environ))
     try:
+        if args.instances is not None:
+            from kvorum.cli.up.instance import Instance
+
+            return Instance(member_dir, args).run()
         is_new = not member_dir.has_member
         prepare_member_dir(member_dir, args)
     except SetupError as setup_error:
@@ -179,7 +197,55 @@ def build_parser() -> argparse.ArgumentParser:
         default=False,
         help="do not encrypt connections; use this only on a trusted network",
     )
+    _add_instance_arguments(parser)
     return parser
+
+
+def _add_instance_arguments(parser: argparse.ArgumentParser) -> None:
+    add = parser.add_argument
+    add(
+        "--instances",
+        metavar="LIST",
+        default=None,
+        help="form a cluster with these machines, as HOST[:PORT] separated by commas, or one DNS"
+        " name for all. KVORUM_ROOT_PASSWORD sets the password of the user root",
+    )
+    add(
+        "--members",
+        type=int,
+        choices=(1, 3, 5),
+        metavar="N",
+        default=None,
+        help="with --instances: how many of them vote: 1, 3 or 5 (default: 3)",
+    )
+    for flag, metavar, text in (
+        (
+            "--secret-file",
+            "FILE",
+            "their secret, then any fallbacks, one per line (default: the"
+            " contents of KVORUM_SECRET)",
+        ),
+        ("--config-file", "FILE", "further settings, such as listen-client-urls for applications"),
+        ("--listen-probes", "HOST:PORT", "serve /livez and /readyz over HTTP on this address"),
+    ):
+        add(flag, metavar=metavar, help=f"with --instances: {text}")
+    for flag, text in (
+        ("--no-create", "only join an existing cluster; never create or restore one"),
+        ("--no-auth", "let all clients in without a password"),
+    ):
+        add(flag, action="store_true", default=False, help=f"with --instances: {text}")
+
+
+def _parse_arguments(argv: list[str]) -> argparse.Namespace:
+    parser = build_parser()
+    args = parser.parse_args(argv)
+    has_instances = args.instances is not None
+    for flag in _NOT_WITH_INSTANCES if has_instances else _ONLY_WITH_INSTANCES:
+        if getattr(args, flag.replace("-", "_")):
+            parser.error(
+                f"--{flag} cannot be used with{'' if has_instances else 'out'} --instances"
+            )
+    return args
 
 
 def prepare_member_dir(member_dir: MemberDir, args: argparse.Namespace) -> None:

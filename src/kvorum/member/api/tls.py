@@ -11,6 +11,7 @@ from kvorum.common.supervision import BackgroundTasks, keep_running, run_with_re
 from kvorum.common.thread_pool import poll_in_thread
 from kvorum.config import ServerConfig
 from kvorum.config.tls_policies import (
+    build_admin_tls_policy,
     build_client_tls_policy,
     build_peer_dial_tls_policy,
     build_peer_tls_policy,
@@ -32,7 +33,7 @@ lg = get_logger()
 
 
 class TlsManager:
-    """The TLS credentials of a member. Each of the three kinds of listeners has an acceptor, which
+    """The TLS credentials of a member. Each kind of listener has an acceptor, which
     is None if there is no certificate. ``dial_credentials`` is for connections to other members.
 
     Changed files are reloaded while the member runs, until `close`.
@@ -42,6 +43,7 @@ class TlsManager:
         """Raises StartError if a file cannot be used."""
         self.client_acceptor: TlsAcceptor | None = None
         self.metrics_acceptor: TlsAcceptor | None = None
+        self.admin_acceptor: TlsAcceptor | None = None
         self.peer_acceptor: TlsAcceptor | None = None
         self.dial_credentials: TlsCredentials | None = None
         self._credentials: list[TlsCredentials] = []
@@ -82,6 +84,10 @@ class TlsManager:
             credentials = self._load_credentials("starting with peer TLS", policy, accepting=True)
             checks_address = not config.peer_skip_client_san_verification
             self.peer_acceptor = TlsAcceptor(credentials, "peer", checks_address=checks_address)
+            if config.listen_admin_urls:
+                policy = build_admin_tls_policy(config)
+                admin = self._load_credentials("starting with admin TLS", policy, accepting=True)
+                self.admin_acceptor = TlsAcceptor(admin, "client")
         policy = build_peer_dial_tls_policy(config)
         if policy is not None:
             self.dial_credentials = self._load_credentials(
@@ -99,7 +105,12 @@ class TlsManager:
     def close(self) -> None:
         """Abort all pending handshakes, and stop checking files for changes."""
         self._tasks.cancel()
-        for acceptor in (self.client_acceptor, self.metrics_acceptor, self.peer_acceptor):
+        for acceptor in (
+            self.client_acceptor,
+            self.metrics_acceptor,
+            self.admin_acceptor,
+            self.peer_acceptor,
+        ):
             if acceptor is not None:
                 acceptor.close()
 

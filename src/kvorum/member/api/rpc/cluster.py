@@ -9,6 +9,7 @@ from kvorum.http2.server import ServerCall
 from kvorum.member.membership import ClusterMember
 from kvorum.member.server.consensus.proposer import Caller
 from kvorum.member.server.server import Server
+from kvorum.net.urls import URL, parse_url
 from kvorum.pb import etcdserverpb as pb
 
 
@@ -19,14 +20,29 @@ class ClusterService:
         self._server = server
 
     def member_list(self, call: ServerCall, request: pb.MemberListRequest) -> None:
+        listener = self._find_unadvertised_listener(call)
         if request.linearizable:
-            self._server.consensus.reads.read(self._send_member_list, request, call)
+            self._server.consensus.reads.read(self._send_member_list, listener, call)
         else:
-            self._send_member_list(request, call)
+            self._send_member_list(listener, call)
 
-    def _send_member_list(self, request: Any, caller: Caller) -> None:
-        members = self._server.state.cluster.sorted_members()
-        self._send_response(caller, pb.MemberListResponse(members=map(_member_to_proto, members)))
+    def _find_unadvertised_listener(self, call: ServerCall) -> URL | None:
+        """With ``listen_admin_urls``, the members advertise URLs that applications cannot use."""
+        config = self._server.config
+        if not config.listen_admin_urls:
+            return None
+        port = dict(call.metadata).get(":authority", "").rpartition(":")[2]
+        admin_urls = *config.advertise_client_urls, *config.listen_admin_urls
+        is_admin = any(port == str(url.port) for url in admin_urls)
+        return None if is_admin else config.listen_client_urls[0]
+
+    def _send_member_list(self, listener: URL | None, caller: Caller) -> None:
+        members = list(map(_member_to_proto, self._server.state.cluster.sorted_members()))
+        if listener is not None:
+            for member in members:
+                urls = [URL(listener.scheme, parse_url(url).netloc) for url in member.clientURLs]
+                member.clientURLs[:] = [str(url.with_port(listener.port)) for url in urls]
+        self._send_response(caller, pb.MemberListResponse(members=members))
 
     async def member_add(self, call: ServerCall, request: pb.MemberAddRequest) -> None:
         membership = self._server.members

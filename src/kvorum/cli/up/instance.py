@@ -1,0 +1,154 @@
+"""``kvorum up --instances``, which runs an instance of ``embed.join`` without an application."""
+
+from __future__ import annotations
+
+import argparse
+import logging
+import os
+import signal
+import socket
+import sys
+import time
+from collections.abc import Callable
+from http.server import BaseHTTPRequestHandler
+from pathlib import Path
+from socketserver import ThreadingTCPServer
+from typing import Final
+
+from kvorum.autocluster.member_settings import read_overrides
+from kvorum.cli.up.client_auth import disable_auth_once, require_root_password
+from kvorum.client.errors import Error
+from kvorum.client.settings import parse_endpoint
+from kvorum.common.supervision import exit_process, start_thread
+from kvorum.daemon.process_setup import STOP_SIGNALS
+from kvorum.embed import cluster_join
+from kvorum.embed.join_ipc import JoinOptions
+from kvorum.embed.join_supervisor import log
+from kvorum.provisioning.errors import SetupError
+from kvorum.provisioning.member_dir import MemberDir
+
+SECRET_VARIABLE: Final = "KVORUM_SECRET"
+ROOT_PASSWORD_VARIABLE: Final = "KVORUM_ROOT_PASSWORD"
+_POLL_SECONDS: Final = 0.2
+
+
+class Instance:
+    """Raises SetupError and OSError if the arguments cannot be used."""
+
+    def __init__(self, member_dir: MemberDir, args: argparse.Namespace) -> None:
+        self._member_dir, self._has_no_auth = member_dir, args.no_auth
+        self._root_password = os.environ.pop(ROOT_PASSWORD_VARIABLE, None)
+        if self._root_password is not None and (args.no_auth or not self._root_password):
+            raise SetupError(f"{ROOT_PASSWORD_VARIABLE} must not be empty, or set with --no-auth.")
+        self._reason = "this instance is starting"
+        self._configured_cluster = ""
+        self._is_stopping = False
+        try:
+            self._options = _build_options(member_dir, args)
+            if args.listen_probes:
+                _serve_probes(args.listen_probes, lambda: self._reason)
+        except ValueError as error:
+            raise SetupError(str(error)) from None
+
+    def run(self) -> int:
+        """Return the exit code after a signal, or if the instance can never continue."""
+        log.addHandler(handler := logging.StreamHandler(sys.stdout))
+        handler.setFormatter(logging.Formatter("%(asctime)s %(levelname)s %(message)s"))
+        log.setLevel(logging.INFO)
+        log.propagate = False
+        for signum in STOP_SIGNALS:
+            signal.signal(signum, self._on_signal)
+        with cluster_join.run_instance(self._options, wait=False) as db:
+            while not (self._is_stopping or db._view.session.fatal_reason):
+                reason = db.reason or self._configure_auth(db)
+                if self._reason and not reason:
+                    log.info("this instance is ready")
+                self._reason = reason
+                time.sleep(_POLL_SECONDS)
+            self._reason = "this instance is stopping"
+            log.info(self._reason)
+        return 0 if self._is_stopping else 1
+
+    def _on_signal(self, *_: object) -> None:
+        self._is_stopping = True
+
+    def _configure_auth(self, db: cluster_join.InstanceClient) -> str:
+        """Apply the flags to a cluster that is new to this process. Return why that failed. Every
+        cluster starts with authentication, also after a restore or a recovery."""
+        cluster = db._supervisor.cluster
+        if cluster == self._configured_cluster:
+            return ""
+        try:
+            if self._has_no_auth:
+                disable_auth_once(db, cluster)
+            elif self._root_password:
+                require_root_password(db, self._member_dir, self._root_password)
+        except (Error, SetupError) as error:
+            reason = f"cannot set up authentication: {error}"
+            if reason != self._reason:
+                log.warning("%s", reason)
+            return reason
+        self._configured_cluster = cluster
+        return ""
+
+
+def _build_options(member_dir: MemberDir, args: argparse.Namespace) -> JoinOptions:
+    text = os.environ.pop(SECRET_VARIABLE, "")  # child processes must not inherit it
+    if bool(text) == bool(args.secret_file):
+        raise SetupError(
+            f"--instances requires a secret in either {SECRET_VARIABLE} or --secret-file."
+        )
+    content = os.fsencode(text) or Path(args.secret_file).read_bytes()
+    secret, *fallbacks = [line for line in content.splitlines() if line.strip()] or [b""]
+    options = cluster_join.build_join_options(
+        args.instances,
+        secret,
+        member_dir.path,
+        args.advertise or None,
+        members=args.members or 3,
+        replace_after=60,
+        create=not args.no_create,
+    )
+    return options._replace(
+        fallback_secrets=cluster_join.encode_fallback_secrets(fallbacks),
+        backup_to=args.backup_to,
+        restore_from=args.restore_from,
+        overrides=read_overrides(args.config_file) if args.config_file else {},
+    )
+
+
+def _serve_probes(address: str, get_reason: Callable[[], str]) -> None:
+    """The member's own health checks do not exist while it waits, or on a standby."""
+    url = parse_endpoint(address, secure=False)
+    is_dual = url.host == "0.0.0.0" and socket.has_dualstack_ipv6()
+    host = "::" if is_dual else url.host
+
+    class Handler(BaseHTTPRequestHandler):
+        timeout = 5
+
+        def do_GET(self) -> None:
+            reason = {"/livez": "", "/readyz": get_reason()}.get(self.path)
+            if reason is None:
+                self.send_error(404)
+                return
+            self.send_response(503 if reason else 200)
+            self.send_header("Content-Type", "text/plain; charset=utf-8")
+            self.end_headers()
+            self.wfile.write(f"{reason or 'ok'}\n".encode())
+
+        def log_message(self, *_: object) -> None:
+            pass
+
+    class Server(ThreadingTCPServer):
+        address_family = socket.AF_INET6 if ":" in host else socket.AF_INET
+        allow_reuse_address = daemon_threads = True
+
+        def handle_error(self, *_: object) -> None:
+            if not isinstance(sys.exception(), OSError):  # probes may disconnect at any time
+                log.exception("cannot respond to a probe")
+
+    try:
+        server = Server((host, url.port), Handler)
+    except OSError as error:
+        raise SetupError(f"--listen-probes: cannot listen on {address}: {error.strerror}") from None
+    start_thread("probes", server.serve_forever, on_failure=exit_process)

@@ -1,0 +1,135 @@
+"""``kvorum up --instances`` forms a cluster without an application, for unmodified etcd clients."""
+
+from __future__ import annotations
+
+import json
+import shutil
+import signal
+import subprocess
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+from urllib.error import HTTPError
+from urllib.request import urlopen
+
+import pytest
+
+from kvorum import AccessDenied, Client
+from tests.e2e.up.writer_processes import CLUSTER_SECRET, TIMEOUT_SECONDS
+from tests.harness.certificates import CertificateAuthority
+from tests.harness.free_ports import find_free_port_range, free_port
+from tests.harness.named_machines import Lan
+from tests.harness.polling import wait_for
+from tests.harness.simulated_hosts import SimulatedHost, SimulatedHostFactory
+
+
+def start(host: SimulatedHost, *flags: str, config: dict[str, Any]) -> None:
+    path = Path(host.member_dir.path).with_name("config.json")
+    path.write_text(json.dumps(config))
+    host.env.setdefault("KVORUM_SECRET", CLUSTER_SECRET)
+    host.spawn_kvorum("up", f"--data-dir={host.member_dir.path}", f"--config-file={path}", *flags)
+
+
+def test_applications_have_their_own_listener(
+    machines: SimulatedHostFactory, lan: Lan, tmp_path: Path, etcd37_binary: Path
+) -> None:
+    """web2 is a standby at first, and takes over when web1 stops."""
+    ca, names = CertificateAuthority(tmp_path / "tls"), ["web1", "web2"]
+    cert, key = map(str, ca.issue("server", names)[:2])
+    config = {
+        "listen-client-urls": "https://0.0.0.0:2379",
+        "client-transport-security": {"cert-file": cert, "key-file": key},
+    }
+    flags = "--instances=web1:2479,web2:2479", "--members=1", "--listen-probes=0.0.0.0:8080"
+    hosts, on = [machines(name) for name in names], [lan.add_machine(name) for name in names]
+
+    def launch(number: int) -> None:
+        hosts[number].env["KVORUM_ROOT_PASSWORD"] = "pw"
+        on[number].call(start, hosts[number], *flags, config=config)
+
+    def probe(path: str) -> str:
+        with suppress(OSError):
+            try:
+                response = on[1].call(urlopen, f"http://{on[0].ip}:8080{path}")
+            except HTTPError as error:
+                response = error
+            with response:
+                return f"{response.status} {response.read().decode()}"
+        return ""
+
+    def etcdctl(*arguments: str) -> str:
+        login = "--endpoints=https://web2:2379", f"--cacert={ca.ca_file}", "--user=root:pw"
+        command = [
+            f"{etcd37_binary}ctl",
+            *login,
+            "--dial-timeout=30s",
+            "--command-timeout=30s",
+            *arguments,
+        ]
+        return on[0].call(subprocess.check_output, command, text=True)
+
+    launch(0)
+    reason = "503 a new cluster requires all instances"
+    wait_for(lambda: reason in probe("/readyz"), "the reason", timeout=TIMEOUT_SECONDS)
+    assert probe("/livez") == "200 ok\n"
+    launch(1)
+    for host in hosts:
+        host.wait_for_line("this instance is ready")
+    assert probe("/readyz") == "200 ok\n"
+    etcdctl("put", "key", "value")
+    assert "https://web1:2379" in etcdctl("member", "list")
+    assert "https://web1:2479" in on[1].call(hosts[1].run_ctl, "member", "list")
+    hosts[0].stop()
+    assert "value" in etcdctl("get", "key")
+    assert "web1" not in etcdctl("member", "list")
+
+
+def test_choice_of_authentication_is_kept(
+    machines: SimulatedHostFactory, archive_settings: dict[str, str]
+) -> None:
+    host, url = machines("a"), f"http://127.0.0.1:{free_port()}"
+    flags = [f"--instances=127.0.0.1:{find_free_port_range(3)}", "--members=1"]
+    flags += [f"--{name.replace('_', '-')}={value}" for name, value in archive_settings.items()]
+
+    def restart(*extra: str, lose_disk: bool = False) -> None:
+        if host.process:
+            host.stop(signal.SIGTERM)
+        if lose_disk:
+            shutil.rmtree(host.member_dir.path)
+        start(host, *flags, *extra, config={"listen-client-urls": url})
+        host.wait_for_line("this instance is ready")
+
+    with Client(url, timeout=TIMEOUT_SECONDS) as anonymous:
+        restart("--no-auth")
+        anonymous.put("key", "value")
+        restart("--no-auth", lose_disk=True)
+        assert anonymous.get("key")
+        host.run_ctl("auth", "enable")
+        restart("--no-auth")
+        assert "authentication stays on" in host.output
+        with pytest.raises(AccessDenied):
+            anonymous.get("key")
+    host.env["KVORUM_ROOT_PASSWORD"] = "pw"
+    for lose_disk in (False, True):
+        restart(lose_disk=lose_disk)
+        assert ("set the password" in host.output) is not lose_disk
+        with Client(url, user="root", password="pw", timeout=TIMEOUT_SECONDS) as root:
+            assert root.get("key")
+
+
+@pytest.mark.parametrize(
+    ("flags", "config", "error"),
+    [
+        ([], {}, "--config-file cannot be used without --instances"),
+        (["--instances=a", "--no-tls"], {}, "--no-tls cannot be used with --instances"),
+        (["--instances="], {}, "instances is empty"),
+        (["--instances=a", "--secret-file=x"], {}, "in either KVORUM_SECRET or --secret-file"),
+        (["--instances=a"], {"quota": 1}, "unknown setting quota"),
+        (["--instances=a"], {"force-new-cluster": True}, "cannot be set together with"),
+    ],
+)
+def test_unusable_arguments_are_refused(
+    machines: SimulatedHostFactory, flags: list[str], config: dict[str, Any], error: str
+) -> None:
+    start(host := machines("a"), *flags, config=config)
+    host.wait_for_line(error)
