@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from kvorum.config import ConfigError
+from kvorum.config.value_types import YamlScalar
 from kvorum.config.yaml_file import read_config_file
 from kvorum.net.urls import URL, parse_url
 from kvorum.provisioning.errors import SetupError
@@ -14,9 +15,9 @@ from kvorum.provisioning.errors import SetupError
 _RESERVED_PREFIXES: Final = (
     *("name", "data-dir", "wal-dir", "initial-cluster", "initial-advertise", "advertise-"),
     *("listen-peer", "listen-admin", "peer-", "discovery", "force-new-cluster", "admin-"),
-    *("backup-to", "backup-signing-key", "backup-recipient"),
+    *("backup-to", "backup-signing-key", "backup-recipient", "listen-client-http"),
 )
-"""Settings that the nodes decide on, or without which they could not restore their backups."""
+"""Settings that the nodes decide on, or with which they could not restore or forward."""
 
 
 def read_overrides(path: str) -> dict[str, Any]:
@@ -38,8 +39,21 @@ def read_overrides(path: str) -> dict[str, Any]:
             f"{path}: listen-client-urls must be one URL with a port, for applications"
         )
     document: Any = load_first_yaml_document(Path(path).read_bytes()) or {}
-    overrides = {key.lower(): value for key, value in document.items()}
-    return overrides | ({"listen-client-urls": str(urls[0])} if urls else {})
+    overrides: dict[str, Any] = _to_plain_values(document)
+    if urls:
+        overrides["listen-client-urls"] = str(urls[0])
+    if outputs := parsed.values.get("log-outputs"):
+        # The member's process only inherits the standard error.
+        overrides["log-outputs"] = ["stderr" if name == "stdout" else name for name in outputs]
+    return overrides
+
+
+def _to_plain_values(value: Any) -> Any:
+    if isinstance(value, YamlScalar):
+        return value.value
+    if isinstance(value, dict):
+        return {key.lower(): _to_plain_values(item) for key, item in value.items()}
+    return list(map(_to_plain_values, value)) if isinstance(value, list) else value
 
 
 def get_application_url(overrides: Mapping[str, Any]) -> URL | None:

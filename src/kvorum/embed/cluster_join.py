@@ -119,8 +119,8 @@ def join(
         create=create,
     )._replace(
         fallback_secrets=encode_fallback_secrets(fallback_secrets),
-        backup_to=_check_archive("backup_to", backup_to),
-        restore_from=_check_archive("restore_from", restore_from),
+        backup_to=check_archive("backup_to", backup_to),
+        restore_from=check_archive("restore_from", restore_from),
         settings=_check_settings(quota_backend_bytes, auto_compaction_retention, log_level),
     )
     with run_instance(options, wait=wait, timeout=_check_timeout(timeout, wait=wait)) as client:
@@ -178,8 +178,8 @@ async def join_async(
         create=create,
     )._replace(
         fallback_secrets=encode_fallback_secrets(fallback_secrets),
-        backup_to=_check_archive("backup_to", backup_to),
-        restore_from=_check_archive("restore_from", restore_from),
+        backup_to=check_archive("backup_to", backup_to),
+        restore_from=check_archive("restore_from", restore_from),
         settings=_check_settings(quota_backend_bytes, auto_compaction_retention, log_level),
     )
     timeout = _check_timeout(timeout, wait=wait)
@@ -226,7 +226,7 @@ def encode_fallback_secrets(secrets: Iterable[str | bytes]) -> list[str]:
     return [_encode_secret("each of fallback_secrets", secret) for secret in secrets]
 
 
-def _check_archive(name: str, url: str | None) -> str:
+def check_archive(name: str, url: str | None) -> str:
     # An unset variable must not turn into a cluster without backups, or into an empty one.
     if url is not None and not check_str(name, url):
         raise ValueError(f"{name} must be a URL, such as s3://bucket/app, or None")

@@ -96,7 +96,7 @@ def test_choice_of_authentication_is_kept(
             host.stop(signal.SIGTERM)
         if lose_disk:
             shutil.rmtree(host.member_dir.path)
-        start(host, *flags, *extra, config={"listen-client-urls": url})
+        start(host, *flags, *extra, config={"listen-client-urls": url, "max-txn-ops": 200})
         host.wait_for_line("this instance is ready")
 
     with Client(url, timeout=TIMEOUT_SECONDS) as anonymous:
@@ -122,6 +122,16 @@ def test_choice_of_authentication_is_kept(
     [
         ([], {}, "--config-file cannot be used without --instances"),
         (["--instances=a", "--no-tls"], {}, "--no-tls cannot be used with --instances"),
+        (["--instances=a", "--restore-from="], {}, "--restore-from must be a URL"),
+        (["--instances=a"], {"listen-client-urls": "http://0.0.0.0:2379"}, "to other ports"),
+        (
+            ["--instances=a:2479", "--no-auth"],
+            {
+                "listen-client-urls": "https://0.0.0.0:2379",
+                "client-transport-security": {"client-cert-auth": True},
+            },
+            "cannot be combined with client certificates",
+        ),
         (["--instances="], {}, "instances is empty"),
         (["--instances=a", "--secret-file=x"], {}, "in either KVORUM_SECRET or --secret-file"),
         (["--instances=a"], {"quota": 1}, "unknown setting quota"),

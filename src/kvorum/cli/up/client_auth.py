@@ -13,7 +13,11 @@ from kvorum.common.reserved_names import NO_AUTH_ROLE_PREFIX
 from kvorum.embed.join_supervisor import log
 from kvorum.pb import etcdserverpb as pb
 from kvorum.provisioning.errors import SetupError
-from kvorum.provisioning.member_dir import MemberDir
+from kvorum.provisioning.member_dir import AdminConnectionSettings, MemberDir
+
+
+def is_auth_enabled(db: Client) -> bool:
+    return db.auth._call(AUTH_STATUS, pb.AuthStatusRequest()).enabled
 
 
 def disable_auth_once(db: Client, cluster: str) -> None:
@@ -21,10 +25,14 @@ def disable_auth_once(db: Client, cluster: str) -> None:
     marker = NO_AUTH_ROLE_PREFIX + hashlib.sha256(cluster.encode()).hexdigest()[:16]
     if marker not in db.auth.roles():
         db.auth.disable()
+        log.info("disabled authentication")
         with suppress(InvalidRequest):  # another instance was faster
             db.auth.add_role(marker)
-    elif db.auth._call(AUTH_STATUS, pb.AuthStatusRequest()).enabled:
-        log.warning("authentication stays on despite --no-auth, because somebody has enabled it")
+    elif is_auth_enabled(db):
+        log.warning(
+            "authentication stays on despite --no-auth, because it was enabled later. To"
+            " turn it off, run `kvorumctl auth disable`"
+        )
 
 
 def require_root_password(db: Client, member_dir: MemberDir, password: str) -> None:
@@ -32,13 +40,20 @@ def require_root_password(db: Client, member_dir: MemberDir, password: str) -> N
     if (access := member_dir.load_access()) is None:
         raise SetupError(f"cannot read {member_dir.access_file}")
     db.auth.enable()
-    for role in db.auth.roles():
-        if role.startswith(NO_AUTH_ROLE_PREFIX):
-            db.auth.delete_role(role)
-    with access._replace(user="root", password=password).create_client() as root:
-        try:
-            root.revision()
-        except AccessDenied:
-            db.auth.change_password("root", password)
-            root.revision()  # a user that was created without a password does not get one
-            log.info("set the password of the user root")
+    if _can_log_in(root := access._replace(user="root", password=password)):
+        return
+    db.auth.change_password("root", password)
+    if _can_log_in(root):
+        log.info("set the password of the user root")
+    else:
+        log.error(
+            "root cannot log in with its new password. If it was created with --no-password, give"
+            " clients another user, or create root again"
+        )
+
+
+def _can_log_in(access: AdminConnectionSettings) -> bool:
+    with suppress(AccessDenied), access.create_client() as db:
+        db.revision()
+        return True
+    return False

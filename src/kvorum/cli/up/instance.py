@@ -15,11 +15,13 @@ from pathlib import Path
 from socketserver import ThreadingTCPServer
 from typing import Final
 
-from kvorum.autocluster.member_settings import read_overrides
-from kvorum.cli.up.client_auth import disable_auth_once, require_root_password
+from kvorum.autocluster.member_settings import get_application_url, read_overrides
+from kvorum.autocluster.node_addresses import PORTS_PER_NODE, client_url_for, parse_address
+from kvorum.cli.up.client_auth import disable_auth_once, is_auth_enabled, require_root_password
 from kvorum.client.errors import Error
 from kvorum.client.settings import parse_endpoint
 from kvorum.common.supervision import exit_process, start_thread
+from kvorum.config.server_config import all_settings
 from kvorum.daemon.process_setup import STOP_SIGNALS
 from kvorum.embed import cluster_join
 from kvorum.embed.join_ipc import JoinOptions
@@ -45,6 +47,7 @@ class Instance:
         self._is_stopping = False
         try:
             self._options = _build_options(member_dir, args)
+            _check_application_listener(self._options, has_auth=not args.no_auth)
             if args.listen_probes:
                 _serve_probes(args.listen_probes, lambda: self._reason)
         except ValueError as error:
@@ -56,6 +59,8 @@ class Instance:
         handler.setFormatter(logging.Formatter("%(asctime)s %(levelname)s %(message)s"))
         log.setLevel(logging.INFO)
         log.propagate = False
+        for name in sorted(_list_setting_variables() & os.environ.keys()):
+            log.warning("%s has no effect with --instances: use --config-file", name)
         for signum in STOP_SIGNALS:
             signal.signal(signum, self._on_signal)
         with cluster_join.run_instance(self._options, wait=False) as db:
@@ -83,6 +88,8 @@ class Instance:
                 disable_auth_once(db, cluster)
             elif self._root_password:
                 require_root_password(db, self._member_dir, self._root_password)
+            elif not is_auth_enabled(db):
+                log.warning("authentication is off: set %s to enable it", ROOT_PASSWORD_VARIABLE)
         except (Error, SetupError) as error:
             reason = f"cannot set up authentication: {error}"
             if reason != self._reason:
@@ -111,10 +118,32 @@ def _build_options(member_dir: MemberDir, args: argparse.Namespace) -> JoinOptio
     )
     return options._replace(
         fallback_secrets=cluster_join.encode_fallback_secrets(fallbacks),
-        backup_to=args.backup_to,
-        restore_from=args.restore_from,
+        backup_to=cluster_join.check_archive("--backup-to", args.backup_to),
+        restore_from=cluster_join.check_archive("--restore-from", args.restore_from),
         overrides=read_overrides(args.config_file) if args.config_file else {},
     )
+
+
+def _list_setting_variables() -> set[str]:
+    names = {f"ETCD_{setting.name.upper().replace('-', '_')}" for setting in all_settings()}
+    return names - {"ETCD_DATA_DIR"}  # the container image sets it for plain members
+
+
+def _check_application_listener(options: JoinOptions, *, has_auth: bool) -> None:
+    if (url := get_application_url(options.overrides)) is None:
+        return
+    for address in [options.address] if options.address else options.copies:
+        if 0 <= url.port - client_url_for(parse_address(address)).port < PORTS_PER_NODE:
+            raise SetupError(
+                f"listen-client-urls has one of the {PORTS_PER_NODE} ports of {address}. Move the"
+                " instances to other ports, as in --instances web1:2479,web2:2479,web3:2479."
+            )
+    tls = options.overrides.get("client-transport-security") or {}
+    if not has_auth and (tls.get("trusted-ca-file") or tls.get("client-cert-auth")):
+        raise SetupError(
+            "--no-auth cannot be combined with client certificates, because the instances' own port"
+            " would let everybody in. Create a user for each certificate instead."
+        )
 
 
 def _serve_probes(address: str, get_reason: Callable[[], str]) -> None:

@@ -173,6 +173,7 @@ def build_parser() -> argparse.ArgumentParser:
     parser.add_argument(
         "--backup-to",
         metavar="URL",
+        default=None,
         help="back up continuously to this archive, such as s3://bucket/prefix, with the"
         f' credentials in the environment; "{backup_setup.BACKUPS_OFF}" disables backups'
         " (default: the setting of this member, or of the cluster that it joins)",
@@ -180,6 +181,7 @@ def build_parser() -> argparse.ArgumentParser:
     parser.add_argument(
         "--restore-from",
         metavar="URL",
+        default=None,
         help="if this command creates a cluster, start it with the newest backups in this archive",
     )
     parser.add_argument(
@@ -245,6 +247,10 @@ def _parse_arguments(argv: list[str]) -> argparse.Namespace:
             parser.error(
                 f"--{flag} cannot be used with{'' if has_instances else 'out'} --instances"
             )
+    if not has_instances:
+        if "KVORUM_ROOT_PASSWORD" in os.environ:
+            parser.error("KVORUM_ROOT_PASSWORD cannot be used without --instances")
+        args.backup_to, args.restore_from = args.backup_to or "", args.restore_from or ""
     return args
 
 
