@@ -143,9 +143,10 @@ class LocalNode:
     def _check_compatible_options(self, options: JoinOptions) -> None:
         """Raise `SetupError` unless another application with these options can share this
         member."""
-        _parse_address_list(options)
-        directory = self.member_dir.path
+        address_list, directory = _parse_address_list(options), self.member_dir.path
         address = options.address and node_addresses.parse_address(options.address)
+        if not address and (self.options.address or options.copies != self.options.copies):
+            address, _ = identity.choose_address(address_list.look_up(), self.address, "", 0)
         if not secrets.compare_digest(" ".join(options.secrets), " ".join(self.options.secrets)):
             raise SetupError(
                 f"another process is using {directory} with a different secret or fallback_secrets"

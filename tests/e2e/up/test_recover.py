@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+import re
 import shutil
 import signal
 import time
@@ -110,7 +111,7 @@ def test_replaced_member_is_not_recovered(writer_factory: WriterFactory) -> None
         writer.wait_for_text("no majority")
     wait_for(lambda: "no majority" in replacement.output, "the loss", timeout=TIMEOUT_SECONDS)
     refusal = run_ctl(replaced.member_dir, "kvorumctl recover --yes", code=1)
-    assert f"{replacement.address} has more recent data" in refusal
+    assert re.search(rf"{replacement.address}-\w+ has more recent data", refusal)
 
 
 def test_second_recovery_from_older_data_raises_revision_again(

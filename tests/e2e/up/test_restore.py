@@ -101,7 +101,7 @@ def test_restore_survives_kills_and_old_member(
         assert written <= writer.fetch_keys()
     # If an instance is killed right after its restore, it logs nothing.
     assert len(set(re.findall("restored the state of .*", "\n".join(w.output for w in new)))) == 1
-    old[0].wait_for_text("belong to a different cluster")
+    old[0].wait_for_text("belongs to a different cluster, which is serving")
     assert old[0].member_dir.has_member
     assert "member has been permanently removed" in old[0].log
 
