@@ -336,8 +336,10 @@ def _advance_prepared(
         if coordinator.state.proposal != proposal:
             return aborted, ""
         return state, f"{coordinator.address} is creating the cluster"
-    # There may be newer backups by now, or a volume may have returned.
-    if own.backup != proposal.backup or find_blocker(own, others):
+    # There may be newer backups or settings by now, or a volume may have returned.
+    if (own.backup, own.members) != (proposal.backup, proposal.members) or find_blocker(
+        own, others
+    ):
         return aborted, ""
     if all(peer is not None and peer.state.proposal == proposal for peer in participants):
         return _commit(own, proposal), ""

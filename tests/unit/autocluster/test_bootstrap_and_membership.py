@@ -302,3 +302,14 @@ def test_resizing_converges_to_expected_voters(voters: str, running: str, expect
 def test_invalid_address_lists_are_rejected(entries: str, error: str) -> None:
     with pytest.raises(SetupError, match=error):
         choose_address(NodeAddressList(entries.split(), 3).look_up(), "", "host", 0)
+
+
+def test_proposal_for_outdated_size_is_aborted() -> None:
+    simulation = BootstrapSimulation(0, "abcde")
+    nodes = simulation.nodes
+    while nodes["a"].state.proposal is None:
+        simulation.step("a", loss_rate=0)
+    for address in nodes:
+        nodes[address] = nodes[address]._replace(members=5)
+    simulation.converge()
+    assert {node.state.stage for node in nodes.values()} == {NodeLifecycleStage.BOOTSTRAPPING}
