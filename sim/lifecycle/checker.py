@@ -80,7 +80,8 @@ class Checker:
         if state.proposal and not (old and old.proposal):
             data = volume.data or volume.discarded
             assert data is None, "an instance with data has prepared"
-            needed = {*dict(state.proposal.nodes), *(one.address for one in volume.known.members)}
+            known = volume.known.members if state.cluster else ()
+            needed = {*dict(state.proposal.nodes), *(one.address for one in known)}
             responding = {one.node.address for one in (process, *process.seen) if one.node}
             assert needed <= responding, "a silent instance was taken for an empty one"
 

@@ -77,6 +77,8 @@ def find_conflict(own: NodeStatusMessage, others: PeerStatuses, member_dir: Memb
 def explain_no_majority(own: NodeStatusMessage, others: PeerStatuses, member_dir: MemberDir) -> str:
     """Return why no member serves this node, and the next step; empty if it knows no addresses."""
     cluster, statuses = own.state.cluster, {**others, own.address: own}
+    if duplicates := find_duplicates(list_responses(statuses)):
+        return describe_duplicates(min(duplicates.values()))
     informed = [
         status
         for status in (own, *list_responses(others))

@@ -132,7 +132,9 @@ def check_recovery_needed(survey: Survey, presences: Mapping[int, Presence]) -> 
             " not serve, start this member, and run `kvorumctl doctor`. Nothing was changed"
         )
     for other in survey.others:
-        if presences[other.member.id] is Presence.RUNNING and other.last_entry is None:
+        # A member without a name has never started, so another one is running at its address.
+        is_running = other.member.name and presences[other.member.id] is Presence.RUNNING
+        if is_running and other.last_entry is None:
             raise SetupError(
                 f"{other.name} is running, but does not say how recent its data is. Try again in a"
                 " moment, or stop it to give up its data. Nothing was changed"
