@@ -45,6 +45,7 @@ nav:
   - Operating:
       - operations/index.md
       - operations/setup.md
+      - operations/helm.md
       - operations/production.md
       - operations/tls.md
       - operations/monitoring.md

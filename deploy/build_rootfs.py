@@ -20,9 +20,8 @@ from typing import Final
 
 USER_ID: Final = 65532
 PACKAGE_DIR: Final = Path(sysconfig.get_path("platlib"), "kvorum")
-SYSTEM_PROGRAMS: Final = ("/bin/sh", "/bin/grep", "/bin/mv", "/bin/sleep")
-"""Programs used by the startup script in kubernetes.yaml and in the Helm chart."""
 SYSTEM_FILES: Final = (
+    "/bin/sh",  # for health checks and hooks that are shell commands
     "/etc/ld.so.cache",  # tells the loader about libraries in /usr/local
     "/etc/ssl/certs/ca-certificates.crt",  # for backups to cloud storage
     "/usr/lib/ssl/cert.pem",  # where OpenSSL looks for these certificates
@@ -89,7 +88,7 @@ def main(root: Path) -> None:
             image.copy_file(path)
     for path in (
         *_walk_files(Path(sys.prefix), UNUSED_IN_PACKAGES),
-        *map(Path, SYSTEM_PROGRAMS + SYSTEM_FILES),
+        *map(Path, SYSTEM_FILES),
     ):
         image.copy_file(path)
     for library in _find_shared_libraries(_find_elf_binaries(image)):

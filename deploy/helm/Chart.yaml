@@ -1,5 +1,4 @@
-# helm install kvorum deploy/helm --set image=registry.example/kvorum
-# tests/e2e/deploy checks that the default values render to deploy/kubernetes.yaml. No test installs it.
+# docs/operations/helm.md explains how to use this chart, and what has been tested.
 apiVersion: v2
 name: kvorum
 description: A strongly consistent, replicated key-value store with etcd's API

@@ -1,14 +1,69 @@
-image: kvorum # built from deploy/Containerfile; prefix it with your registry
-replicas: 3 # the initial size. To scale the StatefulSet later, see deploy/README.md
-storage: 10Gi
-storageClass: "" # empty for the cluster's default
-retention: 1h # how much history to keep
-cpu: 500m
-memory: 512Mi
-settings: {} # any member settings, such as ETCD_QUOTA_BACKEND_BYTES: "8589934592"
-rootSecret: "" # once authentication is on: a Secret with ETCDCTL_USER=root:PASSWORD, so that pods can join
+image:
+  repository: registry.example/kvorum # build deploy/Containerfile, and push it to your registry
+  tag: "" # the chart's appVersion if empty
+  pullPolicy: IfNotPresent
+imagePullSecrets: []
+nameOverride: ""
+fullnameOverride: ""
+clusterDomain: cluster.local
+
+replicaCount: 3 # the number of pods. 3 survive one failure, and 5 survive two
+members: 0 # how many of the pods store data and vote, or 0 for all. To shrink, lower this first
+create: true # whether the pods may create or restore a cluster if all their volumes are empty
+
+# The pods derive their CA and the key for backups from this secret. Never give it to clients.
+clusterSecret:
+  existingSecret: "" # generated if empty
+  existingSecretKey: secret
+auth:
+  enabled: true
+  rootPassword: "" # generated if this and existingSecret are empty. After a change, restart the pods
+  existingSecret: ""
+  existingSecretPasswordKey: password
+tls:
+  existingSecret: "" # a Secret with tls.crt and tls.key. If empty, clients use plain HTTP
 backup:
-  to: "" # such as s3://bucket/prefix. If empty, backups are disabled
-  recipient: "" # a public age key, to encrypt the backups
-  existingSecret: "" # the name of a Secret with variables such as AWS_SECRET_ACCESS_KEY
-  credentials: {} # or the variables themselves, from which the chart creates a Secret
+  to: "" # such as s3://bucket/prefix. Requires clusterSecret.existingSecret
+  restoreFrom: "" # the archive to restore if all volumes are empty, usually the same one
+  existingSecret: "" # a Secret with variables such as AWS_SECRET_ACCESS_KEY
+
+config: {} # settings for `kvorum --config-file`, such as quota-backend-bytes: 4294967296
+extraEnv: []
+
+persistence: # Kubernetes does not let an upgrade change these
+  size: 10Gi
+  storageClass: "" # the default class if empty
+resources:
+  requests: { cpu: 100m, memory: 512Mi }
+
+podAntiAffinityPreset: soft # soft prefers a separate node for each pod, and hard requires it
+affinity: {} # a podAntiAffinity here replaces the preset
+topologySpreadConstraints: []
+nodeSelector: {}
+tolerations: []
+priorityClassName: ""
+podAnnotations: {}
+podLabels: {}
+
+service:
+  annotations: {}
+serviceAccount:
+  create: true
+  name: ""
+  annotations: {}
+podMonitor: # requires the Prometheus Operator
+  enabled: false
+  labels: {}
+  interval: 30s
+
+podSecurityContext:
+  runAsNonRoot: true
+  runAsUser: 65532
+  runAsGroup: 65532
+  fsGroup: 65532
+  fsGroupChangePolicy: OnRootMismatch # otherwise, each start makes private files readable by the group
+  seccompProfile: { type: RuntimeDefault }
+securityContext:
+  allowPrivilegeEscalation: false
+  readOnlyRootFilesystem: true
+  capabilities: { drop: [ALL] }

@@ -79,6 +79,9 @@ class Container:
     def execute(self, *command: str) -> str:
         return run_podman("exec", self.name, *command)
 
+    def read_file(self, path: str) -> str:
+        return self.execute("python", "-c", f"print(open({path!r}).read())")
+
     def inspect(self) -> Any:
         return json.loads(run_podman("container", "inspect", self.name))[0]
 

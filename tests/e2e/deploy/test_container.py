@@ -6,7 +6,6 @@
 from __future__ import annotations
 
 import itertools
-import json
 import os
 import random
 import re
@@ -20,7 +19,6 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
-import yaml
 
 from fuzz.boundary_values import LARGE_PREFIX
 from fuzz.fixtures.populated_member import populate_keys
@@ -43,7 +41,6 @@ from tests.e2e.deploy.containers import Container, connect
 from tests.e2e.upgrade.test_upgrade import WriteLoadGenerator
 from tests.harness.grpc_client import RANGE, WATCH_PATH
 from tests.harness.polling import wait_for
-from tests.harness.user_project import ROOT
 from tests.interop.heavy_clients.deployment import build_heavyload, sample_memory
 from tests.interop.heavy_clients.test_go_client import LOADS
 
@@ -122,7 +119,7 @@ def test_member_is_compiled_and_confined(containers: ContainerFactory, image: st
     member.up(image)
     assert "Created the cluster's root user with password" in member.log.read_text()
     member.execute("python", "-c", "import kvorum.compiled_modules as m; assert m.is_compiled()")
-    status = member.execute("grep", "", "/proc/1/status")
+    status = member.read_file("/proc/1/status")
     for line in ("Uid:\t65532\t", "CapBnd:\t0000000000000000", "NoNewPrivs:\t1", "Seccomp:\t2"):
         assert line in status
     assert "Read-only file system" in member.execute("sh", "-c", "(: >/file) 2>&1 || true")
@@ -152,33 +149,7 @@ def test_image_has_tools_and_package_records(containers: ContainerFactory, image
     assert "Last backup" in diagnosis
     member.execute("kvorumutl", "restore", archive, "--data-dir=/data/restored")
     for package in ("libc6", "libssl"):
-        member.execute("grep", f"^Package: {package}", "/var/lib/dpkg/status")
-
-
-def test_image_runs_pod_start_script(containers: ContainerFactory, image: str) -> None:
-    """The second pod joins and is promoted, which exercises the commands in the script."""
-    stateful_set = next(yaml.safe_load_all((ROOT / "deploy" / "kubernetes.yaml").read_text()))
-    (spec,) = stateful_set["spec"]["template"]["spec"]["containers"]
-    first, second = containers(), containers()
-    hosts = ("kvorum-client", "kvorum-0.kvorum", "kvorum-1.kvorum")
-    for name, pod in (("kvorum-0", first), ("kvorum-1", second)):
-        ports = {"2379": str(first.port), "2380": str(pod.peer_port)}
-        pod.run(
-            *(f"--add-host={host}:127.0.0.1" for host in hosts),
-            f"--env=HOSTNAME={name}",
-            f"--env=ETCD_NAME={name}",
-            f"--env=ETCD_LISTEN_CLIENT_URLS=http://{pod.address}",
-            f"--env=ETCD_ADVERTISE_CLIENT_URLS=http://{name}.kvorum:{pod.port}",
-            f"--env=ETCD_LISTEN_PEER_URLS=http://127.0.0.1:{pod.peer_port}",
-            f"--env=ETCD_INITIAL_ADVERTISE_PEER_URLS=http://{name}.kvorum:{pod.peer_port}",
-            f"--env=ETCD_INITIAL_CLUSTER=kvorum-0=http://kvorum-0.kvorum:{first.peer_port}",
-            f"--entrypoint={json.dumps(spec['command'])}",
-            image,
-            "".join(ports.get(part, part) for part in re.split(r"(\d+)", spec["args"][0])),
-        )
-        first.wait_for_log("ready to serve client requests")
-    first.wait_for_log("promote member")
-    second.execute("sleep", "0")  # the script would hide the error if this program were missing
+        assert f"Package: {package}" in member.read_file("/var/lib/dpkg/status")
 
 
 def test_cluster_serves_heavy_clients(cluster: list[Container]) -> None:

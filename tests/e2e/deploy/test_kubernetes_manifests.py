@@ -1,13 +1,10 @@
-"""Validate the manifests and the Helm chart against the Kubernetes schemas.
-
-The pods' start script is tested in test_kubernetes_pods.py.
-"""
+"""Render the Helm chart, and validate the manifests. `make kubelet` runs them on a real node."""
 
 from __future__ import annotations
 
+import shutil
 import subprocess
 import sys
-from collections.abc import Iterable
 from pathlib import Path
 from typing import Any, Final
 
@@ -17,100 +14,127 @@ from kubernetes_validate import validate
 
 from tests.harness.user_project import ROOT
 
-MANIFESTS_PATH: Final = ROOT / "deploy" / "kubernetes.yaml"
+CHART: Final = ROOT / "deploy" / "helm"
+STATIC_MANIFEST: Final = ROOT / "deploy" / "kubernetes.yaml"
+HELM: Final = Path(sys.executable).with_name("helm")
 KUBERNETES_VERSIONS: Final = ("1.30", "1.37")
+OWN_SECRETS: Final = "clusterSecret.existingSecret=kvorum-cluster,auth.existingSecret=kvorum-root"
+
+Manifests = dict[str, Any]
 
 
-@pytest.fixture(scope="module")
-def manifests() -> list[dict[str, Any]]:
-    return list(yaml.safe_load_all(MANIFESTS_PATH.read_text()))
+def parse_manifests(text: str) -> Manifests:
+    """Return the manifests by ``kind/name``."""
+    manifests = list(filter(None, yaml.safe_load_all(text)))
+    by_name = {f"{one['kind']}/{one['metadata']['name']}": one for one in manifests}
+    assert len(by_name) == len(manifests), "two resources have the same name"
+    return by_name
+
+
+def render(
+    settings: str = "", *, values: object = None, release: str = "kvorum", chart: Path = CHART
+) -> Manifests:
+    command = [str(HELM), "template", release, str(chart), f"--set={settings}", "--values=-"]
+    text = yaml.safe_dump(values or {})
+    result = subprocess.run(command, input=text, capture_output=True, text=True, check=False)
+    assert result.returncode == 0, result.stderr
+    return parse_manifests(result.stdout)
+
+
+def get_pod(manifests: Manifests) -> Any:
+    return manifests["StatefulSet/kvorum"]["spec"]["template"]
+
+
+def get_flags(manifests: Manifests) -> dict[str, str]:
+    (container,) = get_pod(manifests)["spec"]["containers"]
+    return dict(argument.partition("=")[::2] for argument in container["args"])
 
 
 @pytest.mark.parametrize("version", KUBERNETES_VERSIONS)
-def test_manifests_match_kubernetes_schemas(manifests: list[dict[str, Any]], version: str) -> None:
-    for manifest in manifests:
-        validate(manifest, version, strict=True)
+def test_manifests_match_kubernetes_schemas(version: str) -> None:
+    for path in (STATIC_MANIFEST, *ROOT.glob("examples/kubernetes_*.yaml")):
+        for manifest in parse_manifests(path.read_text()).values():
+            validate(manifest, version, strict=True)
 
 
-def render_chart(release: str, *args: str) -> dict[tuple[str, str], dict[str, Any]]:
-    """Render the Helm chart, and return its manifests keyed by kind and name."""
-    helm = Path(sys.executable).with_name("helm")
-    command = [str(helm), "template", release, str(MANIFESTS_PATH.with_name("helm")), *args]
-    result = subprocess.run(command, capture_output=True, text=True, check=False)
-    assert result.returncode == 0, result.stderr
-    return index_manifests(yaml.safe_load_all(result.stdout))
-
-
-def index_manifests(manifests: Iterable[dict[str, Any]]) -> dict[tuple[str, str], dict[str, Any]]:
-    return {(manifest["kind"], manifest["metadata"]["name"]): manifest for manifest in manifests}
-
-
-def test_default_chart_matches_static_manifests(manifests: list[dict[str, Any]]) -> None:
-    assert render_chart("kvorum") == index_manifests(manifests)
+def test_static_manifest_is_up_to_date() -> None:
+    assert render(OWN_SECRETS) == parse_manifests(STATIC_MANIFEST.read_text()), "make manifest"
 
 
 def test_chart_applies_custom_values() -> None:
-    settings = "image=a/b,replicas=1,settings.ETCD_LOG_LEVEL=warn,storageClass=fast"
-    rendered = render_chart("db", "--set", settings)
-    for manifest in rendered.values():
-        validate(manifest, KUBERNETES_VERSIONS[-1], strict=True)
-    spec = rendered["StatefulSet", "db"]["spec"]
-    (container,) = spec["template"]["spec"]["containers"]
-    env = {var["name"]: var.get("value") for var in container["env"]}
-    assert (container["image"], env["ETCD_LOG_LEVEL"]) == ("a/b", "warn")
-    assert env["ETCD_INITIAL_CLUSTER"] == "db-0=http://db-0.db:2380"
-    assert "http://db-client:2379" in container["args"][0]
-    assert spec["volumeClaimTemplates"][0]["spec"]["storageClassName"] == "fast"
-
-
-@pytest.mark.parametrize(
-    ("setting", "secret"),
-    [("credentials.AWS_SECRET_ACCESS_KEY=12345", "db-backup"), ("existingSecret=mine", "mine")],
-)
-def test_backup_credentials_come_from_secret(setting: str, secret: str) -> None:
-    rendered = render_chart(
-        "db", "--set", f"backup.to=s3://b/prod,backup.recipient=age1x,backup.{setting}"
+    scheduling = {
+        "imagePullSecrets": [{"name": "registry"}],
+        "nodeSelector": {"disk": "ssd"},
+        "tolerations": [{"operator": "Exists"}],
+        "priorityClassName": "high",
+    }
+    manifests = render(
+        "image.repository=a/b,image.tag=c,podMonitor.enabled=true,tls.existingSecret=certificate,"
+        "backup.to=s3://b/new,backup.restoreFrom=s3://b/old,backup.existingSecret=s3,"
+        "clusterSecret.existingSecret=mine,persistence.storageClass=fast,podLabels.a=b,"
+        "podAnnotations.a=b,podAntiAffinityPreset=hard,serviceAccount.annotations.a=b,"
+        "service.annotations.a=b,extraEnv[0].name=A,extraEnv[0].value=b",
+        values=scheduling,
     )
-    for manifest in rendered.values():
+    monitor = manifests.pop("PodMonitor/kvorum")["spec"]
+    for manifest in manifests.values():
         validate(manifest, KUBERNETES_VERSIONS[-1], strict=True)
-    (container,) = rendered["StatefulSet", "db"]["spec"]["template"]["spec"]["containers"]
-    env = {var["name"]: var.get("value") for var in container["env"]}
-    assert (env["ETCD_BACKUP_TO"], env["ETCD_BACKUP_RECIPIENT"]) == ("s3://b/prod", "age1x")
-    assert container["envFrom"] == [{"secretRef": {"name": secret}}]
-    assert "12345" not in str(container)
-    created = [
-        manifest["stringData"] for (kind, _), manifest in rendered.items() if kind == "Secret"
-    ]
-    assert created == ([] if secret == "mine" else [{"AWS_SECRET_ACCESS_KEY": "12345"}])
+    pod, flags = get_pod(manifests), get_flags(manifests)
+    (container,) = pod["spec"]["containers"]
+    assert scheduling.items() <= pod["spec"].items()
+    assert monitor["selector"]["matchLabels"].items() < pod["metadata"]["labels"].items()
+    assert container["image"] == "a/b:c"
+    assert container["envFrom"] == [{"secretRef": {"name": "s3"}}]
+    assert (flags["--backup-to"], flags["--restore-from"]) == ("s3://b/new", "s3://b/old")
+
+
+def test_pods_have_full_dns_names() -> None:
+    flags = get_flags(render("replicaCount=5,members=3,clusterDomain=corp"))
+    suffix = "kvorum-headless.$(POD_NAMESPACE).svc.corp:2479"
+    assert flags["--instances"].split(",") == [f"kvorum-{n}.{suffix}" for n in range(3)]
+    assert flags["--advertise"] == f"$(POD_NAME).{suffix}"
+
+
+def test_pods_restart_only_if_their_settings_change() -> None:
+    default = get_pod(render())
+    assert get_pod(render("replicaCount=5,members=3")) == default
+    assert get_pod(render("config.log-level=warn")) != default
+
+
+def test_generated_secrets_differ_and_survive_uninstall() -> None:
+    manifests = render()
+    cluster, root = manifests["Secret/kvorum-cluster"], manifests["Secret/kvorum-root"]
+    assert cluster["data"]["secret"] != root["data"]["password"]
+    for secret in (cluster, root):
+        assert secret["metadata"]["annotations"] == {"helm.sh/resource-policy": "keep"}
+
+
+def test_chart_works_as_dependency(tmp_path: Path) -> None:
+    parent = tmp_path / "shop"
+    subprocess.run([HELM, "create", parent], check=True)
+    shutil.copytree(CHART, parent / "charts" / "kvorum")
+    assert {"Service/shop", "Service/shop-kvorum"} <= render(release="shop", chart=parent).keys()
+
+
+def test_large_number_in_values_file_stays_whole() -> None:
+    manifests = render(values={"config": {"quota-backend-bytes": 8 << 30}})
+    assert "bytes: 8589934592\n" in manifests["ConfigMap/kvorum"]["data"]["config.yaml"]
 
 
 @pytest.mark.parametrize(
     ("settings", "error"),
     [
+        ("replicas=1", "replicas is not allowed"),
+        ("replicaCount=2", "1, 3 or 5 members"),
+        ("members=5", "replicaCount of at least 5"),
+        ("auth.rootPassword=a,auth.existingSecret=b", "not both"),
         ("backup.existingSecret=a", "without backup.to"),
         ("backup.to=file:///data/backups", "must be a bucket"),
-        ("backup.to=s3://b,backup.existingSecret=a,backup.credentials.A=b", "not both"),
+        ("backup.to=s3://b", "require clusterSecret.existingSecret"),
+        (f"{OWN_SECRETS},backup.restoreFrom=s3://b,create=false", "no effect with create=false"),
+        ("config.listen-client-urls=http://a:1", "the chart sets it"),
     ],
 )
-def test_chart_rejects_invalid_backup_settings(settings: str, error: str) -> None:
+def test_chart_rejects_invalid_values(settings: str, error: str) -> None:
     with pytest.raises(AssertionError, match=error):
-        render_chart("db", "--set", settings)
-
-
-def test_manifests_agree_on_labels_and_ports(manifests: list[dict[str, Any]]) -> None:
-    (stateful_set,) = (
-        manifest["spec"] for manifest in manifests if manifest["kind"] == "StatefulSet"
-    )
-    labels = stateful_set["template"]["metadata"]["labels"]
-    (container,) = stateful_set["template"]["spec"]["containers"]
-    ports = {port["name"]: port["containerPort"] for port in container["ports"]}
-    names = {
-        manifest["metadata"]["name"] for manifest in manifests if manifest["kind"] == "Service"
-    }
-    assert stateful_set["serviceName"] in names
-    for manifest in manifests:
-        spec = manifest["spec"]
-        selector = spec.get("selector") or spec["podSelector"]
-        assert selector.get("matchLabels", selector) == labels
-        if manifest["kind"] == "Service":
-            assert {port["name"]: port["port"] for port in spec["ports"]}.items() <= ports.items()
+        render(settings)
