@@ -1,0 +1,1 @@
+"""Runs the Helm chart and the manifests on a real Kubernetes node: ``make kubelet``."""
