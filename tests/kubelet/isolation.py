@@ -64,6 +64,10 @@ def prepare_namespaces(directory: Path) -> None:
         raise SystemExit("The node only runs in its own namespaces. Use `make kubelet`.")
     _protect_sysctls(directory)
     _remount_sysfs()
+    # As under systemd. Otherwise, any two threads would get as much CPU time as all pods together.
+    system = Path(run_command("findmnt", "-no", "TARGET", "-t", "cgroup", "-O", "cpu"), "system")
+    system.mkdir()
+    (system / "cgroup.procs").write_text("0")
     for path in ("run", "var/lib", "var/log"):
         (directory / path).mkdir(parents=True)
         run_command("mount", "--bind", directory / path, f"/{path}")
