@@ -191,6 +191,9 @@ def test_shrink_to_one(namespace: Namespace) -> None:
         with pytest.raises(AssertionError, match="may still be members"):
             namespace.upgrade("replicaCount=1")
         namespace.run("kubectl rollout status statefulset/kvorum")
+        (member,) = namespace.run("kubectl exec kvorum-2 -- kvorumctl member list").splitlines()
+        assert "kvorum-0" in member
+        assert read_keys(namespace.list_pods()[2], namespace.read_password()).kvs
         namespace.upgrade("replicaCount=1")
         assert_one_cluster(namespace, 1, keys)
         namespace.lose_volumes(0)

@@ -109,7 +109,7 @@ class NodeStatusMessage(NamedTuple):
     serves: bool = False
     """Whether its member votes, and is in contact with a majority."""
     leaves: bool = False
-    """Whether its application is about to exit."""
+    """Whether its application is about to exit, or it must not become a member."""
     backup: str = ""
     """The `BootstrapProposal.backup` that it would agree to."""
     cannot_start: bool = False

@@ -259,7 +259,7 @@ class LocalNode:
             self.options.members,
             may_found=self.options.create and bool(state.cluster or not self.options.cluster),
             serves=self.is_serving,
-            leaves=self.apps.is_leaving,
+            leaves=self.apps.is_leaving or self._is_surplus_standby(),
             backup=self.backup,
             cannot_start=bool(self.start_problem),
             has_data=state.stage is NodeLifecycleStage.STANDBY and self.member_dir.has_wal(),
@@ -272,6 +272,13 @@ class LocalNode:
             is_ready=self.is_ready,
             is_empty=not (is_running or self.member_dir.has_any_data()),
         )
+
+    def _is_surplus_standby(self) -> bool:
+        """Whether this node was dropped from the list to shrink the cluster. Such nodes are stopped
+        all at once, so they must not take over from the members that restart before then."""
+        if self.options.may_join_unlisted or self.state.stage is not NodeLifecycleStage.STANDBY:
+            return False
+        return not self.address_list.is_dns and self.address not in self.address_list.resolve()
 
     def save_state(self, state: PersistentNodeState) -> None:
         """Change the state. Others see it only after it is on disk."""

@@ -84,6 +84,19 @@ def test_applications_have_their_own_listener(
     assert "web1" not in etcdctl("member", "list")
 
 
+def test_member_does_not_hand_over_to_unlisted_instance(machines: SimulatedHostFactory) -> None:
+    """While a cluster shrinks, such an instance is about to be stopped permanently."""
+    listed, spare = machines("listed"), machines("spare")
+    addresses = {host: f"127.0.0.1:{find_free_port_range(3)}" for host in (listed, spare)}
+    flags = f"--instances={addresses[listed]}", "--members=1"
+    for host in (listed, spare, listed):
+        if host.process:
+            host.stop(signal.SIGTERM)
+        start(host, *flags, f"--advertise={addresses[host]}", config={})
+        host.wait_for_line("this instance is ready")
+    assert addresses[spare] not in listed.run_ctl("member", "list")
+
+
 def test_choice_of_authentication_is_kept(
     machines: SimulatedHostFactory, archive_settings: dict[str, str]
 ) -> None:
