@@ -35,7 +35,7 @@ PROGRAMS: Final = {
     "conda-forge's kubernetes-server": "kube-apiserver kube-controller-manager kube-scheduler",
 }
 """The required programs, by a package that has them. Helm 3 is in the virtual environment."""
-PYTEST: Final = "-m pytest tests/kubelet/scenarios.py -vv -rfEP -n4 --dist=load --maxschedchunk=1"
+PYTEST: Final = "-m pytest tests/kubelet/scenarios.py -vv -rfEP -n3 --dist=load --maxschedchunk=1"
 
 
 def find_missing_prerequisites() -> list[str]:

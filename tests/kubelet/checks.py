@@ -6,7 +6,7 @@ import json
 import threading
 import time
 from collections.abc import Iterator
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 from itertools import pairwise
 from pathlib import Path
@@ -73,21 +73,27 @@ def put_key(namespace: Namespace, key: str) -> dict[str, int]:
 def assert_never_empty(namespace: Namespace) -> Iterator[None]:
     """Check that no pod serves an empty store during the block, whether or not it is ready."""
     finished = threading.Event()
+    futures: list[Future[None]] = []
+
+    def check(pod: Any) -> None:
+        with suppress(NotServingError):
+            response = read_keys(pod, namespace.read_password())
+            assert response.kvs, f"{pod['metadata']['name']} serves an empty store"
 
     def poll() -> None:
+        # Each check has its own thread, because a deleted pod blocks it until the timeout.
         while not finished.wait(2):
-            for pod in namespace.list_pods():
-                with suppress(NotServingError):
-                    response = read_keys(pod, namespace.read_password())
-                    assert response.kvs, f"{pod['metadata']['name']} serves an empty store"
+            futures.extend(executor.submit(check, pod) for pod in namespace.list_pods())
 
-    with ThreadPoolExecutor() as executor:
+    with ThreadPoolExecutor(32) as executor:
         polling = executor.submit(poll)
         try:
             yield
         finally:
             finished.set()
             polling.result()
+            for future in futures:
+                future.result()
 
 
 class Write(NamedTuple):

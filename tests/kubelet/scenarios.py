@@ -104,9 +104,11 @@ def test_client_tls(namespace: Namespace) -> None:
     namespace.run("sed s/http:/https:/ examples/kubernetes_client.yaml | kubectl apply -f -")
     namespace.run("kubectl wait pod/client --for=condition=Ready --timeout=5m")
     namespace.run(f'kubectl exec client -- sh -c \'echo "$0" > /data/ca\' "$(cat {ca.ca_file})"')
-    etcdctl = "kubectl exec client -- etcdctl --cacert=/data/ca --dial-timeout=30s"
-    assert namespace.run(f"{etcdctl} put greeting hello") == "OK\n"
-    assert len(namespace.run(f"{etcdctl} endpoint status --cluster").splitlines()) == 3
+    etcdctl = "etcdctl --cacert=/data/ca --dial-timeout=30s"
+    members = json.loads(namespace.run(f"kubectl exec client -- {etcdctl} member list -w json"))
+    for url in ("https://kvorum:2379", *(one["clientURLs"][0] for one in members["members"])):
+        put = f"ETCDCTL_ENDPOINTS={url} {etcdctl} put greeting hello"
+        assert namespace.run(f"kubectl exec client -- sh -c '{put}'") == "OK\n"
 
 
 def test_restore(namespace: Namespace) -> None:
