@@ -566,6 +566,7 @@ interface BackupReport {
   damage?: string;
   signing_key?: string;
   archived?: string;
+  full_name?: string;
 }
 
 interface BackupTimeline {

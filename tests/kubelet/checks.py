@@ -73,12 +73,14 @@ def put_key(namespace: Namespace, key: str) -> dict[str, int]:
 def assert_never_empty(namespace: Namespace) -> Iterator[None]:
     """Check that no pod serves an empty store during the block, whether or not it is ready."""
     finished = threading.Event()
-    futures: list[Future[None]] = []
+    futures: list[Future[bool]] = []
 
-    def check(pod: Any) -> None:
+    def check(pod: Any) -> bool:
         with suppress(NotServingError):
             response = read_keys(pod, namespace.read_password())
             assert response.kvs, f"{pod['metadata']['name']} serves an empty store"
+            return True
+        return False
 
     def poll() -> None:
         # Each check has its own thread, because a deleted pod blocks it until the timeout.
@@ -92,8 +94,8 @@ def assert_never_empty(namespace: Namespace) -> Iterator[None]:
         finally:
             finished.set()
             polling.result()
-            for future in futures:
-                future.result()
+            reads = sum(future.result() for future in futures)
+    assert reads, "no pod could ever be read"
 
 
 class Write(NamedTuple):

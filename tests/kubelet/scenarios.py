@@ -166,11 +166,26 @@ def test_reinstall(namespace: Namespace) -> None:
         assert_one_cluster(namespace, 3, keys)
         namespace.follow("Uninstall")
         namespace.wait_for_pods(0)
-        namespace.run("helm install kvorum deploy/helm --set replicaCount=1")
+        for values in ("replicaCount=1", "fullnameOverride=other"):
+            with pytest.raises(AssertionError, match="no member would use it"):
+                namespace.install(values)
+        namespace.run("helm install kvorum deploy/helm --set replicaCount=1,create=false")
         assert_pods_keep_waiting(namespace, 1, "majority")
         namespace.upgrade("replicaCount=3")
         assert_one_cluster(namespace, 3, keys)
     assert namespace.read_password() == password
+
+
+def test_earlier_chart(namespace: Namespace) -> None:
+    claim = {
+        "apiVersion": "v1",
+        "kind": "PersistentVolumeClaim",
+        "metadata": {"name": "data-prod-0", "labels": {"app": "prod"}},
+        "spec": {"accessModes": ["ReadWriteOnce"], "resources": {"requests": {"storage": "1Gi"}}},
+    }
+    namespace.run(f"echo '{json.dumps(claim)}' | kubectl apply -f -")
+    with pytest.raises(AssertionError, match="has the data of an earlier chart"):
+        namespace.run("helm install prod deploy/helm")
 
 
 def test_lost_majority(namespace: Namespace) -> None:

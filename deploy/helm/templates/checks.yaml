@@ -18,6 +18,28 @@
 {{- if and (lt $pods (int .spec.replicas)) (or (not $isObserved) (lt $finished (int .spec.replicas))) }}
 {{- fail (printf "the pods to remove may still be members: before you lower replicaCount, wait for `kubectl rollout status statefulset/%s`" .metadata.name) }}
 {{- end }}
+{{- else }}
+{{- /* The pods only ask the listed instances for data, so they would not notice these volumes. */}}
+{{- $prefix := printf "data-%s-" (include "kvorum.fullname" .) }}
+{{- range (lookup "v1" "PersistentVolumeClaim" .Release.Namespace "").items }}
+{{- $claim := .metadata.name }}
+{{- $labels := .metadata.labels | default dict }}
+{{- if and $.Chart.IsRoot (eq (get $labels "app") $.Release.Name) (eq $claim (printf "data-%s-0" $.Release.Name)) }}
+{{- fail (printf "%s has the data of an earlier chart: install this one under another name, and move the keys with a snapshot" $claim) }}
+{{- end }}
+{{- $isOwn := deepEqual (pick $labels "app.kubernetes.io/name" "app.kubernetes.io/instance") (include "kvorum.labels" $ | fromYaml) }}
+{{- $isListed := and (regexMatch (printf "^%s[0-9]+$" $prefix) $claim) (lt (trimPrefix $prefix $claim | int) $members) }}
+{{- if and $isOwn $.Values.create (not $isListed) }}
+{{- fail (printf "%s may have this cluster's data, but no member would use it: keep the previous size and name, set create=false, or delete that claim if you no longer need it" $claim) }}
+{{- end }}
+{{- end }}
+{{- end }}
+
+{{- if and (not .Values.clusterSecret.existingSecret) (ne .Values.clusterSecret.existingSecretKey "secret") }}
+{{- fail "clusterSecret.existingSecretKey requires clusterSecret.existingSecret" }}
+{{- end }}
+{{- if and (not .Values.auth.existingSecret) (ne .Values.auth.existingSecretPasswordKey "password") }}
+{{- fail "auth.existingSecretPasswordKey requires auth.existingSecret" }}
 {{- end }}
 
 {{- with .Values.auth }}
