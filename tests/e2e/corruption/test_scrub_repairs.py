@@ -94,8 +94,6 @@ def revert_free_list(member: MemberProcess) -> None:
         with closing(lmdb_pages._PageReader(member.database_path())) as file:
             return file.free_list[1] * PAGE_BYTES + 8  # after the page's number
 
-    # Raising the cluster version later would commit with the outdated list, and crash the member.
-    wait_for(lambda: b'"etcdcluster":"3.7' in member.http_get("/version")[1], "the cluster version")
     with pause_members(member):
         older = member.database_path().read_bytes()[find_page_content() :][: PAGE_BYTES - 8]
     write_and_flush(member, random.Random(0).randbytes(100 * PAGE_BYTES))
@@ -126,6 +124,8 @@ def test_scrub_finding_is_repaired(
     # A scrub that was already past its worker would find the damage while it computes the hash.
     hook = install_scrub_hook(victim, tmp_path, WAIT_UNTIL_HOOK_IS_DELETED)
     start_populated_cluster(cluster)
+    # Raising the cluster version later would be a commit, which meets the damage before the scrub.
+    wait_for(lambda: b'"etcdcluster":"3.7' in victim.http_get("/version")[1], "the cluster version")
     write_and_flush(victim)
     damage(victim)
     hook.unlink()
