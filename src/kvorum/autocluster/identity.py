@@ -109,6 +109,8 @@ def find_duplicates(statuses: Iterable[NodeStatusMessage]) -> dict[str, list[str
 def learn_cluster(own: NodeStatusMessage, others: PeerStatuses) -> KnownCluster:
     """Return what a node without a member knows after this exchange. Only a quorum can make it
     forget a member, because that one may have the last copy of the data."""
+    if own.state.has_member and not own.is_empty:
+        return KnownCluster(own.cluster_id, own.known_members)  # the others may be rolled back
     cluster_id, members = own.cluster_id, list(own.known_members)
     for other in list_responses(others):
         if other.state.cluster != own.state.cluster:

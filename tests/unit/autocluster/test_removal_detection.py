@@ -14,6 +14,7 @@ from kvorum.autocluster.bootstrap_protocol import (
     PersistentNodeState,
     make_successor_token,
 )
+from kvorum.autocluster.identity import learn_cluster
 from kvorum.autocluster.local_node import LocalNode
 from kvorum.client.results import Member
 
@@ -44,3 +45,18 @@ def test_recovery_stops_only_members_of_the_old_cluster(has_joined: bool) -> Non
     status = NodeStatusMessage("b:1", PersistentNodeState("b", stage, recovered))
     LocalNode.follow_successor(node, status)
     assert node.save_state.called == node.restart.called == (not has_joined)
+
+
+@pytest.mark.parametrize("is_empty", [False, True])
+def test_starting_member_keeps_its_own_member_list(is_empty: bool) -> None:
+    """With the list of a rolled-back instance, it would forget that it is the only member."""
+    own, other = (
+        NodeStatusMessage(
+            f"{name}:1",
+            PersistentNodeState(name, NodeLifecycleStage.MEMBER, "cluster"),
+            known_members=(KnownMember(f"{name}:1", name),),
+        )
+        for name in "ab"
+    )
+    known = learn_cluster(own._replace(is_empty=is_empty), {other.address: other})
+    assert len(known.members) == (2 if is_empty else 1)
