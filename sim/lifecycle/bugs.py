@@ -12,6 +12,7 @@ from kvorum.autocluster.bootstrap_protocol import (
     PeerStatuses,
     _find_remaining_data,
 )
+from kvorum.autocluster.identity import KnownCluster, learn_cluster
 from kvorum.autocluster.inspection import JoinInspection
 from kvorum.autocluster.node_addresses import ResolvedAddress
 from kvorum.sidecar.backup import lineage
@@ -39,6 +40,10 @@ def _ignore_known_members(own: NodeStatusMessage, statuses: PeerStatuses) -> str
     return _find_remaining_data(own._replace(known_members=()), statuses)
 
 
+def _always_learn_members(own: NodeStatusMessage, others: PeerStatuses) -> KnownCluster:
+    return learn_cluster(own._replace(is_empty=True), others)
+
+
 BUGS: Final = {
     "listen-on-loopback": Bug(
         identity, "choose_listen_host", lambda own, _: [*own.local_ips, "0.0.0.0"][0], "by itself"
@@ -60,6 +65,7 @@ BUGS: Final = {
     "recover-older-log": Bug(JoinInspection, "get_last_entry", lambda *_: None, "a newer log"),
     "own-passwords": Bug(standby, "complete_proposal", lambda _, state: state, "different data"),
     "ignore-duplicates": Bug(diagnosis, "find_duplicates", lambda _: {}, "beside its duplicate"),
+    "adopt-old-members": Bug(identity, "learn_cluster", _always_learn_members, "given up its data"),
 }
 
 

@@ -43,7 +43,7 @@ class Checker:
         self.exceptions: set[str] = set()
         """Those that have applied in this run."""
         self.is_void = False
-        """Whether a copy has broken Raft's assumptions, so that no advice has to work."""
+        """Whether a copy or a rollback has broken Raft's assumptions, so no advice has to work."""
         self.latest: dict[int, Log] = {}
         """What each cluster has committed, in the order of their creation."""
         self._founded_with: dict[int, tuple[Log, str]] = {}
@@ -60,7 +60,7 @@ class Checker:
 
     def _require(self, condition: object, problem: str) -> None:
         if not condition:
-            assert "a copy" in self.exceptions, problem
+            assert self.exceptions & {"a copy", "a rollback"}, problem
             self.is_void = True
 
     def on_save_state(self, volume: Volume, state: PersistentNodeState) -> None:
@@ -130,6 +130,12 @@ class Checker:
         self._allow("a choice", LOST_WRITES)
         self._given_up |= self._acknowledged & ~chosen.writes
 
+    def on_discard(self, volume: Volume) -> None:
+        """No exception allows this, because nothing can be committed without the only voter."""
+        data, is_current = volume.data, not (volume.is_copy or volume.is_rolled_back)
+        if data and data.has_wal and is_current:
+            assert data.log.voters != {data.member}, "the only member has given up its data"
+
     def on_member_start(self, process: Process) -> None:
         volume, seen = process.machine.volume, process.seen
         assert volume.state is not None
@@ -141,6 +147,8 @@ class Checker:
             )
         if volume.is_copy:
             self._allow("a copy", TWO_CLUSTERS, LOST_WRITES, LOWER_REVISIONS)
+        if volume.is_rolled_back:
+            self._allow("a rollback", TWO_CLUSTERS, LOST_WRITES, LOWER_REVISIONS)
         order, served = list(self.latest), set(seen.values())
         cluster = volume.data.cluster if volume.data else 0
         if (

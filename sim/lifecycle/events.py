@@ -24,9 +24,9 @@ class Events:
         kinds: list[Callable[[], None]] = [
             *(self.restart, self.shut_down, self.move, self.move, self.swap_volumes),
             *(self.lose_volumes, self.lose_volumes, self.lose_volumes_in_turn, self.lose_log),
-            *(self.toggle_mounts, self.roll_back, self.copy_volume, self.toggle_partition),
+            *(self.toggle_mounts, self.forget_mounts, self.copy_volume, self.toggle_partition),
             *(self.toggle_slow_dns, self.toggle_archive, self.resize, self.change_secret),
-            *(self.unlist, self.forbid_creation, self.recover),
+            *(self.unlist, self.forbid_creation, self.recover, self.roll_back),
         ]
         self._deployment.start(self._world.listed)
         chosen = self._rng.sample(kinds, self._rng.randint(1, 5))
@@ -109,13 +109,29 @@ class Events:
                 machine.volume, machine.unmounted = Volume(), machine.volume
         self._deployment.start(machines)
 
-    def roll_back(self) -> None:
+    def forget_mounts(self) -> None:
         """Deploy without the volumes by mistake, and then undo that."""
         listed = self._world.listed
         machines = self._rng.choice([listed, [one for one in listed if one.volume.data]]) or listed
         self.toggle_mounts(machines)
         self._pause()
         self.toggle_mounts(machines)
+
+    def roll_back(self) -> None:
+        """Return some volumes to a snapshot, which may be from before a handover."""
+        listed, rng = self._world.listed, self._rng
+        snapshots = {machine: deepcopy(machine.volume) for machine in listed}
+        restarted = [rng.choice([one for one in listed if one.volume.data] or listed)]
+        self._deployment.stop(restarted)
+        self._deployment.start(listed)
+        self._pause()
+        stopped = self._stop_some()
+        for machine in rng.choice([restarted, restarted, stopped]):
+            self._deployment.kill([machine])
+            self._world.trace(f"roll back {machine.name}")
+            machine.volume = snapshots[machine]
+            machine.volume.is_rolled_back = True
+        self._deployment.start(listed)
 
     def copy_volume(self) -> None:
         if len(self._world.listed) > 1:

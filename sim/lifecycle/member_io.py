@@ -93,6 +93,8 @@ class MemberIO:
         process, data = self._world.process, self._volume.data
         assert data is not None
         self._pause()
+        if data.log.writes and self._world.rng.random() < 0.3:
+            self._world.sleep(self._world.rng.uniform(0, 8))  # a large database loads slowly
         data.has_served = True
         member = self._members.running[process] = RunningMember(process, data, is_private, remotes)
         member.is_removed = data.member in data.log.removed

@@ -72,6 +72,7 @@ class Directory(MemberDir):
 
     def quarantine_data(self) -> None:
         if (volume := self._volume).data:
+            self._checker.on_discard(volume)
             volume.discarded, volume.data = volume.data, None
 
     def save_config(self, settings: dict[str, Any], *_: object) -> None:

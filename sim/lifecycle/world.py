@@ -67,6 +67,7 @@ class Volume:
     data: MemberData | None = None
     discarded: MemberData | None = None
     is_copy: bool = False
+    is_rolled_back: bool = False
 
 
 @dataclass(eq=False)
