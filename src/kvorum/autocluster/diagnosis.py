@@ -52,7 +52,7 @@ def describe_duplicates(addresses: Sequence[str]) -> str:
 
 
 def find_conflict(own: NodeStatusMessage, others: PeerStatuses, member_dir: MemberDir) -> str:
-    """Return why this node must not start a member; empty if it may."""
+    """Return why this node must not start a member or, if it serves, what to warn about."""
     responses, cluster = list_responses(others), own.state.cluster
     if addresses := find_duplicates([own, *responses]).get(own.directory):
         return describe_duplicates(addresses)
@@ -63,10 +63,11 @@ def find_conflict(own: NodeStatusMessage, others: PeerStatuses, member_dir: Memb
             " may have writes that the cluster lacks. To give them up and join, move"
             f" {member_dir.data_dir} to another place"
         )
-    if any(other.state.cluster == cluster for other in serving.values()):
+    if not own.serves and any(other.state.cluster == cluster for other in serving.values()):
         return ""
     for address, other in serving.items():
-        if address in own.view and not is_successor(cluster, other.state.cluster):
+        token = other.state.cluster
+        if address in own.view and token != cluster and not is_successor(cluster, token):
             return (
                 f"{address} belongs to a different cluster, which is serving. If that cluster has"
                 f" replaced this one, move {member_dir.path} away, and restart. If not, stop it"
@@ -143,6 +144,10 @@ def describe_resize(size: int, target: int) -> str:
     return f"the cluster is changing from {size} to {target} members"
 
 
+def describe_unlisted(address: str) -> str:
+    return f"this instance ({address}) is not in its list of instances, so it is only a client"
+
+
 def explain_degraded_cluster(
     own: NodeStatusMessage, others: PeerStatuses, members: Sequence[Member], replace_after: float
 ) -> str:
@@ -154,6 +159,8 @@ def explain_degraded_cluster(
         if voter.address == own.address:
             return "this instance has lost its data, and joins as a new member"
         if voter.downtime or voter.is_leaving:
+            if own.leaves and own.address not in own.view:
+                return f"{voter.address} is away, and {describe_unlisted(own.address)}"
             return (
                 f"the member at {voter.address} is away. It is replaced unless it returns within"
                 f" {replace_after:g} seconds (replace_after)"

@@ -237,7 +237,7 @@ class LocalNode:
         hostname, waited = socket.gethostname().lower(), time.monotonic() - started_at
         address, reason = identity.choose_address(listed, self.state.address, hostname, waited)
         if listed and not (address or reason):
-            # A node that is not in the list cannot create a cluster, but it can join one.
+            # A node that is not in the list cannot create a cluster, but it can use one.
             address = node_addresses.find_source_address(listed[0])
         if not address:
             names = ", ".join(self.options.copies)
@@ -260,7 +260,7 @@ class LocalNode:
             self.options.members,
             may_found=self.options.create and bool(state.cluster or not self.options.cluster),
             serves=self.is_serving,
-            leaves=self.apps.is_leaving or self._is_surplus_standby(),
+            leaves=self.apps.is_leaving or self.is_unlisted_standby(),
             backup=self.backup,
             cannot_start=bool(self.start_problem),
             has_data=state.stage is NodeLifecycleStage.STANDBY and self.member_dir.has_wal(),
@@ -274,10 +274,10 @@ class LocalNode:
             is_empty=not (is_running or self.member_dir.has_any_data()),
         )
 
-    def _is_surplus_standby(self) -> bool:
-        """Whether this node was dropped from the list to shrink the cluster. Such nodes are stopped
-        all at once, so they must not take over from the members that restart before then."""
-        if self.options.may_join_unlisted or self.state.stage is not NodeLifecycleStage.STANDBY:
+    def is_unlisted_standby(self) -> bool:
+        """Such a node never becomes a member. When a cluster shrinks, these nodes are stopped all
+        at once, so they must not take over from the members that restart before then."""
+        if self.state.stage is not NodeLifecycleStage.STANDBY:
             return False
         return not self.address_list.is_dns and self.address not in self.address_list.resolve()
 

@@ -15,7 +15,7 @@ from kvorum.autocluster.bootstrap_protocol import (
     advance_bootstrap,
     find_blocker,
 )
-from kvorum.autocluster.diagnosis import explain_degraded_cluster
+from kvorum.autocluster.diagnosis import describe_unlisted, explain_degraded_cluster
 from kvorum.autocluster.founding import choose_backup, complete_proposal
 from kvorum.autocluster.local_node import FAST_POLL_SECONDS, POLL_SECONDS, LocalNode
 from kvorum.autocluster.membership_policy import find_new_learner
@@ -80,6 +80,8 @@ class Standby:
             if not node.is_ready and (reason := self._explain_degraded_cluster(members, others)):
                 node.apps.report_waiting(missing_space or reason)
             else:
+                if not node.is_ready and node.is_unlisted_standby():
+                    node.apps.report("warning", describe_unlisted(node.address))
                 node.report_ready(len(members))
             time.sleep(POLL_SECONDS if node.is_ready else 2 * FAST_POLL_SECONDS)
         return ""

@@ -46,8 +46,6 @@ class JoinOptions(NamedTuple):
     """The initial values of a new cluster's settings, by name."""
     overrides: dict[str, Any] = {}  # noqa: RUF012
     """The member's settings from ``kvorum up --config-file``."""
-    may_join_unlisted: bool = True
-    """Whether the node may become a member although its fixed list does not include it."""
 
     @property
     def secrets(self) -> list[str]:

@@ -94,6 +94,7 @@ def test_member_does_not_hand_over_to_unlisted_instance(machines: SimulatedHostF
             host.stop(signal.SIGTERM)
         start(host, *flags, f"--advertise={addresses[host]}", config={})
         host.wait_for_line("this instance is ready")
+    spare.wait_for_line("so it is only a client")
     assert addresses[spare] not in listed.run_ctl("member", "list")
 
 

@@ -145,6 +145,21 @@ def check_secret_is_rejected(secret: str, access: AdminConnectionSettings, data_
         intruder.__enter__()
 
 
+def lose_all_disks_twice(
+    instances: list[WebInstance], settings: dict[str, Any], traffic: Traffic
+) -> None:
+    """The second loss comes before the restored cluster has backed up any changes."""
+    first = instances[0]
+    backed_up = first.machine.call(wait_until_backed_up, first.member_dir, traffic)
+    for _ in range(2):
+        lose_disks(instances, settings)
+        wait_ready(instances)
+        announced = find_number(r"restored the state .*\(revision (\d+)", first.log.read_text())
+        assert announced >= backed_up
+        first.machine.call(traffic.check, first.member_dir, traffic.revisions_after(announced))
+        backed_up = find_number(r"revisions continue at (\d+)", first.log.read_text())
+
+
 @pytest.mark.timeout(900)
 def test_application_survives_bad_year(
     instances: list[WebInstance], lan_bucket_url: str, tmp_path: Path
@@ -206,15 +221,7 @@ def test_application_survives_bad_year(
         wait_ready(instances)
         on_first(traffic.check, local, may_lose)
 
-        # The second loss comes before the restored cluster has backed up any changes.
-        backed_up = on_first(wait_until_backed_up, local, traffic)
-        for _ in range(2):
-            lose_disks(instances, settings)
-            wait_ready(instances)
-            announced = find_number(r"restored the state .*\(revision (\d+)", first.log.read_text())
-            assert announced >= backed_up
-            on_first(traffic.check, local, traffic.revisions_after(announced))
-            backed_up = find_number(r"revisions continue at (\d+)", first.log.read_text())
+        lose_all_disks_twice(instances, settings, traffic)
         assert on_first(run_ctl, local, "kvorumctl config get quota-backend-bytes") == quota
         assert first.put("/last")
         assert f"kvorum at {first.machine.name}:2379" in on_first(

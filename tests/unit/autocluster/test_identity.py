@@ -11,6 +11,7 @@ from kvorum.autocluster.bootstrap_protocol import (
     NodeStatusMessage,
     PersistentNodeState,
 )
+from kvorum.autocluster.diagnosis import find_conflict
 from kvorum.autocluster.identity import choose_address, choose_listen_host, locate
 from kvorum.autocluster.node_addresses import ResolvedAddress
 from kvorum.autocluster.node_directory import NodeDirectory
@@ -93,3 +94,14 @@ def test_any_database_or_log_counts_as_data(tmp_path: Path, name: str, is_data: 
     (tmp_path / name).parent.mkdir(parents=True)
     (tmp_path / name).touch()
     assert NodeDirectory(str(tmp_path)).has_any_data() is is_data
+
+
+def test_member_of_serving_cluster_starts_beside_another_one_and_then_warns(tmp_path: Path) -> None:
+    own, peer, stranger = (
+        NodeStatusMessage(name, PersistentNodeState(name, cluster=cluster), (*"abc",), serves=True)
+        for name, cluster in (("a", "ours"), ("b", "ours"), ("c", "theirs"))
+    )
+    others, directory = {"b": peer, "c": stranger}, NodeDirectory(str(tmp_path))
+    assert not find_conflict(own._replace(serves=False), others, directory)
+    assert not find_conflict(own, {"b": peer}, directory)
+    assert "c belongs to a different cluster" in find_conflict(own, others, directory)
