@@ -37,7 +37,9 @@ def watch_addresses(node: LocalNode) -> NoReturn:
         if node.is_serving and (conflict := node.find_conflict(node.poll_peers())):
             node.apps.report("warning", conflict)
         # One odd response must not stop a member that works, unless it has yet to take its name.
-        is_settled = node.is_serving and (node.address_list.is_dns or node.address in node.view)
+        # Serving is not enough, because a copy's name may lead to its original's member.
+        is_working = node.is_serving and node.is_ready
+        is_settled = is_working and (node.address_list.is_dns or node.address in node.view)
         if is_settled or node.options.address or node.apps.is_leaving:
             continue
         local = [entry.address for entry in node.address_list.look_up() if entry.local_ips]
