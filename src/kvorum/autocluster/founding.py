@@ -91,6 +91,8 @@ def _create_empty(node: LocalNode, cluster: InitialCluster) -> None:
             "initial-cluster-token": cluster.token,
         }
     )
+    if node.options.restore_from:
+        node.apps.report("warning", "restore_from has no backups, so the new cluster is empty")
     node.begin("the first members are starting")
     settings = choose_initial_settings(node.member_dir) | node.options.settings
     # etcd requires the user root. Nobody needs its password, which an operator can change.
