@@ -43,3 +43,5 @@ def save_images(image: str, archive: Path) -> None:
         shutil.copy(etcd.etcdctl, context)
         run_podman("build", "--isolation=chroot", "--tag", APP_IMAGE, context)
     run_podman("save", "--multi-image-archive", "--output", archive, KVORUM_IMAGE, APP_IMAGE)
+    for tag in (KVORUM_IMAGE, APP_IMAGE):
+        run_podman("untag", tag, tag)  # only Podman's build cache remains

@@ -8,16 +8,20 @@ from __future__ import annotations
 import json
 import secrets
 import shutil
+import sys
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
 from itertools import pairwise
+from pathlib import Path
 from urllib.request import urlopen
 
 import pytest
 
+from kvorum import Client, embed
 from tests.harness.certificates import CertificateAuthority
+from tests.harness.polling import wait_for
 from tests.harness.s3_server import S3_ACCESS_KEY, S3_SECRET_KEY
 from tests.kubelet.checks import (
     MAX_PAUSE_SECONDS,
@@ -31,6 +35,8 @@ from tests.kubelet.checks import (
 from tests.kubelet.isolation import NODE_IP
 from tests.kubelet.namespace import KVORUM_PODS, Namespace
 from tests.kubelet.node import DNS_CACHE_SECONDS, S3_PORT
+
+ANY_PORT = "http://127.0.0.1:0"
 
 pytestmark = pytest.mark.timeout(1800)
 
@@ -62,6 +68,19 @@ def test_resize(namespace: Namespace) -> None:
             namespace.upgrade("replicaCount=3")
         with writer.during("5 to 3"):
             namespace.follow("Change the size", 1)
+
+
+def test_rollbacks_with_helm_3(namespace: Namespace) -> None:
+    helm = Path(sys.executable).with_name("helm")
+    upgrade = f"{helm} upgrade kvorum deploy/helm --reuse-values --set"
+    namespace.run(f"{helm} install kvorum deploy/helm --wait")
+    namespace.run(f"{upgrade} clusterSecret.existingSecret=kvorum-cluster --wait")
+    namespace.run(f"{helm} rollback kvorum --wait")
+    with Writer(namespace) as writer, writer.during("failed growth"):
+        namespace.run("kubectl create quota disks --hard=persistentvolumeclaims=3")
+        with pytest.raises(AssertionError, match="UPGRADE FAILED"):
+            namespace.run(f"{upgrade} replicaCount=5 --wait --timeout 20s")
+        namespace.run(f"{helm} rollback kvorum --wait --timeout 15m")
 
 
 def test_plain_manifest(namespace: Namespace) -> None:
@@ -186,6 +205,19 @@ def test_earlier_chart(namespace: Namespace) -> None:
     namespace.run(f"echo '{json.dumps(claim)}' | kubectl apply -f -")
     with pytest.raises(AssertionError, match="has the data of an earlier chart"):
         namespace.run("helm install prod deploy/helm")
+    with (
+        embed.run(
+            data_dir=namespace.directory / "old",
+            listen_client_urls=ANY_PORT,
+            listen_peer_urls=ANY_PORT,
+        ) as old,
+        Client(old.client_url) as db,
+    ):
+        db.put("key", "value")
+        namespace.run(f"kvorumctl --endpoints={old.client_url} snapshot save old.db")
+    namespace.install("replicaCount=1")
+    namespace.follow("Move from the earlier chart")
+    assert namespace.run("kubectl exec kvorum-0 -- kvorumctl get key") == "key\nvalue\n"
 
 
 def test_lost_majority(namespace: Namespace) -> None:
@@ -201,6 +233,11 @@ def test_lost_majority(namespace: Namespace) -> None:
 
 
 def test_shrink_to_one(namespace: Namespace) -> None:
+    def is_spare_serving() -> bool:
+        with suppress(NotServingError):
+            return bool(read_keys(namespace.list_pods()[2], namespace.read_password()).kvs)
+        return False
+
     namespace.follow("Install")
     keys = put_key(namespace, "key")
     with assert_never_empty(namespace):
@@ -208,9 +245,11 @@ def test_shrink_to_one(namespace: Namespace) -> None:
         with pytest.raises(AssertionError, match="may still be members"):
             namespace.upgrade("replicaCount=1")
         namespace.run("kubectl rollout status statefulset/kvorum")
+        # The spare pods leave the Service until DNS has the only member's new address.
+        wait_for(is_spare_serving, "the spare pod", timeout=2 * DNS_CACHE_SECONDS, interval=1)
+        namespace.wait_for_pods(3)
         (member,) = namespace.run("kubectl exec kvorum-2 -- kvorumctl member list").splitlines()
         assert "kvorum-0" in member
-        assert read_keys(namespace.list_pods()[2], namespace.read_password()).kvs
         namespace.upgrade("replicaCount=1")
         assert_one_cluster(namespace, 1, keys)
         namespace.lose_volumes(0)

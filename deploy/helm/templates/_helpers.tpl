@@ -57,15 +57,25 @@ preferredDuringSchedulingIgnoredDuringExecution: [{ weight: 100, podAffinityTerm
 {{- end }}
 {{- end }}
 
-{{/* A Secret that lasts as long as the volumes. Without a value, it keeps its current one, or gets a random one. */}}
+{{/*
+A Secret that lasts as long as the volumes. Without a value, it keeps its current one, or gets a random one.
+It stays in the release when it is no longer needed, because Helm 3 could not roll back otherwise.
+*/}}
 {{- define "kvorum.secret" -}}
-{{- $current := lookup "v1" "Secret" .root.Release.Namespace .name | dig "data" .key "" -}}
+{{- $name := printf "%s-%s" (include "kvorum.fullname" .root) .suffix -}}
+{{- $secret := lookup "v1" "Secret" .root.Release.Namespace $name -}}
+{{- $current := dig "data" .key "" $secret -}}
+{{- $labels := pick (dig "metadata" "labels" dict $secret) "app.kubernetes.io/name" "app.kubernetes.io/instance" -}}
+{{- $owner := dig "metadata" "annotations" "meta.helm.sh/release-name" "" $secret -}}
+{{- $isOwn := and (eq $owner .root.Release.Name) (deepEqual $labels (include "kvorum.labels" .root | fromYaml)) -}}
+{{- if or .isNeeded $isOwn -}}
 apiVersion: v1
 kind: Secret
 metadata:
-  name: {{ .name }}
+  name: {{ $name }}
   labels: {{- include "kvorum.labels" .root | nindent 4 }}
   annotations: { helm.sh/resource-policy: keep }
 data:
   {{ .key }}: {{ coalesce (b64enc .value) $current (randAlphaNum 40 | b64enc) | quote }}
+{{- end }}
 {{- end }}

@@ -1,8 +1,4 @@
-{{- if not .Values.clusterSecret.existingSecret }}
+{{- $auth := .Values.auth }}
+{{ include "kvorum.secret" (dict "root" . "suffix" "cluster" "key" "secret" "value" "" "isNeeded" (not .Values.clusterSecret.existingSecret)) }}
 ---
-{{ include "kvorum.secret" (dict "root" . "name" (include "kvorum.clusterSecretName" .) "key" .Values.clusterSecret.existingSecretKey "value" "") }}
-{{- end }}
-{{- if and .Values.auth.enabled (not .Values.auth.existingSecret) }}
----
-{{ include "kvorum.secret" (dict "root" . "name" (include "kvorum.rootSecretName" .) "key" .Values.auth.existingSecretPasswordKey "value" .Values.auth.rootPassword) }}
-{{- end }}
+{{ include "kvorum.secret" (dict "root" . "suffix" "root" "key" "password" "value" $auth.rootPassword "isNeeded" (and $auth.enabled (not $auth.existingSecret))) }}
