@@ -11,12 +11,12 @@ import asyncio
 from contextlib import suppress
 
 from kvorum.pb import insightpb as pb
-from kvorum.sidecar.backup.errors import BackupError, NoMatchingBackupError
+from kvorum.sidecar.backup.errors import BackupError
 from kvorum.sidecar.backup.listing import is_signer_endorsed
 from kvorum.sidecar.backup.member_source import MemberBackupSource
 from kvorum.sidecar.backup.object_names import BackupObject, parse_object_name
 from kvorum.sidecar.backup.scheduler import BackupScheduler, HistoryGapError, LastArchivedRevision
-from kvorum.sidecar.backup.timelines import Timeline, find_restore_chain, group_into_timelines
+from kvorum.sidecar.backup.timelines import group_into_timelines, is_complete
 
 
 class FinalBackup:
@@ -74,7 +74,7 @@ class FinalBackup:
         listing = await self._scheduler.list_archive()
         timelines = await asyncio.to_thread(group_into_timelines, listing.trusted_backups)
         newest = next((timeline for timeline in reversed(timelines) if timeline.fulls), None)
-        if newest is None or not _is_restorable(newest):
+        if newest is None or not is_complete(newest.exclude_backups(newest.corrupt_backups)):
             raise HistoryGapError("there is no usable full backup")
         if newest.last_revision > self._revision and newest.end_time < self._started_at:
             # The member was up to date when it started to serve, so it is not merely behind.
@@ -85,13 +85,3 @@ class FinalBackup:
             end = LastArchivedRevision(newest.last_revision)
         # A restore must not prefer a later timeline that never got its full backup.
         await self._append(newest.name, end, timelines[-1].end_time)
-
-
-def _is_restorable(timeline: Timeline) -> bool:
-    try:
-        find_restore_chain(
-            timeline.exclude_backups(timeline.corrupt_backups), timeline.last_revision
-        )
-    except NoMatchingBackupError:
-        return False
-    return True
