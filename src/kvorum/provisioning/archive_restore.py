@@ -43,6 +43,7 @@ from kvorum.sidecar.backup.lineage import (
     Lineage,
     Verdict,
     decide_restore,
+    find_abandoned_timelines,
     merge_lineages,
     record_recovery,
     record_restore,
@@ -50,6 +51,7 @@ from kvorum.sidecar.backup.lineage import (
 from kvorum.sidecar.backup.lineage_records import (
     ClusterBackups,
     describe_cluster,
+    describe_timeline,
     format_choose_command,
     list_clusters,
     store_lineage,
@@ -66,6 +68,7 @@ from kvorum.sidecar.backup.object_names import (
 )
 from kvorum.sidecar.backup.scheduler import load_machine_key
 from kvorum.sidecar.backup.service import SPOOL_DIRECTORY, BackupConfig
+from kvorum.sidecar.backup.timeline_forks import find_timeline_lines
 from kvorum.sidecar.backup.timelines import Timeline, find_restore_chain, group_into_timelines
 
 lg = get_logger()
@@ -133,7 +136,20 @@ def plan_restore(
         trusted = [one for one in directories if one.timelines]
         if len(trusted) > 1 and not archives[0].trusted_keys:
             raise BackupError(f"{_describe_clusters(trusted, lines[0].id)}. {key_advice}")
-        return _plan_for_cluster(archives, directories, lines[0], first_revision, advice=key_advice)
+        own = [one for one in directories if one.id == lines[0].id]
+        ends = find_timeline_lines(
+            (timeline for one in own for timeline in one.timelines),
+            merge_lineages(one.lineage for one in directories),
+        )
+        if len(ends) > 1:
+            raise BackupError(_describe_fork(archives, ends, keys, "", has_secret=has_secret))
+        if not ends:
+            raise BackupError(
+                f"the newest cluster, {lines[0].id:x}, has no full backup. To give up its writes,"
+                " delete its directory from the archive"
+            )
+        _check_times(own, lines[0], key_advice)
+        return _plan_for_timeline(archives, own, ends[0], first_revision)
 
 
 def _describe_other_cluster(lines: Sequence[ArchivedCluster], remembered: int) -> str:
@@ -148,23 +164,29 @@ def _describe_other_cluster(lines: Sequence[ArchivedCluster], remembered: int) -
 
 def _describe_fork(
     archives: Sequence[Archive],
-    lines: Sequence[ArchivedCluster],
+    lines: Sequence[ArchivedCluster | Timeline],
     keys: Mapping[int, str],
     key_advice: str,
     *,
     has_secret: bool,
 ) -> str:
     sentences = ["the archive has several lines of history, and you have to choose one"]
+    untrusted = [
+        one for one in lines if isinstance(one, ArchivedCluster) and not one.trusted_revision
+    ]
     for line in lines:
-        key = keys.get(line.id, "KEY")
-        flag = "--secret-file FILE" if has_secret else f"--signed-by {key}"
-        warning = "" if line.trusted_revision else ", which has an unknown key and may be forged"
-        command = f"{format_choose_command(line.id, archives)} {flag}"
-        sentences.append(f"For {describe_cluster(line)}{warning}, run `{command}`")
+        if isinstance(line, Timeline):
+            cluster, timeline, description = line.cluster, line.name, describe_timeline(line)
+        else:
+            cluster, timeline, description = line.id, "", describe_cluster(line)
+        flag = "--secret-file FILE" if has_secret else f"--signed-by {keys.get(cluster, 'KEY')}"
+        warning = ", which has an unknown key and may be forged" if line in untrusted else ""
+        command = f"{format_choose_command(cluster, archives, timeline)} {flag}"
+        sentences.append(f"For {description}{warning}, run `{command}`")
     if has_secret:
         sentences.append("FILE is a file that contains the secret")
     sentences.append("Choosing deletes nothing")
-    if not all(line.trusted_revision for line in lines):
+    if untrusted:
         sentences += ["Before you choose, check the backups with the unknown key", key_advice]
     return ". ".join(sentences)
 
@@ -181,34 +203,26 @@ def _describe_clusters(clusters: list[ClusterBackups], current: int) -> str:
     )
 
 
-def _plan_for_cluster(
-    archives: Sequence[Archive],
-    directories: Sequence[ClusterBackups],
-    cluster: ArchivedCluster,
-    first_revision: int,
-    *,
-    advice: str,
-) -> RestorePlan:
-    own = [one for one in directories if one.id == cluster.id]
-    sources = {timeline: one.archive for one in own for timeline in one.timelines}
-    # The first changes of a timeline are stored a few seconds before its full backup.
-    complete = [timeline for timeline in sources if timeline.fulls]
-    if not complete:
-        raise BackupError(
-            f"the newest cluster, {cluster.id:x}, has no full backup. To give up its writes, delete"
-            " its directory from the archive"
-        )
-    if max(one.listing.newest_unsigned_time for one in own) > max(one.end_time for one in sources):
+def _check_times(own: Sequence[ClusterBackups], cluster: ArchivedCluster, advice: str) -> None:
+    newest_signed_time = max(timeline.end_time for one in own for timeline in one.timelines)
+    if max(one.listing.newest_unsigned_time for one in own) > newest_signed_time:
         raise BackupError(
             f"the newest backups of cluster {cluster.id:x} are not signed with a known key."
             f" {advice}. If they are forged, delete them"
         )
     if cluster.created > ceil(time.time()):
         raise BackupError(f"cluster {cluster.id:x} was created in the future: check the clock")
-    timeline = max(complete, key=lambda one: (one.last_revision, one.end_time, one.name))
+
+
+def _plan_for_timeline(
+    archives: Sequence[Archive],
+    own: Sequence[ClusterBackups],
+    timeline: Timeline,
+    first_revision: int,
+) -> RestorePlan:
     return RestorePlan(
-        archives.index(sources[timeline]),
-        cluster.id,
+        max(archives.index(one.archive) for one in own if timeline in one.timelines),
+        timeline.cluster,
         timeline.name,
         timeline.last_revision,
         timeline.end_time,
@@ -265,13 +279,14 @@ def find_origin(archives: Sequence[Archive], plan: RestorePlan) -> Origin:
     """Return the origin of the cluster that a plan creates. Raises SetupError."""
     with _translate_errors():
         directories = asyncio.run(list_clusters(archives))
+    abandoned = find_abandoned_timelines(merge_lineages(one.lineage for one in directories))
     # The plan has given up the changes without a full backup, so they must not make a fork. Those
     # above its highest revision came later.
     given_up = [
         min(timeline.last_revision, plan.first_revision - REVISION_BUMP)
         for one in directories
         for timeline in one.timelines
-        if one.id == plan.cluster and not timeline.fulls
+        if one.id == plan.cluster and not timeline.fulls and timeline.name not in abandoned
     ]
     source = Ancestor(plan.cluster, max([plan.revision, *given_up]))
     return Origin(record_restore(summarize_clusters(directories), source))

@@ -20,7 +20,7 @@ NEW_SECRET = "another secret, just as guessable"
 
 
 def find_commands(text: str) -> list[str]:
-    """Return the command for each line of history, oldest first."""
+    """Return the command for each line of history, in the order of the message."""
     return re.findall(r"`(kvorumctl backup choose .*?)`", text)
 
 
@@ -81,6 +81,42 @@ def test_fork_of_join_is_reported_and_resolved(
     with join(data_dir=empty, secret=NEW_SECRET) as db:
         assert db.get("order", default="").text == "paid"
         assert db.put("order", "") > 2 * 10**9
+
+
+@pytest.mark.timeout(300)
+def test_fork_of_rolled_back_directory_is_resolved(tmp_path: Path) -> None:
+    (archive := tmp_path / "archive").mkdir()
+    node, snapshot, url = tmp_path / "node", tmp_path / "snapshot", archive.as_uri()
+    join = partial(
+        embed.join,
+        allocate_addresses(1),
+        secret=CLUSTER_SECRET,
+        data_dir=node,
+        members=1,
+        backup_to=url,
+        restore_from=url,
+    )
+    with join() as db:
+        db.put("order", "new")
+    shutil.copytree(node, snapshot)
+    with join() as db:
+        highest = max(db.put("order", "mistake") for _ in range(50))
+    shutil.rmtree(node)
+    snapshot.rename(node)
+    with join() as db:
+        db.put("order", "paid")
+        wait_for_advice(MemberDir(str(node)), "several lines of history")
+    shutil.rmtree(node)
+    with pytest.raises(InvalidRequest, match="several lines of history") as raised:
+        join().__enter__()
+    command, _ = find_commands(str(raised.value))
+    (secret_file := tmp_path / "secret").write_text(CLUSTER_SECRET)
+    run_ctl(MemberDir(str(node)), command.replace("FILE", str(secret_file)))
+    for losses in (1, 2):
+        shutil.rmtree(node)
+        with join() as db:
+            assert db.get("order", default="").text == "paid"
+            assert db.put("other", "") > highest + losses * 10**9
 
 
 @pytest.mark.timeout(300)

@@ -17,7 +17,14 @@ from kvorum.sidecar.backup import lineage_records as records
 from kvorum.sidecar.backup.archive import Archive
 from kvorum.sidecar.backup.errors import BackupError
 from kvorum.sidecar.backup.fork_detector import RELIST_SECONDS, ForkDetector
-from kvorum.sidecar.backup.lineage import REVISION_BUMP, Ancestor, Choice, Lineage, record_recovery
+from kvorum.sidecar.backup.lineage import (
+    REVISION_BUMP,
+    Ancestor,
+    Choice,
+    Lineage,
+    parse_lineage,
+    record_recovery,
+)
 from kvorum.sidecar.backup.listing import publish_key_endorsement
 from kvorum.sidecar.backup.object_names import (
     BackupObject,
@@ -72,8 +79,20 @@ class History:
         self.restore(B)
         self.back_up(A, 60)
 
-    def choose(self, cluster: int, key: SigningKey = KEY) -> None:
-        asyncio.run(records.choose_cluster([*self.restore_from, self.open(key)], cluster, [key]))
+    def start_timeline(self, revision: int, *diverged: str) -> str:
+        del self.timelines[A]
+        self.back_up(A, revision)
+        asyncio.run(records.store_divergences(self.open(), A, self.timelines[A], diverged))
+        return self.timelines[A]
+
+    def choose(self, cluster: int, key: SigningKey = KEY, timeline: str = "") -> None:
+        archives = [*self.restore_from, self.open(key)]
+        asyncio.run(records.choose_cluster(archives, cluster, [key], timeline))
+
+    def list_offered_timelines(self) -> set[str]:
+        with pytest.raises(SetupError, match="several lines of history") as raised:
+            self.plan()
+        return set(re.findall(r"backup choose a/(\S+)", str(raised.value)))
 
     def list_offered(self, key: SigningKey = KEY, remembered: int = 0) -> set[int]:
         with pytest.raises(SetupError, match="several lines of history") as raised:
@@ -275,3 +294,52 @@ def test_empty_cluster_with_the_same_secret_notices_fork(history: History) -> No
     assert re.findall(r"cluster (\w) \(", asyncio.run(detector.check(0))) == ["a"]
     history.choose(B)
     assert not asyncio.run(detector.check(1))
+
+
+def test_timelines_without_divergence_need_no_choice(history: History) -> None:
+    for revision in (10, 50, 20):  # another founder, a gap, and a member that is behind
+        history.start_timeline(revision)
+    history.back_up(A, 30, kind="changes")
+    assert history.plan().revision == 50
+
+
+def test_record_of_earlier_release_is_readable() -> None:
+    assert parse_lineage({"ancestors": [[A, 1]], "choices": []}) == Lineage((Ancestor(A, 1),))
+
+
+def test_choice_of_timeline_lasts_until_next_rollback_or_choice(history: History) -> None:
+    old = [history.start_timeline(revision) for revision in (40, 50)]
+    new, _behind = (history.start_timeline(revision, *old) for revision in (21, 20))
+    assert history.list_offered_timelines() == {old[1], new}
+    detector = ForkDetector(history.open(), A)
+    assert f"choose a/{new} " in asyncio.run(detector.check(0, new))
+    with pytest.raises(BackupError, match='timeline "typo"'):
+        history.choose(A, timeline="typo")
+    before = set(history.directory.rglob("*"))
+    history.choose(A, timeline=new)
+    assert before < set(history.directory.rglob("*"))
+    later = history.start_timeline(30, *old)
+    assert history.plan().timeline == later
+    assert not asyncio.run(detector.check(1, later))
+    assert "another timeline was chosen" in asyncio.run(detector.check(1, old[1]))
+    again = history.start_timeline(25, later, *old)
+    assert history.list_offered_timelines() == {later, again}
+    history.choose(A, timeline=old[1])
+    assert history.plan().revision == 50
+
+
+@pytest.mark.parametrize("key", [KEY, OTHER_KEY])
+def test_only_chosen_timeline_can_fork_from_successor(history: History, key: SigningKey) -> None:
+    old = history.start_timeline(50)
+    new = history.start_timeline(20, old)
+    history.choose(A, timeline=new)
+    plan = history.plan()
+    assert (plan.revision, plan.first_revision) == (20, REVISION_BUMP + 50)
+    history.restore(B, key)
+    history.timelines[A] = old
+    history.back_up(A, 60)
+    assert history.plan(key).cluster == B
+    assert not asyncio.run(ForkDetector(history.open(key), B).check(0))
+    history.timelines[A] = new
+    history.back_up(A, 21)
+    assert history.list_offered(key) == {A, B}

@@ -22,7 +22,7 @@ from kvorum.provisioning.errors import SetupError
 from kvorum.provisioning.member_certificate import load_member_config
 from kvorum.provisioning.member_dir import find_local_member_dir
 from kvorum.sidecar.backup.archive import Archive
-from kvorum.sidecar.backup.lineage_records import choose_cluster, describe_cluster
+from kvorum.sidecar.backup.lineage_records import choose_cluster
 from kvorum.sidecar.backup.scheduler import KEY_FILE
 from kvorum.sidecar.backup.service import SPOOL_DIRECTORY
 from kvorum.sidecar.backup.signing import SigningKey
@@ -32,7 +32,8 @@ _KEY_FLAGS: Final = ("secret-file", "signing-key", "signed-by")
 
 def run_backup_choose(invocation: Invocation) -> int:
     require_args(invocation, 2, 3, "backup choose requires a cluster ID, and one or two archives")
-    cluster, *urls = invocation.args
+    line, *urls = invocation.args
+    cluster, _, timeline = line.partition("/")
     if not re.fullmatch("[0-9a-f]{1,16}", cluster):
         raise CommandError(f'"{cluster}" is not a valid cluster ID', EXIT_BAD_ARGS)
     if sum(bool(invocation[flag]) for flag in _KEY_FLAGS) > 1:
@@ -42,10 +43,10 @@ def run_backup_choose(invocation: Invocation) -> int:
         signers = _load_signers(invocation)
         keys += [signer.public_key for signer in signers]
         archives = [Archive(url, signed_by=keys) for url in urls]
-        abandoned = asyncio.run(choose_cluster(archives, int(cluster, 16), signers))
-    write_stdout(f"Chose cluster {cluster}. Nothing was deleted.\n")
+        abandoned = asyncio.run(choose_cluster(archives, int(cluster, 16), signers, timeline))
+    write_stdout(f"Chose cluster {line}. Nothing was deleted.\n")
     for other in abandoned:
-        write_stdout(f"Restores now ignore {describe_cluster(other)}. If it is running, stop it.\n")
+        write_stdout(f"Restores now ignore {other}. If it is running, stop it.\n")
     if invocation["signed-by"]:
         write_stdout(
             f"The choice is signed with a new key, so restore with: --signed-by {','.join(keys)}\n"

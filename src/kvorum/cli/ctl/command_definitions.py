@@ -286,7 +286,7 @@ _CLUSTER_COMMANDS: Final = (
         "Manage continuous backups, including those of etcd clusters",
         commands=(
             Command(
-                "choose CLUSTER ARCHIVE [archive]",
+                "choose CLUSTER[/TIMELINE] ARCHIVE [archive]",
                 "Choose the cluster to restore, if an archive has several lines of history",
                 ".ctl.backup_choose:run_backup_choose",
                 Flag(

@@ -15,8 +15,9 @@ it contains:
 ==================================================  ================================================
 
 The empty objects in ``CLUSTER/keys/`` are endorsements: members sign each other's public keys.
-``CLUSTER/lineage/KEY-DIGEST-SIGNATURE`` records in JSON which clusters this one replaces, and which
-line of history an operator has chosen: see ``lineage.py``. These records never expire.
+``CLUSTER/lineage/KEY-DIGEST-SIGNATURE`` records in JSON which clusters this one replaces, which of
+its timelines have diverged, and which line of history an operator has chosen: see ``lineage.py``.
+These records never expire.
 
 CLUSTER is the cluster's id in hexadecimal. Everything up to the revision in the name was written by
 TIME, in UTC. RANDOM is a nonce, so that two members never write the same name and nothing is ever

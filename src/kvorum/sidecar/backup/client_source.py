@@ -46,6 +46,7 @@ from kvorum.sidecar.backup.increment_codec import (
     compute_revision_crc,
 )
 from kvorum.sidecar.backup.scheduler import HistoryGapError, LastArchivedRevision
+from kvorum.sidecar.backup.timelines import Timeline
 
 FLUSH_THRESHOLD_BYTES: Final = 8 << 20
 """Once this many bytes of changes are pending, they are backed up immediately instead of at the
@@ -212,6 +213,10 @@ class ClientBackupSource:
         now = int(self._unix_time() * 1000)
         if not self._write_times or now >= self._write_times[-1].time + _MS_PER_SECOND:
             self._write_times.append(pb.Writing(revision=revision, time=now))
+
+    async def find_diverged(self, timelines: list[Timeline]) -> set[str]:
+        """Return no timelines, because only members record divergences."""
+        return set()
 
     async def take_changes(self) -> ChangeBatch:
         is_complete = await self._wait_for_revision(await self._fetch_revision())

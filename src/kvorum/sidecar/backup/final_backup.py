@@ -12,11 +12,12 @@ from contextlib import suppress
 
 from kvorum.pb import insightpb as pb
 from kvorum.sidecar.backup.errors import BackupError
+from kvorum.sidecar.backup.lineage_records import store_divergences
 from kvorum.sidecar.backup.listing import is_signer_endorsed
 from kvorum.sidecar.backup.member_source import MemberBackupSource
 from kvorum.sidecar.backup.object_names import BackupObject, parse_object_name
 from kvorum.sidecar.backup.scheduler import BackupScheduler, HistoryGapError, LastArchivedRevision
-from kvorum.sidecar.backup.timelines import group_into_timelines, is_complete
+from kvorum.sidecar.backup.timelines import group_into_timelines, is_complete, sort_for_resuming
 
 
 class FinalBackup:
@@ -67,13 +68,17 @@ class FinalBackup:
         # At the same revision, leases and users may still have changed.
         if end.revision <= self._revision:
             await self._source.start_collecting(end)
+            await store_divergences(
+                self._archive, self._source.cluster, timeline, self._scheduler.diverged
+            )
             await self._scheduler.store_remaining_changes(timeline, after_time)
 
     async def _append_to_newest_timeline(self) -> None:
         """Raises HistoryGapError if this member cannot continue it."""
         listing = await self._scheduler.list_archive()
         timelines = await asyncio.to_thread(group_into_timelines, listing.trusted_backups)
-        newest = next((timeline for timeline in reversed(timelines) if timeline.fulls), None)
+        diverged = self._scheduler.diverged = await self._source.find_diverged(timelines)
+        newest = next((one for one in sort_for_resuming(timelines, diverged) if one.fulls), None)
         if newest is None or not is_complete(newest.exclude_backups(newest.corrupt_backups)):
             raise HistoryGapError("there is no usable full backup")
         if newest.last_revision > self._revision and newest.end_time < self._started_at:
@@ -81,6 +86,8 @@ class FinalBackup:
             raise HistoryGapError("the cluster was restored from a backup")
         if newest.changes:
             end = LastArchivedRevision(newest.changes[-1].last, newest.changes[-1].revision_crc)
+        elif diverged:
+            raise HistoryGapError("a full backup alone does not show which history it belongs to")
         else:  # the backup that a new cluster stores before it serves
             end = LastArchivedRevision(newest.last_revision)
         # A restore must not prefer a later timeline that never got its full backup.

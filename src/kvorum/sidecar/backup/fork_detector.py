@@ -7,7 +7,13 @@ from typing import Final
 
 from kvorum.sidecar.backup.archive import Archive
 from kvorum.sidecar.backup.errors import BackupError
-from kvorum.sidecar.backup.lineage import ArchivedCluster, find_abandoned, find_conflicts
+from kvorum.sidecar.backup.lineage import (
+    ArchivedCluster,
+    Lineage,
+    find_abandoned,
+    find_abandoned_timelines,
+    find_conflicts,
+)
 from kvorum.sidecar.backup.lineage_records import (
     describe_cluster,
     format_choose_command,
@@ -16,6 +22,7 @@ from kvorum.sidecar.backup.lineage_records import (
     summarize_clusters,
 )
 from kvorum.sidecar.backup.listing import MAX_CLUSTERS, resolve_trusted_keys
+from kvorum.sidecar.backup.timeline_forks import find_unresolved
 
 RELIST_SECONDS: Final = 86400.0
 """Seconds until a known cluster is listed again. It can have tens of thousands of objects."""
@@ -31,11 +38,15 @@ class ForkDetector:
         self._known: dict[int, ArchivedCluster] = {}
         self._relist_at = 0.0
 
-    async def check(self, now: float) -> str:
-        """Return the problem and the next step; empty if there is none. Raises BackupError."""
+    async def check(self, now: float, timeline: str = "") -> str:
+        """Return the problem and the next step; empty if there is none. ``timeline`` is the one
+        that the cluster is writing. Raises BackupError."""
         if now >= self._relist_at:
             self._known, self._relist_at = {}, now + RELIST_SECONDS
-        clusters = await self._list_clusters()
+        archive, own = self._archive, self._cluster
+        lineage = await read_lineage(archive, own, await resolve_trusted_keys(archive, own))
+        clusters = await self._list_clusters(lineage)
+        abandoned = find_abandoned_timelines(lineage)
         if self._cluster in find_abandoned(clusters):
             problem = "another cluster was chosen, so a restore ignores this cluster's writes"
         elif others := await asyncio.to_thread(
@@ -45,26 +56,34 @@ class ForkDetector:
                 "the archive has another line of this cluster's history, so a restore will not"
                 f" return this cluster's writes: {', '.join(map(describe_cluster, others))}"
             )
+        elif timeline in abandoned:
+            problem = "another timeline was chosen, so a restore ignores this cluster's writes"
+        elif unresolved := find_unresolved(lineage.divergences, abandoned):
+            problem = (
+                "this cluster was rolled back or copied, so a restore cannot decide between the"
+                f" timelines {' and '.join(unresolved[-1])}"
+            )
         else:
             return ""
+        command = format_choose_command(own, [archive], timeline if lineage.divergences else "")
         return (
             f"{problem}. Stop the cluster that you do not need. Only if you keep this one, run on a"
-            f" member's machine: {format_choose_command(self._cluster, [self._archive])}"
+            f" member's machine: {command}"
         )
 
-    async def _list_clusters(self) -> list[ArchivedCluster]:
+    async def _list_clusters(self, lineage: Lineage) -> list[ArchivedCluster]:
         archive, own = self._archive, self._cluster
         ids = set(await archive.list_cluster_ids())
         if ids <= {own}:
             return []
         if len(ids) > MAX_CLUSTERS:
             raise BackupError(f"{archive.url} has more than {MAX_CLUSTERS} clusters")
-        lineage = await read_lineage(archive, own, await resolve_trusted_keys(archive, own))
         # Skip all ancestors but the last, so that the cost does not grow with each restore.
         ancestors = sorted(lineage.ancestors, key=lambda ancestor: ancestor.revision)
         ids -= {ancestor.cluster for ancestor in ancestors[:-1]}
         for new in ids - self._known.keys():
-            for cluster in summarize_clusters([await list_cluster(archive, new)]):
+            # An ancestor's own record of its abandoned timelines may have an unknown key.
+            for cluster in summarize_clusters([await list_cluster(archive, new)], [lineage]):
                 self._known[new] = cluster
         if own in self._known:
             self._known[own] = self._known[own]._replace(lineage=lineage)

@@ -38,12 +38,30 @@ class Choice(NamedTuple):
     """The highest revision of any line. A restore may lack the keys to verify the others."""
 
 
+class Divergence(NamedTuple):
+    """The member that wrote ``timeline`` has found writes in ``other`` that its cluster lacks."""
+
+    timeline: str
+    other: str
+
+
+class TimelineChoice(NamedTuple):
+    """An operator's decision between the timelines of a cluster: see `timeline_forks`. For each
+    cluster, the highest ``number`` applies."""
+
+    cluster: int
+    number: int
+    abandoned: tuple[str, ...]
+
+
 class Lineage(NamedTuple):
     """What a cluster records in the archive. It repeats what its ancestors have recorded, because
     a later restore may lack their keys or their archive."""
 
     ancestors: tuple[Ancestor, ...] = ()
     choices: tuple[Choice, ...] = ()
+    timeline_choices: tuple[TimelineChoice, ...] = ()
+    divergences: tuple[Divergence, ...] = ()
 
 
 class ArchivedCluster(NamedTuple):
@@ -54,7 +72,7 @@ class ArchivedCluster(NamedTuple):
     last_write: int
     """When it last backed up a new revision."""
     last_revision: int
-    """The highest revision in any of its backups."""
+    """The highest revision in any of its backups, except those of abandoned timelines."""
     trusted_revision: int
     """The highest revision with a trusted signature, or 0."""
     lineage: Lineage = Lineage()
@@ -104,7 +122,8 @@ def record_restore(clusters: Sequence[ArchivedCluster], source: Ancestor) -> Lin
         if cluster.id == source.cluster
         for ancestor in _find_ancestors(cluster, clusters)
     ]
-    return merge_lineages([Lineage((source, *inherited), _find_latest_choices(clusters))])
+    recorded = merge_lineages(cluster.lineage for cluster in clusters)
+    return merge_lineages([recorded._replace(ancestors=(source, *inherited), divergences=())])
 
 
 def record_recovery(clusters: Sequence[ArchivedCluster], survivor: Ancestor, time: int) -> Lineage:
@@ -113,7 +132,7 @@ def record_recovery(clusters: Sequence[ArchivedCluster], survivor: Ancestor, tim
     for cluster in clusters:
         if cluster.id == survivor.cluster and cluster.last_write <= time:
             # The survivor may be too new to have endorsed the key of these backups.
-            archived = cluster.trusted_revision or cluster.last_revision
+            archived = min(_get_revision(cluster), cluster.last_revision)
             survivor = survivor._replace(revision=max(survivor.revision, archived))
     return record_restore(clusters, survivor)
 
@@ -143,19 +162,32 @@ def parse_lineage(fields: Any) -> Lineage:
             Choice(number, cluster, tuple(abandoned), revision)
             for number, cluster, abandoned, revision in fields["choices"]
         ),
+        # Earlier releases neither write nor read these fields.
+        tuple(
+            TimelineChoice(cluster, number, tuple(abandoned))
+            for cluster, number, abandoned in fields.get("timeline_choices", ())
+        ),
+        tuple(Divergence(*pair) for pair in fields.get("divergences", ())),
     )
 
 
 def merge_lineages(lineages: Iterable[Lineage]) -> Lineage:
     """Combine records, such as those of several founding members."""
     ancestors, choices = set[Ancestor](), set[Choice]()
+    timeline_choices, divergences = set[TimelineChoice](), set[Divergence]()
     for lineage in lineages:
         ancestors.update(lineage.ancestors)
         choices.update(lineage.choices)
+        timeline_choices.update(lineage.timeline_choices)
+        divergences.update(lineage.divergences)
     highest = {ancestor.cluster: ancestor for ancestor in sorted(ancestors)}
     latest = max((choice.number for choice in choices), default=0)
+    numbers = {one.cluster: one.number for one in sorted(timeline_choices)}
     return Lineage(
-        tuple(highest.values()), tuple(sorted(one for one in choices if one.number == latest))
+        tuple(highest.values()),
+        tuple(sorted(one for one in choices if one.number == latest)),
+        tuple(sorted(one for one in timeline_choices if one.number == numbers[one.cluster])),
+        tuple(sorted(divergences)),
     )
 
 
@@ -164,6 +196,14 @@ def find_abandoned(clusters: Sequence[ArchivedCluster]) -> set[int]:
     time, only what they agree on applies."""
     sets = [set(choice.abandoned) for choice in _find_latest_choices(clusters)]
     return sets[0].intersection(*sets) if sets else set()
+
+
+def find_abandoned_timelines(lineage: Lineage) -> set[str]:
+    """Like `find_abandoned`, for the timelines of all clusters in a merged lineage."""
+    by_cluster: dict[int, set[str]] = {}
+    for cluster, _, names in lineage.timeline_choices:
+        by_cluster.setdefault(cluster, set(names)).intersection_update(names)
+    return set[str]().union(*by_cluster.values())
 
 
 def find_conflicts(

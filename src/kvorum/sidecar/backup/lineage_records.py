@@ -14,7 +14,9 @@ from kvorum.sidecar.backup.archive import Archive
 from kvorum.sidecar.backup.errors import BackupError
 from kvorum.sidecar.backup.lineage import (
     ArchivedCluster,
+    Divergence,
     Lineage,
+    find_abandoned_timelines,
     merge_lineages,
     parse_lineage,
     record_choice,
@@ -27,6 +29,7 @@ from kvorum.sidecar.backup.signing import (
     encode_digest,
     verify_lineage_name,
 )
+from kvorum.sidecar.backup.timeline_forks import record_timeline_choice
 from kvorum.sidecar.backup.timelines import Timeline, group_into_timelines
 
 _MAX_RECORD_BYTES: Final = 4 << 20
@@ -63,11 +66,15 @@ async def list_cluster(archive: Archive, cluster: int) -> ClusterBackups:
     return ClusterBackups(archive, cluster, listing, timelines, lineage)
 
 
-def summarize_clusters(directories: Iterable[ClusterBackups]) -> list[ArchivedCluster]:
+def summarize_clusters(
+    directories: Sequence[ClusterBackups], other_records: Iterable[Lineage] = ()
+) -> list[ArchivedCluster]:
     """Return the clusters that have backups, oldest first. Each may be in several archives."""
     by_id = defaultdict[int, list[ClusterBackups]](list)
     for directory in directories:
         by_id[directory.id].append(directory)
+    recorded = merge_lineages([*other_records, *(one.lineage for one in directories)])
+    abandoned = find_abandoned_timelines(recorded)
     clusters = []
     for cluster, group in by_id.items():
         signed = [one.listing.signed_extent for one in group]
@@ -78,7 +85,7 @@ def summarize_clusters(directories: Iterable[ClusterBackups]) -> list[ArchivedCl
                     cluster,
                     min(extent.created for extent in extents),
                     max(extent.last_write for extent in extents),
-                    max(extent.last_revision for extent in extents),
+                    max(extent.find_last_revision(abandoned) for extent in extents),
                     max(extent.last_revision for extent in signed),
                     merge_lineages(one.lineage for one in group),
                 )
@@ -122,6 +129,15 @@ async def store_lineage(
                 raise
 
 
+async def store_divergences(
+    archive: Archive, cluster: int, timeline: str, others: Iterable[str]
+) -> None:
+    """Record that a timeline has diverged from others, if any. Raises BackupError."""
+    assert archive.signer is not None
+    divergences = tuple(Divergence(timeline, other) for other in sorted(others))
+    await store_lineage(archive, cluster, Lineage(divergences=divergences), [archive.signer])
+
+
 async def sign_lineages_again(archive: Archive, signers: Sequence[SigningKey]) -> None:
     """Sign with all of these keys what any of them has signed, so that the records stay valid when
     one key is dropped. Raises BackupError."""
@@ -131,11 +147,13 @@ async def sign_lineages_again(archive: Archive, signers: Sequence[SigningKey]) -
 
 
 async def choose_cluster(
-    archives: Sequence[Archive], cluster: int, signers: Sequence[SigningKey]
-) -> list[ArchivedCluster]:
-    """Record a choice, and return the abandoned clusters. Only the last archive is written to: the
-    others may belong to a cluster that this one was cloned from. Raises BackupError."""
-    clusters = summarize_clusters(await list_clusters(archives))
+    archives: Sequence[Archive], cluster: int, signers: Sequence[SigningKey], timeline: str = ""
+) -> list[str]:
+    """Record the choice of a cluster and, optionally, of one of its timelines. Return descriptions
+    of what is abandoned. Only the last archive is written to: the others may belong to a cluster
+    that this one was cloned from. Raises BackupError."""
+    directories = await list_clusters(archives)
+    clusters = summarize_clusters(directories)
     chosen = next((one for one in clusters if one.id == cluster), None)
     if chosen is None:
         raise BackupError(f"there are no backups of cluster {cluster:x}")
@@ -143,11 +161,28 @@ async def choose_cluster(
         raise BackupError(f"the backups of cluster {cluster:x} have another key or secret")
     record = record_choice(clusters, chosen)
     abandoned = [one for one in clusters if one.id in record.choices[0].abandoned]
+    descriptions = [describe_cluster(one) for one in abandoned]
+    if timeline:
+        timelines = [each for one in directories if one.id == cluster for each in one.timelines]
+        matches = [one for one in timelines if one.name == timeline and one.fulls]
+        if not matches:
+            raise BackupError(f'cluster {cluster:x} has no full backup in timeline "{timeline}"')
+        choice = record_timeline_choice(
+            timelines,
+            merge_lineages(one.lineage for one in clusters)._replace(
+                divergences=chosen.lineage.divergences
+            ),
+            max(matches, key=lambda one: (one.last_revision, one.end_time)),
+        )
+        record = record._replace(timeline_choices=(choice,))
+        descriptions += [
+            describe_timeline(one) for one in timelines if one.name in choice.abandoned
+        ]
     # One copy decides. The others are for running clusters, which poll their own directories.
     for one in (chosen, *abandoned):
         if one.trusted_revision:
             await store_lineage(archives[-1], one.id, record, signers)
-    return abandoned
+    return descriptions
 
 
 def describe_cluster(cluster: ArchivedCluster) -> str:
@@ -157,5 +192,13 @@ def describe_cluster(cluster: ArchivedCluster) -> str:
     )
 
 
-def format_choose_command(cluster: int, archives: Iterable[Archive]) -> str:
-    return f"kvorumctl backup choose {cluster:x} {shlex.join(one.url for one in archives)}"
+def describe_timeline(timeline: Timeline) -> str:
+    return (
+        f"timeline {timeline.name} (last backup {format_time(timeline.end_time)} UTC, revision"
+        f" {timeline.last_revision})"
+    )
+
+
+def format_choose_command(cluster: int, archives: Iterable[Archive], timeline: str = "") -> str:
+    line = f"{cluster:x}/{timeline}" if timeline else f"{cluster:x}"
+    return f"kvorumctl backup choose {line} {shlex.join(one.url for one in archives)}"

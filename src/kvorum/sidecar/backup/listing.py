@@ -33,6 +33,8 @@ _MAX_CLUSTERS_IN_ERROR: Final = 5
 MAX_CLUSTERS: Final = 1000
 """Maximum number of clusters to search for signed backups. With more, none is chosen, because one
 that was not searched may be the right one."""
+_MAX_TIMELINES: Final = 10_000
+"""Maximum number of timelines to tell apart. Anyone with write access can add more."""
 
 
 class BackupExtent:
@@ -41,6 +43,7 @@ class BackupExtent:
     def __init__(self) -> None:
         self.created = self.last_revision = 0
         self._last_revision_at = self._last_changes_at = 0
+        self._last_revisions: dict[str, int] = {}
 
     @property
     def last_write(self) -> int:
@@ -48,9 +51,15 @@ class BackupExtent:
         # must not hide later changes.
         return max(self._last_revision_at, self._last_changes_at)
 
+    def find_last_revision(self, ignored_timelines: Collection[str]) -> int:
+        revisions = self._last_revisions.items()
+        return max((last for name, last in revisions if name not in ignored_timelines), default=0)
+
     def add(self, backup: BackupObject) -> None:
         if backup.kind not in (BackupObjectKind.FULL, BackupObjectKind.CHANGES):
             return
+        name = backup.timeline if len(self._last_revisions) < _MAX_TIMELINES else ""
+        self._last_revisions[name] = max(self._last_revisions.get(name, 0), backup.last)
         # A timeline's name has its start, even after its first backups have expired.
         started = backup.time
         with suppress(ValueError):

@@ -6,6 +6,7 @@ import asyncio
 import hashlib
 from bisect import bisect_left
 from collections import Counter
+from math import inf
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
@@ -34,6 +35,7 @@ from kvorum.sidecar.backup.increment_codec import (
     compute_revision_crc,
 )
 from kvorum.sidecar.backup.scheduler import HistoryGapError, LastArchivedRevision
+from kvorum.sidecar.backup.timelines import Timeline
 from kvorum.sidecar.insight.revision_authors import RevisionAuthorTracker
 from kvorum.sidecar.insight.sidecar_context import SidecarContext
 
@@ -42,6 +44,8 @@ FLUSH_THRESHOLD_BYTES: Final = 8 << 20
 next interval."""
 READ_BATCH_BYTES: Final = 8 << 20
 """Bytes of changes to read from the database at a time."""
+CLOCK_TOLERANCE_SECONDS: Final = 60
+"""Seconds by which clocks may differ before a stopping member mistakes its lag for a rollback."""
 _AUTH_BUCKETS: Final = (Bucket.AUTH, Bucket.AUTH_USERS, Bucket.AUTH_ROLES)
 
 
@@ -101,12 +105,7 @@ class MemberBackupSource:
 
     async def start_collecting(self, end: LastArchivedRevision | None) -> None:
         self.stop_collecting()
-        # Otherwise, a member that is not up to date would conclude that the archive has a different
-        # history.
-        reason = "" if self.is_member_stopping else await self._call_server("wait_until_up_to_date")
-        if reason:
-            raise BackupError(f"this member cannot reach a majority of the cluster: {reason}")
-        store = await self._context.files.refresh()
+        store = await self._read_current_store()
         after = int(store.rev) if end is None else end.revision
         self._reset_lease_and_auth_tracking(int(store.rev))
         if end is not None:
@@ -122,6 +121,43 @@ class MemberBackupSource:
                 )
         self._revision_crc = _read_revision_crc(store, after)
         self._last_revision = self._saved_revision = after
+
+    async def find_diverged(self, timelines: list[Timeline]) -> set[str]:
+        store = await self._read_current_store()
+        current_at = self._find_up_to_date_time()
+        ahead = {
+            timeline.name
+            for timeline in timelines
+            if any(one.last > store.rev and one.time < current_at for one in timeline.data_backups)
+        }
+        differing: dict[str, int] = {}
+        for timeline in timelines:
+            # Changes without new revisions may have the checksum of a partly compacted revision.
+            comparable = (
+                one for one in reversed(timeline.changes) if one.after < one.last <= store.rev
+            )
+            end = next(comparable, None)
+            if end and _read_revision_crc(store, end.last) not in (0, end.revision_crc):
+                differing[timeline.name] = end.last
+        compacted = await self._call_server("compacted")
+        return ahead | {name for name, revision in differing.items() if revision > compacted}
+
+    def _find_up_to_date_time(self) -> float:
+        """Return a time such that this member has the revisions of all earlier backups."""
+        context = self._context
+        is_alone = [member.id for member in context.members] == [context.member_id]
+        if is_alone or not self.is_member_stopping:
+            return inf
+        # It may be behind by now, but it was up to date when it started to serve.
+        return context.started_at - CLOCK_TOLERANCE_SECONDS
+
+    async def _read_current_store(self) -> StoreReader:
+        # Otherwise, a member that is not up to date would conclude that the archive has a different
+        # history.
+        reason = "" if self.is_member_stopping else await self._call_server("wait_until_up_to_date")
+        if reason:
+            raise BackupError(f"this member cannot reach a majority of the cluster: {reason}")
+        return await self._context.files.refresh()
 
     async def _call_server(self, name: str, *arguments: Any) -> Any:
         try:

@@ -33,6 +33,7 @@ from kvorum.sidecar.backup.errors import (
     VerificationError,
 )
 from kvorum.sidecar.backup.increment_codec import ChangeBatch, write_increment
+from kvorum.sidecar.backup.lineage_records import store_divergences
 from kvorum.sidecar.backup.listing import BackupListing, list_backups, publish_key_endorsement
 from kvorum.sidecar.backup.object_names import (
     BackupObject,
@@ -48,6 +49,7 @@ from kvorum.sidecar.backup.timelines import (
     detect_cluster_id_conflict,
     group_into_timelines,
     is_complete,
+    sort_for_resuming,
 )
 from kvorum.sidecar.backup.verify import (
     verify_in_subprocess,
@@ -114,6 +116,9 @@ class BackupSource(Protocol):
     async def start_collecting(self, end: LastArchivedRevision | None) -> None:
         """Start collecting changes after the end of a timeline, or from now on if ``end`` is None.
         Raises HistoryGapError."""
+
+    async def find_diverged(self, timelines: list[Timeline]) -> set[str]:
+        """Return the names of the timelines that certainly have writes which the cluster lacks."""
 
     async def take_changes(self) -> ChangeBatch:
         """Return the changes since the last call. After Missed, `start_collecting` must be called
@@ -215,7 +220,9 @@ class BackupScheduler:
         self._upload_queue: deque[PendingUpload] = deque()
         self._has_uploads = asyncio.Event()
         self._was_uploaded = asyncio.Event()
-        self._timeline = ""
+        self.timeline = ""
+        self.diverged: set[str] = set()
+        """The timelines that belong to another history of this cluster."""
         self._last_increment_at = 0.0
         self._pending_full: BackupObject | None = None
         self._newest_full: BackupObject | None = None
@@ -265,7 +272,7 @@ class BackupScheduler:
 
     async def store_remaining_changes(self, timeline: str, after_time: int = 0) -> None:
         """After `run` was canceled, add all changes of the source to a timeline."""
-        self._timeline = timeline
+        self.timeline = timeline
         self._last_increment_at = max(self._last_increment_at, after_time)
         while True:
             batch = await self._source.take_changes()
@@ -421,14 +428,16 @@ class BackupScheduler:
         return all_timelines
 
     async def _resume_or_start_timeline(self) -> None:
-        """Continue the newest timeline that shares the cluster's history, no matter which member
+        """Continue the longest timeline that shares the cluster's history, no matter which member
         wrote it."""
         listing = await self.list_archive()
         all_timelines = await self._build_and_check_timelines(listing)
         self.state.last_verified_at = _last_verification_time(all_timelines)
-        reason = ""
+        self.diverged = await self._source.find_diverged(all_timelines)
+        candidates = sort_for_resuming(all_timelines, self.diverged)
+        reason = "the cluster was rolled back, or restored from a backup" if self.diverged else ""
         # Only changes have the revision checksum that identifies a history.
-        for timeline in reversed([timeline for timeline in all_timelines if timeline.changes]):
+        for timeline in [timeline for timeline in candidates if timeline.changes]:
             end = timeline.changes[-1]
             try:
                 await self._source.start_collecting(
@@ -437,6 +446,7 @@ class BackupScheduler:
             except HistoryGapError as error:
                 reason = reason or str(error)
                 continue
+            await store_divergences(self.archive, timeline.cluster, timeline.name, self.diverged)
             self._resume_timeline(timeline)
             break
         else:
@@ -445,7 +455,7 @@ class BackupScheduler:
 
     def _resume_timeline(self, timeline: Timeline) -> None:
         end = timeline.changes[-1]
-        self._timeline = timeline.name
+        self.timeline = timeline.name
         # The timeline includes files that have yet to be uploaded.
         is_uploaded = all(upload.backup.timeline != timeline.name for upload in self._upload_queue)
         self.state.archived_revision = end.last if is_uploaded else 0
@@ -465,7 +475,7 @@ class BackupScheduler:
     async def start_new_timeline(self, reason: str) -> None:
         await self._source.start_collecting(None)
         # Round down, because a restore refuses a cluster that was created in the future.
-        self._timeline = generate_timeline_name(int(self._unix_time()))
+        self.timeline = generate_timeline_name(int(self._unix_time()))
         self.state.archived_revision = 0
         # These times make a full backup and changes, even empty ones, due immediately. Another
         # member needs the revision checksum of the changes to continue this timeline.
@@ -485,7 +495,7 @@ class BackupScheduler:
             time = max(time, ceil(self._last_increment_at) + 1)
         backup = BackupObject(
             cluster,
-            self._timeline,
+            self.timeline,
             BackupObjectKind.CHANGES,
             batch.last,
             time,
@@ -556,7 +566,7 @@ class BackupScheduler:
         self._upload_queue.popleft()
         self.state.pending_bytes -= backup.size
         self._was_uploaded.set()
-        if backup.timeline == self._timeline:
+        if backup.timeline == self.timeline:
             self.state.archived_revision = backup.last
         self.state.complete_until = complete_until or self.state.complete_until
         if not self._upload_queue:
@@ -587,8 +597,10 @@ class BackupScheduler:
         path = self._directory / file_name
         # A file made for an earlier timeline is useless, because changes between it and this
         # timeline are missing.
-        if self._pending_full is None or self._pending_full.timeline != self._timeline:
-            cluster, timeline = self._source.cluster, self._timeline
+        if self._pending_full is None or self._pending_full.timeline != self.timeline:
+            cluster, timeline = self._source.cluster, self.timeline
+            # First, so that a restore never finds the full backup without this record.
+            await store_divergences(self.archive, cluster, timeline, self.diverged)
             if self.state.last_full_at == ceil(self._unix_time()) + 1:
                 # If two full backups had the same time, the older one could be mistaken for the
                 # newest, and it may be corrupt.
@@ -604,7 +616,7 @@ class BackupScheduler:
         self._pending_full = None
         await run_in_thread_to_completion(path.unlink)
         # A new timeline may have started in the meantime. It still needs its own full backup.
-        if backup.timeline == self._timeline:
+        if backup.timeline == self.timeline:
             self.state.last_full_at, self._newest_full = backup.time, backup
         self._requested.discard(BackupObjectKind.FULL)
         self._on_event(f"Full backup completed: {format_byte_size(backup.size)}", False)
@@ -650,7 +662,7 @@ class BackupScheduler:
         listing = await list_backups(self.archive, cluster, limit=0)
         all_timelines = await asyncio.to_thread(group_into_timelines, listing.signed)
         newest = next(
-            (timeline for timeline in all_timelines if timeline.name == self._timeline), None
+            (timeline for timeline in all_timelines if timeline.name == self.timeline), None
         )
         if newest is None:
             self._report_unrestorable_backup("it was deleted")

@@ -163,7 +163,8 @@ class MemberBackupService:
                 self._fork_errors.clear()
                 await asyncio.sleep(POLL_INTERVAL_SECONDS)
             try:
-                problem = redact_text(await detector.check(self._context.loop.time()))
+                now = self._context.loop.time()
+                problem = redact_text(await detector.check(now, self._scheduler.timeline))
             except BackupError as error:
                 if self._fork_errors.get("listing") != str(error):
                     lg.warn("cannot check the archive for other clusters", error=error)

@@ -108,6 +108,13 @@ def _sort_timelines(timelines: Iterable[Timeline]) -> list[Timeline]:
     )
 
 
+def sort_for_resuming(timelines: Sequence[Timeline], diverged: Collection[str]) -> list[Timeline]:
+    """Return the timelines that a member may continue, the one with the highest revision first. A
+    newer one with fewer revisions may belong to a copy, which an operator has decided against."""
+    usable = [timeline for timeline in reversed(timelines) if timeline.name not in diverged]
+    return sorted(usable, key=lambda timeline: -timeline.last_revision)
+
+
 def exclude_future_backups(timelines: Iterable[Timeline], now: float) -> list[Timeline]:
     """Leave out backups that are dated in the future.
 

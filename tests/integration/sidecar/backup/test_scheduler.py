@@ -362,6 +362,7 @@ async def test_backups_count_as_current_only_after_catching_up(tmp_path: Path) -
         cluster=1,
         flush_needed=asyncio.Event(),
         start_collecting=AsyncMock(),
+        find_diverged=AsyncMock(return_value=set()),
         take_changes=batches.get,
         stop_collecting=Mock(),
         save_full_backup=AsyncMock(side_effect=BackupError),

@@ -1,0 +1,116 @@
+"""Members record a rollback, but none of the other reasons for a new timeline."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+import shutil
+from pathlib import Path
+
+import pytest
+
+from kvorum.provisioning.archive_restore import plan_restore
+from kvorum.provisioning.errors import SetupError
+from kvorum.sidecar.backup.lineage_records import choose_cluster
+from kvorum.sidecar.backup.object_names import BackupObjectKind
+from kvorum.sidecar.backup.scheduler import load_machine_key
+from kvorum.sidecar.backup.service import SPOOL_DIRECTORY
+from tests.harness.embedded_member import async_test, run_member_with_config
+from tests.harness.grpc_client import COMPACT, TXN
+from tests.harness.inprocess_sidecar_accessor import get_sidecar_insight
+from tests.integration.sidecar.backup.archive_fixture import ArchiveFixture
+from tests.integration.sidecar.backup.test_final_backup import (
+    get_service,
+    only_final_backups,  # noqa: F401
+    run_cluster,
+    take_over_backups,
+)
+from tests.integration.sidecar.backup.test_scheduler import make_backup_config
+
+
+def count_timelines(directory: Path) -> int:
+    return len(list(directory.glob("archive/*/*/full")))
+
+
+async def plan_revision(directory: Path) -> int:
+    plan = await asyncio.to_thread(plan_restore, [ArchiveFixture(directory).archive], "")
+    assert plan is not None
+    return plan.revision
+
+
+@pytest.mark.parametrize("takes_over", [True, False], ids=["running", "stopping"])
+@pytest.mark.parametrize(("writes", "keeps_copy"), [(2, True), (9, True), (0, False)])
+@async_test
+async def test_rollback_needs_one_choice(
+    tmp_path: Path, takes_over: bool, writes: int, keeps_copy: bool
+) -> None:
+    config = make_backup_config(tmp_path)
+    data = Path(config.data_dir, "member")
+
+    async def run(key: bytes, count: int) -> int:
+        async with run_member_with_config(config) as (member, client):
+            for _ in range(count):
+                await client.put(key)
+            if takes_over:
+                await take_over_backups(member)
+            return int(member.server.state.store.rev)
+
+    await run(b"shared", 1)
+    shutil.copytree(data, tmp_path / "copy")
+    original = await run(b"original", 5)
+    shutil.move(data, tmp_path / "original")
+    (tmp_path / "copy").rename(data)
+    copy = await run(b"copy", writes)
+    with pytest.raises(SetupError, match="several lines of history") as raised:
+        await plan_revision(tmp_path)
+    pattern = rf"revision {copy if keeps_copy else original}\), run .*? choose (\w+)/(\S+)"
+    [(cluster, timeline)] = re.findall(pattern, str(raised.value))
+    signer = load_machine_key(Path(config.data_dir, SPOOL_DIRECTORY))
+    await choose_cluster([ArchiveFixture(tmp_path).archive], int(cluster, 16), [signer], timeline)
+    if not keeps_copy:
+        # The copy's timeline is newer, and also matches the original's data.
+        shutil.rmtree(data)
+        (tmp_path / "original").rename(data)
+    assert await run(b"later", 1) == await plan_revision(tmp_path)
+
+
+@async_test
+async def test_gap_with_partly_compacted_revision_is_no_fork(tmp_path: Path) -> None:
+    async with run_member_with_config(make_backup_config(tmp_path)) as (member, client):
+        await take_over_backups(member)
+        puts = [{"request_put": {"key": key}} for key in (b"first", b"second")]
+        await client.call(TXN, success=puts)
+        await take_over_backups(member)
+        (await get_service(member))._source.stop_collecting()
+        for _ in range(3):
+            await client.put(b"first")
+        await client.call(COMPACT, revision=5, physical=True)
+        await take_over_backups(member)
+    assert count_timelines(tmp_path) == 2
+    assert await plan_revision(tmp_path) == 5
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("start_delay", "is_fork"), [(30, False), (3600, True)])
+@async_test
+async def test_stopping_follower_tells_lag_from_rollback(
+    tmp_path: Path, start_delay: int, is_fork: bool
+) -> None:
+    async with run_cluster(tmp_path) as cluster:
+        name = "b" if cluster.leader_name() == "c" else "c"
+        behind = cluster.members[name]
+        behind.server.consensus.raft.stop()
+        (await get_sidecar_insight(behind)).context.started_at += start_delay
+        await cluster.clients["a"].put(b"key")
+        await take_over_backups(cluster.members["a"])
+        # Without a usable full backup, the follower starts a timeline.
+        for path in ArchiveFixture(tmp_path).list_files(BackupObjectKind.FULL):
+            path.unlink()
+        await cluster.stop(name)
+        await (await get_service(cluster.members["a"]))._scheduler.store_full_backup("full")
+    assert count_timelines(tmp_path) == 2
+    if is_fork:
+        with pytest.raises(SetupError, match="several lines of history"):
+            await plan_revision(tmp_path)
+    else:
+        assert await plan_revision(tmp_path) == 2
