@@ -200,10 +200,10 @@ def find_restore_chain(timeline: Timeline, revision: int) -> RestoreChain:
     )
 
 
-def is_complete(timeline: Timeline) -> bool:
+def is_complete(timeline: Timeline, without: Collection[BackupObject] = ()) -> bool:
     """Whether a full backup is followed by all changes up to the timeline's last revision."""
     try:
-        find_restore_chain(timeline, timeline.last_revision)
+        find_restore_chain(timeline.exclude_backups(without), timeline.last_revision)
     except NoMatchingBackupError:
         return False
     return True
