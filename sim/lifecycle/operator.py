@@ -113,6 +113,7 @@ class Operator:
             r"verdict is FORK": self._choose_line,
             r"move /volume/data to another place": self._move_data,
             r"replaced this one, move /volume away": self._keep_one_cluster,
+            r"keep the old one instead, move /volume away": self._keep_old_cluster,
             r"belong to different clusters": self._keep_one_cluster,
             r"(\S+) still has a database.*move its data directory away": self._move_directory,
             r"kvorumctl recover`(?: on (\S+\d))?": self._recover,
@@ -170,6 +171,10 @@ class Operator:
 
     def _move_directory(self, _: Machine, address: str) -> None:
         self._restart([self._find(address)], empty=True)
+
+    def _keep_old_cluster(self, machine: Machine) -> None:
+        assert self._members.list_leaders(), "it gives up data although no cluster serves"
+        self._restart([machine], empty=True)
 
     def _keep_one_cluster(self, _: Machine) -> str | None:
         """Keep the newest cluster that serves, or else the newest one with data."""

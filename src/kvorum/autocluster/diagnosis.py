@@ -63,7 +63,14 @@ def find_conflict(own: NodeStatusMessage, others: PeerStatuses, member_dir: Memb
             " may have writes that the cluster lacks. To give them up and join, move"
             f" {member_dir.data_dir} to another place"
         )
-    if not own.serves and any(other.state.cluster == cluster for other in serving.values()):
+    peers = [address for address, other in serving.items() if other.state.cluster == cluster]
+    if peers and own.state.successor:
+        return (
+            f"this member has stopped because its cluster was restored or recovered, but {peers[0]}"
+            " still serves the old one. Start the instances of the new cluster. To keep the old one"
+            f" instead, move {member_dir.path} away, and restart"
+        )
+    if peers and not own.serves:
         return ""
     for address, other in serving.items():
         token = other.state.cluster
