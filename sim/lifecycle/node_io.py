@@ -28,7 +28,8 @@ def ignore(*_: object, **__: object) -> None:
 class Directory(MemberDir):
     """For `NodeDirectory` and `RecoveryFiles`."""
 
-    lock = check_empty = save_access = update_access = finish = is_running = is_deleted = ignore
+    lock = check_empty = save_access = update_access = finish = ignore
+    is_running = is_deleted = is_local = ignore
 
     def __init__(self, world: World, checker: Checker, _: object) -> None:
         super().__init__("/volume")

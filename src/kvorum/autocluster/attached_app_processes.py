@@ -89,6 +89,10 @@ class AttachedAppProcesses:
         """Whether the last application has left its ``with`` block, or has exited."""
         return self._all_left.is_set()
 
+    def describe_processes(self) -> str:
+        with self._lock:
+            return ", ".join(options.process for options in self._connections.values())
+
     def wait_until_all_left(self, timeout: float) -> None:
         self._all_left.wait(timeout)
 

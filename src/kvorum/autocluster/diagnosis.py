@@ -82,6 +82,23 @@ def find_conflict(own: NodeStatusMessage, others: PeerStatuses, member_dir: Memb
     return ""
 
 
+def find_adoption_blocker(own: NodeStatusMessage, others: PeerStatuses) -> str:
+    """Return why the data of ``embed.local`` cannot become the listed nodes' cluster; empty if it
+    can. Its member needs no other to serve, and each machine may have such a directory."""
+    rule = "this directory is from embed.local, so all other instances must start empty"
+    if own.address not in own.view or len(own.view) < own.members:
+        return f"{rule}, and the list must have {own.members} addresses, including {own.address}"
+    for address in sorted(set(own.view) - {own.address}):
+        if isinstance(other := others[address], str):
+            return f"{rule}, but {address} {other}"
+        if not other.is_empty or other.state.cluster not in ("", own.state.cluster):
+            return (
+                f"{rule}, but {address} is not. Data is never merged: stop all instances, keep one"
+                " data directory, and move the others away"
+            )
+    return ""
+
+
 def explain_no_majority(own: NodeStatusMessage, others: PeerStatuses, member_dir: MemberDir) -> str:
     """Return why no member serves this node, and the next step; empty if it knows no addresses."""
     cluster, statuses = own.state.cluster, {**others, own.address: own}

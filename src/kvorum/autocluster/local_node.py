@@ -28,6 +28,7 @@ from kvorum.autocluster.bootstrap_protocol import (
 )
 from kvorum.autocluster.derived_credentials import DerivedCredentials, install_ca
 from kvorum.autocluster.identity import KnownCluster
+from kvorum.autocluster.local_mode import choose_local_options
 from kvorum.autocluster.member_settings import apply_overrides
 from kvorum.autocluster.membership_policy import to_known_member
 from kvorum.autocluster.node_addresses import NodeAddressList, ResolvedAddress
@@ -77,7 +78,7 @@ class LocalNode:
         self.apps = apps
         options = apps.options
         self.member_dir = member_dir = NodeDirectory(options.data_dir)
-        self.address = node_addresses.parse_address(options.address) if options.address else ""
+        self._local_options: dict[str, Any] = {}
         self.view: tuple[str, ...] = ()
         self.is_serving = self.is_ready = self.has_space = False
         self.start_problem = ""
@@ -93,12 +94,17 @@ class LocalNode:
         """The cluster according to this node's member, which needs no quorum."""
         self._process = secrets.token_hex(4)
         self._save_lock = threading.RLock()
-        _parse_address_list(options)
+        if not options.is_local:
+            _parse_address_list(options)
         # Opening a directory would create it, which must not look like an empty archive.
         if options.backup_to and not options.backup_to.startswith("file://"):
             _check_archive(options.backup_to)
         apps.report_activity(f"this instance is opening {member_dir.path}")
         member_dir.lock(apps)
+        if options.is_local:
+            self._local_options = choose_local_options(member_dir)
+            options = self.options
+        self.address = node_addresses.parse_address(options.address) if options.address else ""
         if member_dir.recovery.is_running():
             apps.report_activity(f"`kvorumctl recover` is working on {member_dir.path}")
         member_dir.recovery.finish()
@@ -111,7 +117,10 @@ class LocalNode:
         apps.listen(self._check_compatible_options)
         self.credentials = list(map(DerivedCredentials, options.secrets))
         """One for each accepted secret, starting with the current one."""
-        install_ca(member_dir, self.credentials, is_bound=bool(self.state.cluster))
+        if self.is_adopting_secret and not self.state.cluster:
+            self.adopt_secret()
+        is_bound = bool(self.state.cluster) and not member_dir.is_local()
+        install_ca(member_dir, self.credentials, is_bound=is_bound)
         self._take_address()
         self.access = AdminConnectionSettings(
             str(self._urls.advertise_url),
@@ -124,7 +133,17 @@ class LocalNode:
 
     @property
     def options(self) -> JoinOptions:
-        return self.apps.options
+        options = self.apps.options
+        return options._replace(**self._local_options) if options.is_local else options
+
+    @property
+    def is_adopting_secret(self) -> bool:
+        """Whether ``embed.join`` was given a directory that still belongs to ``embed.local``."""
+        return not self.options.is_local and self.member_dir.is_local()
+
+    def adopt_secret(self) -> None:
+        self.member_dir.end_local_mode()
+        self._is_password_stored = False
 
     @property
     def address_list(self) -> NodeAddressList:
@@ -143,16 +162,18 @@ class LocalNode:
     def _check_compatible_options(self, options: JoinOptions) -> None:
         """Raise `SetupError` unless another application with these options can share this
         member."""
-        address_list, directory = _parse_address_list(options), self.member_dir.path
+        directory = self.member_dir.path
+        if difference := self.apps.options.describe_difference(options):
+            raise SetupError(
+                f"{directory} is in use with {difference}. Stop these processes first:"
+                f" {self.apps.describe_processes()}"
+            )
+        if options.is_local:
+            return
+        address_list = _parse_address_list(options)
         address = options.address and node_addresses.parse_address(options.address)
         if not address and (self.options.address or options.copies != self.options.copies):
             address, _ = identity.choose_address(address_list.look_up(), self.address, "", 0)
-        if not secrets.compare_digest(" ".join(options.secrets), " ".join(self.options.secrets)):
-            raise SetupError(
-                f"another process is using {directory} with a different secret or fallback_secrets"
-            )
-        if options.backup_to != self.options.backup_to:
-            raise SetupError(f"another process is using {directory} with a different backup_to")
         if address and self.address and address != self.address:
             raise SetupError(
                 f"another instance is using {directory} for {self.address}: each instance needs its"

@@ -17,6 +17,7 @@ from kvorum.autocluster.bootstrap_protocol import KnownMember, PersistentNodeSta
 from kvorum.autocluster.derived_credentials import DerivedCredentials
 from kvorum.autocluster.identity import KnownCluster
 from kvorum.autocluster.node_state import state_from_json, state_to_json
+from kvorum.common.fsync import fsync_directory
 from kvorum.embed.join_ipc import (
     JOIN_SOCKET_NAME,
     STOP_TIMEOUT_SECONDS,
@@ -40,11 +41,13 @@ from kvorum.provisioning.recovery_files import RecoveryFiles
 STATE_FILE: Final = "copy.json"
 _LOCK_POLL_SECONDS: Final = 0.05
 _CLUSTER_FILE: Final = "cluster.json"
+_LOCAL_SECRET_FILE: Final = "local.secret"
 _OLD_MEMBERS_FILE: Final = "members.txt"
 """Earlier releases saved only the members' addresses."""
 _REGENERATED_FILES: Final = (
     STATE_FILE,
     _CLUSTER_FILE,
+    _LOCAL_SECRET_FILE,
     _OLD_MEMBERS_FILE,
     JOIN_SOCKET_NAME,
     "kvorum.log",
@@ -66,6 +69,7 @@ class NodeDirectory(MemberDir):
     def __init__(self, path: str) -> None:
         super().__init__(path)
         self.recovery = RecoveryFiles(self)
+        self.local_secret_file = self._join_path(_LOCAL_SECRET_FILE)
         self._removed_data_dir = f"{self.data_dir}.removed"
 
     def lock(self, apps: AttachedAppProcesses) -> None:
@@ -96,6 +100,14 @@ class NodeDirectory(MemberDir):
             return not os.path.samestat(os.stat(self.path), os.fstat(self._lock_fd))
         except OSError as error:
             return isinstance(error, FileNotFoundError)
+
+    def is_local(self) -> bool:
+        """Whether ``embed.local`` has created this directory, and it can still adopt a secret."""
+        return os.path.exists(self.local_secret_file)
+
+    def end_local_mode(self) -> None:
+        os.unlink(self.local_secret_file)
+        fsync_directory(self.path)
 
     def check_empty(self) -> None:
         """Raise `SetupError` if a directory without a state has other files, such as a member's

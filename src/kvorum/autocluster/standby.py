@@ -15,7 +15,11 @@ from kvorum.autocluster.bootstrap_protocol import (
     advance_bootstrap,
     find_blocker,
 )
-from kvorum.autocluster.diagnosis import describe_unlisted, explain_degraded_cluster
+from kvorum.autocluster.diagnosis import (
+    describe_unlisted,
+    explain_degraded_cluster,
+    find_adoption_blocker,
+)
 from kvorum.autocluster.founding import choose_backup, complete_proposal
 from kvorum.autocluster.local_node import FAST_POLL_SECONDS, POLL_SECONDS, LocalNode
 from kvorum.autocluster.membership_policy import find_new_learner
@@ -45,11 +49,18 @@ class Standby:
     def wait_until_no_conflict(self) -> None:
         """Return once the node may start its member."""
         node = self._node
-        while conflict := node.find_conflict(node.poll_peers()):
+        while conflict := self._find_start_blocker(node.poll_peers()):
             node.start_problem = conflict
             node.apps.report_waiting(conflict)
             time.sleep(POLL_SECONDS)
+        if node.is_adopting_secret:
+            node.adopt_secret()
         node.start_problem = ""
+
+    def _find_start_blocker(self, others: PeerStatuses) -> str:
+        node = self._node
+        blocker = node.is_adopting_secret and find_adoption_blocker(node.build_status(), others)
+        return blocker or node.find_conflict(others)
 
     def wait_for_majority(self, problem: str) -> None:
         """Return once the cluster serves without this node, which has this ``problem`` with its

@@ -31,7 +31,7 @@ from threading import Lock
 from typing import IO, Any, Final, ParamSpec, Self, TypeVar
 
 from kvorum.common.close_on_fork import CLOSE_ON_FORK, FORK_LOCK
-from kvorum.common.current_process import read_proc_stat
+from kvorum.common.current_process import find_python, read_proc_stat
 from kvorum.common.log import MAX_TEXT_LENGTH, format_exception_stack, get_logger
 from kvorum.common.thread_pool import run_in_thread_to_completion
 
@@ -267,7 +267,7 @@ def start_worker_process(module: str, *arguments: str, **options: Any) -> subpro
     # `Popen` waits until a pipe is closed, which a child that is forked meanwhile would keep open.
     with FORK_LOCK:
         process = subprocess.Popen(
-            [sys.executable, "-m", module, *arguments],
+            [find_python(), "-m", module, *arguments],
             # A new session keeps a Ctrl-C in the terminal from reaching it. The sidecar's workers
             # stay in the sidecar's session, because that is what has the low priority.
             **({"process_group": 0} if os.nice(0) > 0 else {"start_new_session": True}),

@@ -13,6 +13,8 @@
     async with embed.Cluster(3) as cluster:
         ...  # for tests: three members, whose data is deleted at the end
 
+    db = embed.local("data")  # all processes with this directory share a store
+
     with embed.join("10.0.0.1, 10.0.0.2, 10.0.0.3", secret=secret, data_dir="data") as db:
         ...  # the instances of this application form a cluster
 
@@ -32,7 +34,14 @@ if TYPE_CHECKING:
     from kvorum.config import make_config as config
     from kvorum.embed.background_member import BackgroundMember, run, start
     from kvorum.embed.cluster import Cluster
-    from kvorum.embed.cluster_join import AsyncInstanceClient, InstanceClient, join, join_async
+    from kvorum.embed.cluster_join import (
+        AsyncInstanceClient,
+        InstanceClient,
+        join,
+        join_async,
+        local,
+        local_async,
+    )
     from kvorum.embed.logging_bridge import log_to
     from kvorum.embed.member import Member
 else:
@@ -49,6 +58,8 @@ else:
         "config": "config",
         "join": "embed.cluster_join",
         "join_async": "embed.cluster_join",
+        "local": "embed.cluster_join",
+        "local_async": "embed.cluster_join",
         "log_to": "embed.logging_bridge",
         "run": "embed.background_member",
         "start": "embed.background_member",
@@ -80,6 +91,8 @@ __all__ = [
     "config",
     "join",
     "join_async",
+    "local",
+    "local_async",
     "log_to",
     "run",
     "start",

@@ -7,20 +7,24 @@ process, `kvorum.autocluster`, which does everything else.
 from __future__ import annotations
 
 import asyncio
+import atexit
 import math
 import os
+import sys
 import time
-from collections.abc import AsyncIterator, Iterable, Iterator
+from collections.abc import AsyncIterator, Iterable
 from concurrent import futures
-from contextlib import asynccontextmanager, contextmanager
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from itertools import pairwise
 from typing import Final
 
 from kvorum.client import AsyncClient, Client
+from kvorum.client.blocking.transport import Transport
 from kvorum.client.errors import InvalidRequest
+from kvorum.client.session import SharedConnectionState
 from kvorum.client.validation import check_seconds, check_str
 from kvorum.common.current_process import can_spawn_python
-from kvorum.embed.join_ipc import STOP_TIMEOUT_SECONDS, JoinOptions
+from kvorum.embed.join_ipc import JoinOptions
 from kvorum.embed.join_supervisor import MemberSupervisor
 
 MIN_SECRET_BYTES: Final = 20
@@ -38,23 +42,69 @@ class _InstanceStatus:
     def ready(self) -> bool:
         """Whether this instance can use the cluster. After a start, it only becomes true once it is
         safe to stop another instance. This sends no request, so a readiness probe can use it."""
-        return not self._supervisor.reason
+        return not self.reason
 
     @property
     def reason(self) -> str:
         """Why this instance is not `ready`, and what to do; empty if it is."""
-        return self._supervisor.reason
+        return self._supervisor.attach().reason
+
+
+class _InstanceTransport(Transport):
+    """Uses the member until it is closed. Derived clients share it."""
+
+    def __init__(self, session: SharedConnectionState, supervisor: MemberSupervisor) -> None:
+        super().__init__(session)
+        self._supervisor = supervisor
+        atexit.register(self.close)
+
+    def _reset_after_fork(self) -> None:
+        super()._reset_after_fork()
+        self._supervisor.attach()
+
+    def close(self) -> None:
+        atexit.unregister(self.close)
+        supervisor = self._supervisor.latest
+        try:
+            super().close()  # releasing locks needs the member
+        finally:
+            try:
+                futures.wait([supervisor.release_member()], supervisor.stop_timeout)
+            finally:
+                supervisor.kill_if_overdue()
 
 
 class InstanceClient(_InstanceStatus, Client[bytes]):
-    """The client that `join` returns."""
+    """The client that `local` and `join` return."""
 
 
 class AsyncInstanceClient(_InstanceStatus, AsyncClient[bytes]):
-    """The client that `join_async` returns."""
+    """The client that `local_async` and `join_async` return."""
 
 
-@contextmanager
+def local(
+    data_dir: str | os.PathLike[str], *, wait: bool = True, timeout: float | None = None
+) -> InstanceClient:
+    """Return a client for a store on this machine, which all processes with this `data_dir` share.
+
+    This is `join` with one member, which chooses its own secret, and a port on 127.0.0.1. Only
+    users who can read the directory's files have access. To continue on several machines, stop all
+    processes, and pass the directory to `join`. After that, this function refuses it.
+
+    The other arguments and the errors are those of `join`.
+    """
+    options = _build_local_options(data_dir)
+    return run_instance(options, wait=wait, timeout=_check_timeout(timeout, wait=wait))
+
+
+def local_async(
+    data_dir: str | os.PathLike[str], *, wait: bool = True, timeout: float | None = None
+) -> AbstractAsyncContextManager[AsyncInstanceClient]:
+    """Do the same as `local` for ``async with``, and return an AsyncClient."""
+    options = _build_local_options(data_dir)
+    return _run_instance_async(options, wait=wait, timeout=_check_timeout(timeout, wait=wait))
+
+
 def join(
     instances: str | Iterable[str],
     *,
@@ -72,7 +122,7 @@ def join(
     log_level: str | None = None,
     wait: bool = True,
     timeout: float | None = None,
-) -> Iterator[InstanceClient]:
+) -> InstanceClient:
     """Form a cluster with the other instances of this application, and return a client for it.
 
     `instances` lists one ``host`` or ``host:port`` for each instance, or is a single DNS name for
@@ -97,11 +147,13 @@ def join(
     ``kvorumctl config`` can change later.
 
     The member runs in a separate process, which is restarted if it fails and stops with the
-    application. The ``with`` block begins once it is safe to stop another instance. Until then, the
-    logger "kvorum.join" reports what is missing. At the end of the block, a member hands over to an
-    instance without one, if there is any, which can take 20 seconds.
+    application. This function returns once it is safe to stop another instance. Until then, the
+    logger "kvorum.join" reports what is missing. The client is closed at the end of its ``with``
+    block, or when the program exits. If no other process uses the member, it then hands over to an
+    instance without one, if there is any, which can take 20 seconds. A forked process can use the
+    client, and shares the member from then on.
 
-    With ``wait=False``, the block begins immediately, and the client's ``ready`` says when it is
+    With ``wait=False``, this function returns at once, and the client's ``ready`` says when it is
     safe to stop another instance. Calls wait for the cluster until their timeout. Errors that would
     be raised as InvalidRequest are logged instead, and the start is retried.
 
@@ -123,33 +175,30 @@ def join(
         restore_from=check_archive("restore_from", restore_from),
         settings=_check_settings(quota_backend_bytes, auto_compaction_retention, log_level),
     )
-    with run_instance(options, wait=wait, timeout=_check_timeout(timeout, wait=wait)) as client:
-        yield client
+    return run_instance(options, wait=wait, timeout=_check_timeout(timeout, wait=wait))
 
 
-@contextmanager
 def run_instance(
     options: JoinOptions, *, wait: bool, timeout: float | None = None
-) -> Iterator[InstanceClient]:
+) -> InstanceClient:
     """Do the work of `join`, with options that have been checked."""
     client = InstanceClient(_NO_ENDPOINT)
     supervisor = client._supervisor = MemberSupervisor(options, client._view.session, waits=wait)
+    client._transport = _InstanceTransport(client._view.session, supervisor)
     try:
         supervisor.start()
-        with client:
-            if wait:
-                futures.wait([supervisor.ready], timeout)
-                supervisor.check_ready()
-            yield client
-    finally:
-        try:
-            futures.wait([supervisor.release_member()], options.handover + STOP_TIMEOUT_SECONDS)
-        finally:
-            supervisor.kill_if_overdue()
+        if wait:
+            futures.wait([supervisor.ready], timeout)
+            supervisor.check_ready()
+        else:
+            supervisor.wait_for_state()
+    except BaseException:
+        client.close()
+        raise
+    return client
 
 
-@asynccontextmanager
-async def join_async(
+def join_async(
     instances: str | Iterable[str],
     *,
     secret: str | bytes,
@@ -165,8 +214,8 @@ async def join_async(
     auto_compaction_retention: str | None = None,
     log_level: str | None = None,
     wait: bool = True,
-    timeout: float | None = None,  # noqa: ASYNC109 - its error says what the join was waiting for
-) -> AsyncIterator[AsyncInstanceClient]:
+    timeout: float | None = None,
+) -> AbstractAsyncContextManager[AsyncInstanceClient]:
     """Do the same as `join` for ``async with``, and return an AsyncClient."""
     options = build_join_options(
         instances,
@@ -182,7 +231,16 @@ async def join_async(
         restore_from=check_archive("restore_from", restore_from),
         settings=_check_settings(quota_backend_bytes, auto_compaction_retention, log_level),
     )
-    timeout = _check_timeout(timeout, wait=wait)
+    return _run_instance_async(options, wait=wait, timeout=_check_timeout(timeout, wait=wait))
+
+
+@asynccontextmanager
+async def _run_instance_async(
+    options: JoinOptions,
+    *,
+    wait: bool,
+    timeout: float | None,  # noqa: ASYNC109 - its error says what the join was waiting for
+) -> AsyncIterator[AsyncInstanceClient]:
     client = AsyncInstanceClient(_NO_ENDPOINT)
     supervisor = client._supervisor = MemberSupervisor(options, client._view.session, waits=wait)
     try:
@@ -195,7 +253,7 @@ async def join_async(
     finally:
         try:
             stopped = asyncio.wrap_future(supervisor.release_member())
-            await asyncio.wait([stopped], timeout=options.handover + STOP_TIMEOUT_SECONDS)
+            await asyncio.wait([stopped], timeout=supervisor.stop_timeout)
         finally:
             supervisor.kill_if_overdue()
 
@@ -268,26 +326,34 @@ def build_join_options(
         raise ValueError(f"members must be 1, 3 or 5, not {members!r}")
     if replace_after != math.inf and check_seconds("replace_after", replace_after) < 1:
         raise ValueError(f"replace_after must be at least 1 second, not {replace_after!r}")
+    return _build_local_options(data_dir)._replace(
+        copies=_parse_instance_addresses(instances),
+        secret=encoded_secret,
+        address="" if address is None else check_str("address", address),
+        members=members,
+        replace_after=replace_after,
+        create=create,
+    )
+
+
+def _build_local_options(data_dir: str | os.PathLike[str]) -> JoinOptions:
     if not can_spawn_python():
         raise InvalidRequest(
-            "embed.join must start a Python process, which a frozen program cannot do"
+            "the member needs a Python process, but this program is frozen, or there is no"
+            f" interpreter in sys.executable ({sys.executable}) or in {sys.exec_prefix}/bin"
         )
     if not isinstance(data_dir, str | os.PathLike):
         raise TypeError(f"data_dir must be a path, not {data_dir!r}")
     if not data_dir:
         raise ValueError("data_dir must not be empty")
-    directory, local_address = (
-        os.path.abspath(data_dir),
-        "" if address is None else check_str("address", address),
-    )
     return JoinOptions(
-        _parse_instance_addresses(instances),
-        encoded_secret,
-        directory,
-        local_address,
-        members,
-        replace_after,
-        create,
+        copies=[],
+        secret="",
+        data_dir=os.path.abspath(data_dir),
+        address="",
+        members=1,
+        replace_after=math.inf,
+        create=True,
         started=time.time(),
     )
 

@@ -7,6 +7,7 @@ import socket
 import sys
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
+from hmac import compare_digest
 from typing import Any, Final, NamedTuple
 
 JOIN_SOCKET_NAME: Final = "join.sock"
@@ -46,6 +47,21 @@ class JoinOptions(NamedTuple):
     """The initial values of a new cluster's settings, by name."""
     overrides: dict[str, Any] = {}  # noqa: RUF012
     """The member's settings from ``kvorum up --config-file``."""
+    process: str = "one with an earlier release of Kvorum"
+    """The ID and the name of the application's process, for messages."""
+
+    @property
+    def is_local(self) -> bool:
+        """Whether these are the options of ``embed.local``, which has no list and no secret."""
+        return not self.copies
+
+    def describe_difference(self, other: JoinOptions) -> str:
+        """Return what keeps ``other`` from sharing a member with these options, or nothing."""
+        if self.is_local != other.is_local:
+            return "embed.local" if self.is_local else "embed.join"
+        if not compare_digest(" ".join(self.secrets), " ".join(other.secrets)):
+            return "a different secret or fallback_secrets"
+        return "" if self.backup_to == other.backup_to else "a different backup_to"
 
     @property
     def secrets(self) -> list[str]:

@@ -6,6 +6,7 @@ import json
 import logging
 import math
 import os
+import re
 import signal
 import socket
 import subprocess
@@ -20,6 +21,7 @@ from weakref import WeakSet
 from kvorum.client.errors import InvalidRequest, Unavailable
 from kvorum.client.session import SharedConnectionState
 from kvorum.client.settings import DEFAULT_TIMEOUT_SECONDS, parse_endpoint, resolve_settings
+from kvorum.common.current_process import find_python
 from kvorum.common.reserved_names import INSTANCE_METADATA
 from kvorum.embed.join_ipc import (
     LONG_WAIT_SECONDS,
@@ -43,16 +45,25 @@ log: Final = logging.getLogger("kvorum.join")
 
 _connections: Final[WeakSet[socket.socket]] = WeakSet()
 """This application's connections to the processes of members."""
+_fork_lock: Final = threading.RLock()
+"""Delays a fork while a supervisor's thread is at work. The child would otherwise inherit a module
+that is half imported, or keep the pipe open for which `subprocess.Popen` waits."""
 
 
 def _close_inherited_connections() -> None:
     """Close the connections in a forked child, which would otherwise keep members running after its
     parent exits."""
+    with suppress(RuntimeError):  # uWSGI can call this hook without the one before the fork
+        _fork_lock.release()
     for connection in list(_connections):
         connection.close()
 
 
-os.register_at_fork(after_in_child=_close_inherited_connections)
+os.register_at_fork(
+    before=_fork_lock.acquire,
+    after_in_parent=_fork_lock.release,
+    after_in_child=_close_inherited_connections,
+)
 
 
 class MemberSupervisor:
@@ -65,12 +76,17 @@ class MemberSupervisor:
         self.ready = Future[None]()
         """Done when the application can continue, or if the instance cannot run."""
         self._waits = waits
-        self._options = options
+        self._options = options._replace(process=_describe_process())
+        self._forked: MemberSupervisor | None = None
+        """The supervisor that replaces this one after a fork."""
+        self._is_state_known = threading.Event()
         self._stopped = Future[None]()
         self._leaving = threading.Event()
         self._lock = threading.Lock()
         self._owner_pid = os.getpid()
-        self._is_started = False
+        self._is_started = self._is_released = False
+        self._released_child: subprocess.Popen[bytes] | None = None
+        """The member's process, if this application has started it, and left it to others."""
         self._connection: socket.socket | None = None
         self._member_pid: int | None = None
         """The ID of the member's process, while this application is connected to it and can see
@@ -96,6 +112,27 @@ class MemberSupervisor:
         threading.Thread(target=self._run_thread, name="kvorum-join", daemon=True).start()
         self._is_started = True
 
+    def wait_for_state(self) -> None:
+        """Let a running member report, so that a new worker does not fail its first probe."""
+        self._is_state_known.wait(_CONNECT_TIMEOUT_SECONDS)
+
+    @property
+    def latest(self) -> MemberSupervisor:
+        """The supervisor of the last process that has attached: this one, or an ancestor."""
+        return self if self._forked is None else self._forked.latest
+
+    def attach(self) -> MemberSupervisor:
+        """Return this process's supervisor. A fork gets one only when it uses the client, so that
+        other child processes do not keep the member running."""
+        if (latest := self.latest)._owner_pid == os.getpid() or latest._is_released:
+            return latest
+        with _fork_lock:
+            if latest._forked is None:
+                latest._forked = MemberSupervisor(latest._options, self._session, waits=False)
+                latest._forked.start()
+        latest._forked.wait_for_state()
+        return latest._forked
+
     @property
     def reason(self) -> str:
         """Why the instance is not ready; empty if it is."""
@@ -104,7 +141,7 @@ class MemberSupervisor:
         if self._activity or time.monotonic() - self._started_at < LONG_WAIT_SECONDS:
             return self._activity or "the member's process is starting"
         return (
-            f"the member's process ({sys.executable}) has not responded yet: it is still loading"
+            f"the member's process ({find_python()}) has not responded yet: it is still loading"
             " Kvorum, or it is paused or stuck"
         )
 
@@ -112,6 +149,11 @@ class MemberSupervisor:
     def cluster(self) -> str:
         """The cluster's token, which changes with each restore or recovery."""
         return self._options.cluster
+
+    @property
+    def stop_timeout(self) -> float:
+        """How many seconds to wait for the result of `release_member`."""
+        return self._options.handover + STOP_TIMEOUT_SECONDS
 
     def check_ready(self) -> None:
         """Raise InvalidRequest or Unavailable unless the application can continue."""
@@ -121,22 +163,16 @@ class MemberSupervisor:
             raise Unavailable(f"cannot join the cluster: {self.reason}")
 
     def _explain_missing_connection(self) -> str:
-        if os.getpid() != self._owner_pid:
-            raise InvalidRequest(
-                "this process was forked before its parent had joined the cluster: with wait=False,"
-                " call embed.join in each worker, after the fork"
-            )
-        return f"this instance has not joined the cluster yet: {self.reason}"
+        return f"this instance has not joined the cluster yet: {self.attach().reason}"
 
     def release_member(self) -> Future[None]:
         """Release the member. The result is done once it has stopped, or has confirmed that other
         applications still use it."""
+        self._is_released = True
         if os.getpid() == self._owner_pid:  # in a forked child, it belongs to the parent
             with self._lock:
                 self._leaving.set()
-                self._kill_deadline = (
-                    time.monotonic() + self._options.handover + STOP_TIMEOUT_SECONDS - 1
-                )
+                self._kill_deadline = time.monotonic() + self.stop_timeout - 1
                 if self._connection is not None:
                     _send_line(self._connection, "")
                 if self._is_started:
@@ -184,12 +220,14 @@ class MemberSupervisor:
             if self._is_awaited:
                 self._fail_permanently(f"the member cannot start: {self.reason}")
             self._stopped.set_result(None)
+        if self._released_child is not None:
+            self._released_child.wait()
 
     def _supervise_process(self) -> bool:
         """Connect to the member's process or start it, and handle its reports until the connection
         ends. Return False if the application is leaving, or is a fork in which gevent kept this
         thread."""
-        with self._lock:
+        with _fork_lock, self._lock:
             if self._leaving.is_set() or os.getpid() != self._owner_pid:
                 return False
             child, connection = None, connect_to_member_process(self._options.data_dir)
@@ -202,6 +240,7 @@ class MemberSupervisor:
                     self._handle_report("refused", f"cannot start the member's process: {error}")
                     return True
                 self._member_pid = child.pid
+                self._is_state_known.set()
             self._connection = connection
             _connections.add(connection)
             _send_line(connection, json.dumps(self._options._asdict()))
@@ -211,12 +250,14 @@ class MemberSupervisor:
                 kind, value = json.loads(line)
                 self._is_restart_expected, is_released = kind == "restart", kind == "released"
                 self._handle_report(kind, value)
+                if kind in ("reason", "refused"):
+                    self._is_state_known.set()
             if os.getpid() != self._owner_pid:
                 return False
             with self._lock:
                 self._connection = self._member_pid = None
         if child is not None and is_released:
-            threading.Thread(target=child.wait, name="kvorum-join", daemon=True).start()
+            self._released_child = child
         elif child is not None:
             if (code := child.wait()) or not self._is_restart_expected:
                 self._explain_exit(code)
@@ -228,7 +269,7 @@ class MemberSupervisor:
         if not (self._has_reported_error or self._leaving.is_set()):
             how = f"exited with code {code}" if code >= 0 else f"was ended by signal {-code}"
             self._reason = (
-                f"the member's process ({sys.executable}) {how}: see its standard error, and"
+                f"the member's process ({find_python()}) {how}: see its standard error, and"
                 f" kvorum.log in {self._options.data_dir}"
             )
 
@@ -237,7 +278,8 @@ class MemberSupervisor:
             # After a failover, the client returns to this instance's member as soon as that works.
             # It is then unaffected by failures of the others.
             self._connection_info = value if kind == "access" else self._connection_info
-            self._update_session()
+            with _fork_lock:
+                self._update_session()
         elif kind == "address":
             self._address = value
         elif kind == "ready" and value:
@@ -278,6 +320,7 @@ class MemberSupervisor:
         session = self._session
         if session.settings.password == password:
             session.set_endpoints([parse_endpoint(url, secure=True) for url in endpoints])
+            session.get_wait_reason = None
             return
         try:
             settings = resolve_settings(
@@ -321,7 +364,7 @@ def _spawn_member_process() -> tuple[subprocess.Popen[bytes], socket.socket]:
     with child_socket:
         try:
             child = subprocess.Popen(
-                [sys.executable, "-P", "-m", "kvorum.autocluster"],
+                [find_python(), "-P", "-m", "kvorum.autocluster"],
                 stdin=child_socket.fileno(),
                 stdout=subprocess.DEVNULL,
                 env=environment,
@@ -333,6 +376,13 @@ def _spawn_member_process() -> tuple[subprocess.Popen[bytes], socket.socket]:
             parent_socket.close()
             raise
     return child, parent_socket
+
+
+def _describe_process() -> str:
+    """Of the arguments, only a subcommand is included, because the others may be secret."""
+    program, *arguments = sys.argv or [""]
+    command = [word for word in arguments[:1] if re.fullmatch("[a-z_]+", word)]
+    return f"{os.getpid()} ({' '.join([os.path.basename(program) or 'python', *command])})"
 
 
 def _send_line(connection: socket.socket, line: str) -> None:

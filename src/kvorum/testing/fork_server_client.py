@@ -12,7 +12,6 @@ import select
 import signal
 import socket
 import subprocess
-import sys
 import threading
 from collections.abc import Sequence
 from contextlib import suppress
@@ -113,13 +112,15 @@ class ForkServerClient:
 
         Raises MemberError if the process cannot start.
         """
+        from kvorum.common.current_process import find_python  # it does not load on Windows
+
         sock, child_sock = socket.socketpair()
         self._channel = ProcessControlChannel(sock)
         # A file instead of a pipe, because nothing reads from it while the tests run, and a full
         # pipe would block the process.
         self._output_file = TemporaryFile()  # noqa: SIM115 - closed by `close`
         # With -P, Python does not mistake a module in the tests' directory for one of its own.
-        command = [sys.executable, "-P", *python_args, str(child_sock.fileno())]
+        command = [find_python(), "-P", *python_args, str(child_sock.fileno())]
         with child_sock:
             self._process = subprocess.Popen(
                 command,
