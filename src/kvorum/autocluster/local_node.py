@@ -139,7 +139,7 @@ class LocalNode:
     @property
     def is_adopting_secret(self) -> bool:
         """Whether ``embed.join`` was given a directory that still belongs to ``embed.local``."""
-        return not self.options.is_local and self.member_dir.is_local()
+        return not self.apps.options.is_local and self.member_dir.is_local()
 
     def adopt_secret(self) -> None:
         self.member_dir.end_local_mode()
