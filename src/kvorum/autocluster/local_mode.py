@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import random
 import re
 import secrets
@@ -23,6 +24,8 @@ def choose_local_options(directory: NodeDirectory) -> dict[str, Any]:
     state = directory.load_state()
     if state is None:
         directory.check_empty()
+        if os.stat(directory.path).st_uid == os.geteuid():
+            os.chmod(directory.path, 0o700)  # the log can contain keys
         write_private_file(directory.local_secret_file, secrets.token_hex(32))
     elif not directory.is_local():
         raise SetupError(

@@ -68,7 +68,7 @@ def test_fork_of_join_is_reported_and_resolved(
         db.put("order", "paid")
         back_up_now(real)
     with pytest.raises(InvalidRequest, match="several lines of history") as raised:
-        join(data_dir=empty).__enter__()
+        join(data_dir=empty)
     shutil.rmtree(empty)
     command, _ = find_commands(str(raised.value))
     command = command.replace("FILE", str(secret_file := tmp_path / "secret"))
@@ -108,7 +108,7 @@ def test_fork_of_rolled_back_directory_is_resolved(tmp_path: Path) -> None:
         wait_for_advice(MemberDir(str(node)), "several lines of history")
     shutil.rmtree(node)
     with pytest.raises(InvalidRequest, match="several lines of history") as raised:
-        join().__enter__()
+        join()
     command, _ = find_commands(str(raised.value))
     (secret_file := tmp_path / "secret").write_text(CLUSTER_SECRET)
     run_ctl(MemberDir(str(node)), command.replace("FILE", str(secret_file)))

@@ -284,9 +284,9 @@ def test_weak_secret_and_nonempty_data_dir_are_rejected(tmp_path: Path) -> None:
     (tmp_path / "data").mkdir()
     for secret in ("hunter2", "a" * 20, "password" * 4, "1234567890" * 3, string.ascii_letters):
         with pytest.raises(ValueError, match="at least 20 random characters"):
-            embed.join("a, b, c", secret=secret, data_dir=tmp_path).__enter__()
+            embed.join("a, b, c", secret=secret, data_dir=tmp_path)
     with pytest.raises(InvalidRequest, match="data_dir must be empty at the first start"):
-        embed.join("a, b, c", secret=CLUSTER_SECRET, data_dir=tmp_path).__enter__()
+        embed.join("a, b, c", secret=CLUSTER_SECRET, data_dir=tmp_path)
 
 
 def test_dns_name_is_resolved_every_time(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -309,13 +309,12 @@ def test_single_instance_handles_fork_member_crash_and_asyncio(tmp_path: Path) -
     settings: dict[str, Any] = {"data_dir": tmp_path, "members": 1, "secret": CLUSTER_SECRET}
     before = set(find_child_pids(os.getpid()))
     with pytest.raises(Unavailable, match="create=False"):
-        embed.join(name, create=False, timeout=8, **settings).__enter__()
-    join_context = embed.join(name, **settings)
-    with join_context as db:
+        embed.join(name, create=False, timeout=8, **settings)
+    with embed.join(name, **settings) as db:
         if not (child := os.fork()):
             try:
                 db.put("from", "the child")
-                join_context.__exit__(None, None, None)
+                db.close()
             finally:
                 os._exit(0)
         os.waitpid(child, 0)
@@ -323,7 +322,7 @@ def test_single_instance_handles_fork_member_crash_and_asyncio(tmp_path: Path) -
         os.kill(member_pid, signal.SIGKILL)
         assert db.with_options(timeout=TIMEOUT_SECONDS).get("from")
     with pytest.raises(InvalidRequest, match="a different secret"):
-        embed.join(name, **settings | {"secret": CLUSTER_SECRET * 2}).__enter__()
+        embed.join(name, **settings | {"secret": CLUSTER_SECRET * 2})
 
     async def read_key() -> str:
         async with embed.join_async(name, create=False, **settings) as db:
@@ -346,9 +345,9 @@ def test_application_never_creates_second_cluster(tmp_path: Path) -> None:
         stats._refresh_blocking()
         assert {cert.use for cert in stats.certificates if cert.renews} == {"server", "peer"}
         with pytest.raises(InvalidRequest, match="needs its own data_dir"):
-            embed.join(allocate_addresses(1), **settings).__enter__()
+            embed.join(allocate_addresses(1), **settings)
         with pytest.raises(InvalidRequest, match="with a different secret"):
-            embed.join(address, **settings | {"secret": CLUSTER_SECRET * 2}).__enter__()
+            embed.join(address, **settings | {"secret": CLUSTER_SECRET * 2})
         shutil.copytree(
             directory, tmp_path / "hollow", ignore=shutil.ignore_patterns("data", "*.sock")
         )
@@ -356,7 +355,7 @@ def test_application_never_creates_second_cluster(tmp_path: Path) -> None:
         with pytest.raises(InvalidRequest, match="only member is missing"):
             wait_for(lambda: counter.get() != 1, "an error")
     with pytest.raises(InvalidRequest, match="only member is missing"):
-        embed.join(address, **settings | {"data_dir": tmp_path / "hollow"}).__enter__()
+        embed.join(address, **settings | {"data_dir": tmp_path / "hollow"})
 
 
 @pytest.mark.parametrize(
@@ -380,7 +379,7 @@ def test_invalid_arguments_are_rejected(
         "secret": CLUSTER_SECRET,
     }
     with pytest.raises((TypeError, ValueError), match=message):
-        embed.join(**settings | overrides).__enter__()
+        embed.join(**settings | overrides)
 
 
 def test_port_above_maximum_is_rejected() -> None:

@@ -138,11 +138,10 @@ def check_secret_is_rejected(secret: str, access: AdminConnectionSettings, data_
     with access.create_client() as db, pytest.raises(AccessDenied):
         db.get("key")
     address = "127.0.0.1:3379"
-    intruder = embed.join(
-        [*HOST_NAMES, address], address=address, secret=secret, data_dir=data_dir, timeout=6
-    )
     with pytest.raises(Unavailable, match="different secret"):
-        intruder.__enter__()
+        embed.join(
+            [*HOST_NAMES, address], address=address, secret=secret, data_dir=data_dir, timeout=6
+        )
 
 
 def lose_all_disks_twice(

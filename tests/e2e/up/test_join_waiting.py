@@ -158,17 +158,3 @@ def test_administrator_cannot_lock_application_out(tmp_path: Path) -> None:
             db.put("key", "")
     with embed.join(addresses, timeout=TIMEOUT_SECONDS, **settings) as db:
         assert db.get("key")
-
-
-def test_fork_before_connection_gets_clear_error(tmp_path: Path) -> None:
-    addresses = allocate_addresses(3)
-    settings: dict[str, Any] = {"secret": CLUSTER_SECRET, "data_dir": tmp_path, "wait": False}
-    with embed.join(addresses, address=addresses[0], **settings) as db:
-        if not (child := os.fork()):
-            try:
-                db.get("key")
-            except InvalidRequest as error:
-                os._exit(0 if "after the fork" in str(error) else 1)
-            finally:
-                os._exit(1)
-        assert os.waitpid(child, 0)[1] == 0

@@ -40,7 +40,7 @@ def test_only_readable_and_authentic_archive_is_restored(tmp_path: Path) -> None
         return embed.join(allocate_addresses(1), data_dir=directory, **defaults | changes)
 
     with pytest.raises(InvalidRequest, match="cannot restore the backups"):
-        join_empty().__enter__()
+        join_empty()
     (tmp_path / "archive").mkdir()
     with join_empty() as db:  # stops before its first regular backup
         db.put("key", "after the creation")
@@ -51,9 +51,9 @@ def test_only_readable_and_authentic_archive_is_restored(tmp_path: Path) -> None
         back_up_now(MemberDir(str(directory)))
         old_access = MemberDir(str(directory)).load_access()
     with pytest.raises(InvalidRequest, match="pass it in fallback_secrets"):
-        join_empty(secret=OTHER_SECRET).__enter__()
+        join_empty(secret=OTHER_SECRET)
     with pytest.raises(Unavailable, match="create=False"):
-        join_empty(create=False, timeout=5).__enter__()
+        join_empty(create=False, timeout=5)
     with join_empty(secret=OTHER_SECRET, fallback_secrets=[CLUSTER_SECRET]) as db:
         assert db.get("key", default="").text == "value"
         later = db.put("key", "after the restore")
@@ -66,7 +66,7 @@ def test_only_readable_and_authentic_archive_is_restored(tmp_path: Path) -> None
         command = f"kvorumctl --user kvorum:{old_access.password} get key"
         assert "authentication failed" in run_ctl(MemberDir(str(directory)), command, code=None)
     with pytest.raises(InvalidRequest, match=r"has an unknown key.*pass it in fallback_secrets"):
-        join_empty().__enter__()
+        join_empty()
 
 
 def test_restore_survives_kills_and_old_member(

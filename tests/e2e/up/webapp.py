@@ -6,11 +6,10 @@ variable holds the arguments of ``embed.join`` as JSON.
 
 from __future__ import annotations
 
-import atexit
 import json
 import os
 from collections.abc import AsyncIterator
-from contextlib import ExitStack, asynccontextmanager
+from contextlib import asynccontextmanager
 from typing import Any
 
 from kvorum import OutcomeUnknown, QuotaExceeded, Unavailable, embed
@@ -19,12 +18,9 @@ JOIN_SETTINGS = json.loads(os.environ["JOIN"])
 
 
 def create_wsgi_app() -> Any:
-    stack = ExitStack()
-    atexit.register(stack.close)
-    db = stack.enter_context(embed.join(**JOIN_SETTINGS))
+    db = embed.join(**JOIN_SETTINGS)
     # Use `announce` to check that the client's background event loop works in the worker.
-    registration = db.announce(f"workers/{os.getpid()}", "")
-    stack.enter_context(registration)
+    db.announce(f"workers/{os.getpid()}", "").acquire()
 
     def application(environ: dict[str, Any], start_response: Any) -> list[bytes]:
         try:
