@@ -15,7 +15,15 @@ from typing import Final
 ROOT: Final = Path(__file__).resolve().parent.parent
 PACKAGE_DIR: Final = ROOT / "src" / "kvorum"
 GENERATED_MODULES: Final = {
-    "client": ("admin", "watch_stream", "client", "resource_views", "managed_resource", "watch"),
+    "client": (
+        "admin",
+        "watch_stream",
+        "client",
+        "resource_views",
+        "managed_resource",
+        "watch",
+        "leader_job",
+    ),
     "recipes": (
         "barriers",
         "counters",
@@ -43,6 +51,10 @@ REPLACEMENTS: Final = (
         "The client belongs to the event loop that first uses it.",
         "All threads can share one client. After a fork, the child process opens its own\n"
         "    connections, and whatever was held stays with the parent.",
+    ),
+    (
+        "The function runs in a task, which is cancelled if the leadership is lost.",
+        "The function runs in its own thread. The job also stops when the application exits.",
     ),
     (
         "Losing it also cancels the block.",

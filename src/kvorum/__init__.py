@@ -21,6 +21,7 @@ if TYPE_CHECKING:  # type checkers see the names, and no __getattr__ that would 
     from kvorum.client import (
         AccessDenied,
         AsyncClient,
+        AsyncLeadership,
         AsyncMirror,
         AsyncTransaction,
         AsyncWatch,
@@ -34,6 +35,7 @@ if TYPE_CHECKING:  # type checkers see the names, and no __getattr__ that would 
         InvalidRequest,
         InvalidValue,
         Key,
+        Leadership,
         Lease,
         LeaseLost,
         Lock,
@@ -64,6 +66,7 @@ else:
 __all__ = [
     "AccessDenied",
     "AsyncClient",
+    "AsyncLeadership",
     "AsyncMirror",
     "AsyncTransaction",
     "AsyncWatch",
@@ -77,6 +80,7 @@ __all__ = [
     "InvalidRequest",
     "InvalidValue",
     "Key",
+    "Leadership",
     "Lease",
     "LeaseLost",
     "Lock",

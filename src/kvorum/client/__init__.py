@@ -23,6 +23,8 @@ if TYPE_CHECKING:
     from kvorum.client.aio.admin import AsyncCluster as AsyncCluster
     from kvorum.client.aio.client import AsyncClient as AsyncClient
     from kvorum.client.aio.client import AsyncTransaction as AsyncTransaction
+    from kvorum.client.aio.leader_job import AsyncLeaderJob as AsyncLeaderJob
+    from kvorum.client.aio.leader_job import AsyncLeadership as AsyncLeadership
     from kvorum.client.aio.managed_resource import AsyncManagedResource as AsyncManagedResource
     from kvorum.client.aio.managed_resource import AsyncMutex as AsyncMutex
     from kvorum.client.aio.resource_views import AsyncEphemeralKey as AsyncEphemeralKey
@@ -32,6 +34,8 @@ if TYPE_CHECKING:
     from kvorum.client.blocking.admin import Cluster as Cluster
     from kvorum.client.blocking.client import Client as Client
     from kvorum.client.blocking.client import Transaction as Transaction
+    from kvorum.client.blocking.leader_job import LeaderJob as LeaderJob
+    from kvorum.client.blocking.leader_job import Leadership as Leadership
     from kvorum.client.blocking.managed_resource import ManagedResource as ManagedResource
     from kvorum.client.blocking.managed_resource import Mutex as Mutex
     from kvorum.client.blocking.resource_views import EphemeralKey as EphemeralKey
@@ -71,11 +75,13 @@ else:
     _EXPORTS_BY_MODULE = {
         "aio.admin": "AsyncAuth AsyncCluster",
         "aio.client": "AsyncClient AsyncTransaction",
+        "aio.leader_job": "AsyncLeaderJob AsyncLeadership",
         "aio.managed_resource": "AsyncManagedResource AsyncMutex",
         "aio.resource_views": "AsyncEphemeralKey AsyncMirror",
         "aio.watch": "AsyncWatch",
         "blocking.admin": "Auth Cluster",
         "blocking.client": "Client Transaction",
+        "blocking.leader_job": "LeaderJob Leadership",
         "blocking.managed_resource": "ManagedResource Mutex",
         "blocking.resource_views": "EphemeralKey Mirror",
         "blocking.watch": "Watch",

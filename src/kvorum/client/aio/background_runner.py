@@ -17,6 +17,9 @@ class BackgroundRunner:
     """The counterpart of the blocking client's background thread. Both have the same methods, so
     that the two clients can share the code that uses them."""
 
+    can_wait = True
+    """Whether the caller can wait for background work without blocking it."""
+
     def __init__(self, transport: Transport) -> None:
         self.transport = transport
         self._pid = os.getpid()

@@ -36,6 +36,7 @@ from kvorum.pb import etcdserverpb as pb
 if TYPE_CHECKING:
     from ssl import SSLContext
 
+    from kvorum.client.aio.leader_job import AsyncLeaderJob, AsyncLeadership
     from kvorum.client.aio.managed_resource import AsyncManagedResource, AsyncMutex
     from kvorum.client.aio.resource_views import AsyncEphemeralKey, AsyncMirror
     from kvorum.client.aio.watch import AsyncWatch
@@ -167,8 +168,8 @@ class AsyncClient(Generic[V]):
             await self.close()
 
     async def close(self) -> None:
-        """Release everything that the client holds, and close its connections. The end of an
-        ``async with`` block does this automatically.
+        """Stop the client's leader jobs, release everything that it holds, and close its
+        connections. The end of an ``async with`` block does this automatically.
 
         Clients made with `namespace`, `with_options` and `typed` share these connections. Closing
         one of them closes them all, but the end of its ``async with`` block does not.
@@ -598,6 +599,36 @@ class AsyncClient(Generic[V]):
             LockResource, view=self._view, name=name, value=value, ttl=ttl, timeout=timeout
         )
         return AsyncMutex(self._transport, factory, on_lost)
+
+    def run_as_leader(
+        self,
+        name: StrOrBytes,
+        function: Callable[[AsyncLeadership], Awaitable[object]],
+        *,
+        value: StrOrBytes = "",
+        ttl: int = 10,
+        stop_timeout: float = 10.0,
+    ) -> AsyncLeaderJob:
+        """Return a handle immediately, and call ``function(lead)`` in the background each time this
+        process becomes the leader. The function must return once ``lead.sleep(seconds)`` returns
+        False. If it returns earlier, this process remains the leader, and does not call it again.
+
+        After an exception, a lost leadership or a server error, the client logs the cause, backs
+        off, and campaigns again, but never while the previous call is still running.
+
+        Stopping the job or closing the client signals the function, and releases the leadership
+        after it has returned. After `stop_timeout` seconds, the lease is left to expire instead.
+
+        The function runs in a task, which is cancelled if the leadership is lost.
+
+        A forked process neither leads nor campaigns. The other arguments, and the risk of late
+        writes, are the same as for `lead`.
+        """
+        from kvorum.client.aio.leader_job import AsyncLeaderJob
+        from kvorum.client.aio.leased_resources import LockResource
+
+        factory = partial(LockResource, view=self._view, name=name, value=value, ttl=ttl)
+        return AsyncLeaderJob(self._transport, factory, function, stop_timeout)
 
     # --- administration -------------------------------------------------------------------------
 

@@ -119,6 +119,10 @@ class LeaseBackedResource(Resource[T]):
             )
         self._expires_at = 0.0
 
+    def leave_to_expire(self) -> None:
+        """Keep `close` from revoking the lease."""
+        self._expires_at = 0.0
+
     def mark_lost(self, reason: str) -> None:
         """Record that the lease or its key was lost, and report it once."""
         if self.is_lost:

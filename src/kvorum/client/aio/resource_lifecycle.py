@@ -121,10 +121,10 @@ async def _run_lifecycle(
         acquired.exception()  # marks the error as seen, in case nothing is waiting for it any more
     finally:
         if os.getpid() == pid:  # in a fork, the copied loop may end, which cancels all tasks
-            await _release_with_timeout(resource)
+            await release_with_timeout(resource)
 
 
-async def _release_with_timeout(resource: Resource[T]) -> None:
+async def release_with_timeout(resource: Resource[T]) -> None:
     """Release the resource within a time limit, even if this task is cancelled repeatedly."""
     loop = asyncio.get_running_loop()
     deadline = loop.time() + RELEASE_TIMEOUT_SECONDS

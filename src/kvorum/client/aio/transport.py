@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import warnings
-from collections.abc import Coroutine, Iterable
+from collections.abc import Awaitable, Callable, Coroutine, Iterable
 from contextlib import suppress
 from itertools import count
 from time import monotonic
@@ -63,6 +63,8 @@ class Transport:
         self.acquired: list[object] = []
         """Resources obtained through `acquire`, possibly without keeping a reference. Anything
         without a reference is released (see `aio.resource_lifecycle`)."""
+        self.before_close: Callable[[Transport], Awaitable[None]] | None = None
+        """Stops the leader jobs, while their functions can still use the client."""
         self._tasks: set[asyncio.Task[None]] = set()
         self._detached: set[asyncio.Task[None]] = set()
         self._pending_txns: set[asyncio.Future[bytes]] = set()
@@ -226,6 +228,13 @@ class Transport:
 
     async def close(self) -> None:
         """Stop all tasks, then close all connections and end the calls that are still running."""
+        try:
+            if self.before_close is not None:
+                await self.before_close(self)
+        finally:
+            await self._release_and_disconnect()
+
+    async def _release_and_disconnect(self) -> None:
         self._closing = True
         # Releasing resources takes requests, so it must happen before the connections are closed.
         tasks = list(self._tasks)

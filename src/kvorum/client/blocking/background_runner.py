@@ -10,6 +10,7 @@ import asyncio
 import atexit
 import logging
 import os
+import sys
 import threading
 import weakref
 from collections.abc import Callable, Coroutine
@@ -62,9 +63,14 @@ class BackgroundRunner:
         """Whether the thread is running. In a fork it is not, because it belongs to the parent."""
         return self._pid == os.getpid() and self._thread.is_alive()
 
+    @property
+    def can_wait(self) -> bool:
+        """Whether the caller can wait for background work without blocking it."""
+        return threading.get_ident() != self._thread.ident
+
     def check_not_own_thread(self) -> None:
         """Refuse a call from this thread, which would wait for itself."""
-        if threading.get_ident() == self._thread.ident:
+        if not self.can_wait:
             raise RuntimeError(
                 "callbacks such as on_change run in the client's own thread and cannot use that"
                 " client: do this in another thread"
@@ -195,6 +201,9 @@ def _stop_thread(thread: threading.Thread) -> None:
 @atexit.register
 def stop_all_threads() -> None:
     """Stop all client threads before the interpreter kills them."""
+    # Leader jobs come first, because their functions may use any client until they return.
+    if jobs := sys.modules.get("kvorum.client.blocking.leader_job"):
+        jobs.stop_jobs()
     for thread in list(_running_threads):
         _stop_thread(thread)
 

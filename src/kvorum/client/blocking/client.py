@@ -38,6 +38,7 @@ from kvorum.pb import etcdserverpb as pb
 if TYPE_CHECKING:
     from ssl import SSLContext
 
+    from kvorum.client.blocking.leader_job import LeaderJob, Leadership
     from kvorum.client.blocking.managed_resource import ManagedResource, Mutex
     from kvorum.client.blocking.resource_views import EphemeralKey, Mirror
     from kvorum.client.blocking.watch import Watch
@@ -170,8 +171,8 @@ class Client(Generic[V]):
             self.close()
 
     def close(self) -> None:
-        """Release everything that the client holds, and close its connections. The end of a
-        ``with`` block does this automatically.
+        """Stop the client's leader jobs, release everything that it holds, and close its
+        connections. The end of a ``with`` block does this automatically.
 
         Clients made with `namespace`, `with_options` and `typed` share these connections. Closing
         one of them closes them all, but the end of its ``with`` block does not.
@@ -594,6 +595,36 @@ class Client(Generic[V]):
             LockResource, view=self._view, name=name, value=value, ttl=ttl, timeout=timeout
         )
         return Mutex(self._transport, factory, on_lost)
+
+    def run_as_leader(
+        self,
+        name: StrOrBytes,
+        function: Callable[[Leadership], object],
+        *,
+        value: StrOrBytes = "",
+        ttl: int = 10,
+        stop_timeout: float = 10.0,
+    ) -> LeaderJob:
+        """Return a handle immediately, and call ``function(lead)`` in the background each time this
+        process becomes the leader. The function must return once ``lead.sleep(seconds)`` returns
+        False. If it returns earlier, this process remains the leader, and does not call it again.
+
+        After an exception, a lost leadership or a server error, the client logs the cause, backs
+        off, and campaigns again, but never while the previous call is still running.
+
+        Stopping the job or closing the client signals the function, and releases the leadership
+        after it has returned. After `stop_timeout` seconds, the lease is left to expire instead.
+
+        The function runs in its own thread. The job also stops when the application exits.
+
+        A forked process neither leads nor campaigns. The other arguments, and the risk of late
+        writes, are the same as for `lead`.
+        """
+        from kvorum.client.aio.leased_resources import LockResource
+        from kvorum.client.blocking.leader_job import LeaderJob
+
+        factory = partial(LockResource, view=self._view, name=name, value=value, ttl=ttl)
+        return LeaderJob(self._transport, factory, function, stop_timeout)
 
     # --- administration -------------------------------------------------------------------------
 

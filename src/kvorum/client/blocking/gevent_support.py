@@ -29,6 +29,12 @@ def is_threading_patched() -> bool:
     return monkey is not None and monkey.is_module_patched("threading")
 
 
+def suspend_if_forked(pid: int) -> None:
+    """Suspend the current greenlet forever, unless it runs in the process with this ID."""
+    while os.getpid() != pid:
+        sys.modules["gevent"].get_hub().switch()  # nothing switches back
+
+
 def new_event_loop() -> asyncio.AbstractEventLoop:
     """Return a loop that does nothing in a forked child."""
     pid = os.getpid()
@@ -37,8 +43,7 @@ def new_event_loop() -> asyncio.AbstractEventLoop:
     class ForkSafeSelector(selectors.DefaultSelector):
         def select(self, timeout: float | None = None) -> list[Any]:
             ready = super().select(timeout) if os.getpid() == pid else []
-            while os.getpid() != pid:
-                sys.modules["gevent"].get_hub().switch()  # nothing switches back
+            suspend_if_forked(pid)
             return ready
 
     return asyncio.SelectorEventLoop(ForkSafeSelector())

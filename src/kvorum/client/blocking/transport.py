@@ -6,6 +6,7 @@ import os
 import threading
 import time
 import warnings
+from collections.abc import Callable
 from time import monotonic
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 from weakref import WeakSet
@@ -47,6 +48,8 @@ class Transport:
         self.acquired: list[object] = []
         """Resources obtained through `acquire`, possibly without keeping a reference. Anything
         without a reference is released (see `aio.resource_lifecycle`)."""
+        self.before_close: Callable[[Transport], None] | None = None
+        """Stops the leader jobs, while their functions can still use the client."""
         self._idle: dict[URL, list[Connection]] = {}
         self._streams: WeakSet[StreamingCall] = WeakSet()
         self._background: BackgroundRunner | None = None
@@ -198,6 +201,13 @@ class Transport:
 
     def close(self) -> None:
         """Release all resources, then stop the thread and close all connections."""
+        try:
+            if self.before_close is not None:
+                self.before_close(self)
+        finally:
+            self._release_and_disconnect()
+
+    def _release_and_disconnect(self) -> None:
         self._closed = True
         if self._pid != os.getpid():
             return

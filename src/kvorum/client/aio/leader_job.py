@@ -1,0 +1,135 @@
+"""The objects that ``run_as_leader`` gives to the application."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from contextvars import ContextVar
+from functools import partial
+from typing import Final
+
+from kvorum.client.aio.campaign import Campaign, FunctionCall
+from kvorum.client.aio.leader_primitives import check_function, start_function, wait_for_stop
+from kvorum.client.aio.leased_resources import LockResource
+from kvorum.client.aio.resource_lifecycle import RELEASE_TIMEOUT_SECONDS
+from kvorum.client.aio.retry_tasks import log
+from kvorum.client.aio.stream_primitives import Flag, wait_for_flag
+from kvorum.client.aio.transport import Transport
+from kvorum.client.lease import Lock
+from kvorum.client.session import SUPPRESS_TRACING
+from kvorum.client.validation import check_seconds
+
+_running_jobs: Final[set[AsyncLeaderJob]] = set()
+"""Keeps each job and its connections alive, even if the application has no reference to them."""
+_current_job: Final[ContextVar[object]] = ContextVar("_current_job", default=None)
+
+
+class AsyncLeadership(Lock):
+    """The argument of the function that you pass to `run_as_leader`. It is a `Lock`, so it has a
+    ``token``, and you can pass it as ``when=`` or ``lease=``."""
+
+    def __init__(self, lock: Lock) -> None:
+        super().__init__(lock, key=lock.key, raw_key=lock.raw_key, token=lock.token)
+        self._lock = lock
+        self._must_stop = Flag()
+        self._has_expired = False
+
+    @property
+    def held(self) -> bool:
+        """Whether this process is guaranteed to still be the leader. This remains true while the
+        job is being stopped, so use `sleep` to find out when to return."""
+        # A late renewal must not undo this, because the function may already be returning.
+        if not self._lock.held:
+            self._has_expired = True
+        return not self._has_expired
+
+    def heartbeat(self, timeout: float) -> None:
+        """Report progress, and promise to do so again within `timeout` seconds, including any time
+        in `sleep`. If the function misses that, the leadership is lost."""
+        self._lock.heartbeat(timeout)
+
+    async def sleep(self, seconds: float) -> bool:
+        """Wait for this many seconds, and return True. Return False as soon as the function must
+        return, because the job is being stopped or the leadership is lost. Pass 0 to check without
+        waiting."""
+        check_seconds("seconds", seconds)
+        return self.held and not await wait_for_stop(self._must_stop, seconds) and self.held
+
+
+class AsyncLeaderJob:
+    """The handle that `run_as_leader` returns. The job continues if you discard it."""
+
+    def __init__(
+        self,
+        transport: Transport,
+        factory: partial[LockResource],
+        function: Callable[[AsyncLeadership], Awaitable[object]],
+        stop_timeout: float,
+    ) -> None:
+        check_function(function)
+        self._function = function
+        self._stop_timeout = check_seconds("stop_timeout", stop_timeout)
+        self._description = f"the leader job {factory.keywords['name']!r}"
+        self._transport = transport
+        self._background = background = transport.background
+        factory(background.transport)  # raises errors about the arguments in the caller
+        self._lead: AsyncLeadership | None = None
+        self._done = Flag()
+        self._campaign = Campaign(
+            background.transport,
+            factory,
+            self._start_call,
+            description=self._description,
+            stop_timeout=stop_timeout,
+        )
+        transport.before_close = stop_jobs
+        _running_jobs.add(self)
+        background.call_soon(partial(self._campaign.start, self._on_done))
+
+    async def stop(self) -> None:
+        """Signal the function, wait until it has returned, and leave the election.
+
+        If the function still runs after ``stop_timeout`` seconds, this logs a warning and returns.
+        The lease is then left to expire. Called from the function itself, this does not wait. In a
+        forked process, it does nothing.
+        """
+        await _stop_together([self])
+
+    def _on_done(self) -> None:
+        _running_jobs.discard(self)
+        self._done.set()
+
+    def _start_call(self, lock: Lock) -> FunctionCall:
+        lead = self._lead = AsyncLeadership(lock)
+        result, interrupt = start_function(partial(self._call, lead), self._description)
+        return FunctionCall(result, interrupt, lead._must_stop.set)
+
+    async def _call(self, lead: AsyncLeadership) -> bool:
+        """Return whether the function has completed its work as the leader."""
+        _current_job.set(self)
+        SUPPRESS_TRACING.set(False)
+        try:
+            if lead.held:
+                await self._function(lead)
+        except Exception:
+            log.exception("%s has failed", self._description)
+            return False
+        return lead.held
+
+
+async def stop_jobs(transport: Transport | None = None) -> None:
+    """Stop the jobs of one client, or of all clients."""
+    jobs = [job for job in _running_jobs.copy() if transport in (None, job._transport)]
+    await _stop_together(jobs)
+
+
+async def _stop_together(jobs: list[AsyncLeaderJob]) -> None:
+    """Signal all jobs before waiting for any, so that their timeouts do not add up."""
+    jobs = [job for job in jobs if job._background.is_in_original_process]
+    for job in jobs:
+        job._background.call_soon(job._campaign.request_stop)
+    for job in jobs:
+        if job is _current_job.get() and job._lead is not None:
+            job._lead._must_stop.set()  # its next `sleep` may come before the campaign reacts
+        elif job._background.can_wait:
+            # The campaign enforces the deadline, unless a callback blocks its event loop.
+            await wait_for_flag(job._done, job._stop_timeout + 2 * RELEASE_TIMEOUT_SECONDS)
