@@ -15,8 +15,7 @@ from kvorum.client.aio.leased_resources import LockResource
 from kvorum.client.aio.resource_lifecycle import RELEASE_TIMEOUT_SECONDS, release_with_timeout
 from kvorum.client.aio.retry_tasks import log
 from kvorum.client.aio.transport import Transport
-from kvorum.client.backoff import OutageBackoff
-from kvorum.client.errors import Error, OutcomeUnknown, Unavailable
+from kvorum.client.errors import Error
 from kvorum.client.lease import Lock, boottime
 from kvorum.client.session import SUPPRESS_TRACING
 from kvorum.common.backoff import Backoff
@@ -53,7 +52,6 @@ class Campaign:
         self._start_call = start_call
         self._description = description
         self._stop_timeout = stop_timeout
-        self._outage = OutageBackoff(description)
         self._backoff = Backoff(_MIN_RETRY_SECONDS, _MAX_RETRY_SECONDS, jitter=0.2)
         self._task: asyncio.Task[None] | None = None
         self._is_leading = False
@@ -88,9 +86,6 @@ class Campaign:
             await asyncio.sleep(delay)
             try:
                 await self._campaign_once()
-            except (Unavailable, OutcomeUnknown) as error:
-                delay = self._outage.next_delay(error)
-                continue
             except Error as error:
                 log.warning("%s cannot campaign: %s", self._description, error)
             except Exception:
@@ -100,8 +95,7 @@ class Campaign:
     async def _campaign_once(self) -> None:
         resource = self._factory(self._transport)
         try:
-            lock = await resource.acquire()
-            self._outage.reset()
+            lock = await resource.acquire(wait_for_first_server=True)
             self._is_leading, elected_at = True, boottime()
             await self._lead(resource, self._start_call(lock))
             if boottime() - elected_at > _MAX_RETRY_SECONDS:

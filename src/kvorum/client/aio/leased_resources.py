@@ -207,10 +207,10 @@ class LockResource(LeaseBackedResource[Lock]):
         self._timeout = None if timeout is None else check_seconds("timeout", timeout)
         self._registry_key = current_task_or_thread(), self._queue_range[0]
 
-    async def acquire(self) -> Lock:
+    async def acquire(self, *, wait_for_first_server: bool = False) -> Lock:
         deadline = None if self._timeout is None else monotonic() + self._timeout
         original_view, self._view = self._view, self._view.replace(deadline=deadline)
-        if self._view.session.has_reached_server:
+        if wait_for_first_server or self._view.session.has_reached_server:
             await retry_while_unavailable(self.grant_lease, self._new_backoff())
         else:
             await self.grant_lease()
