@@ -4,29 +4,8 @@ from __future__ import annotations
 
 import subprocess
 import sys
-from pathlib import Path
 
-import pytest
-
-from tests.harness.certificates import CertificateAuthority
-from tests.harness.free_ports import free_port
 from tests.harness.gevent_support import GEVENT_PATCH_LINE
-from tests.harness.member_process import MemberFactory, MemberProcess
-
-
-@pytest.fixture(scope="module")
-def cluster_url(
-    module_members: MemberFactory, kvorum: Path, tmp_path_factory: pytest.TempPathFactory
-) -> str:
-    """A URL with two endpoints: first a closed port, and then a working TLS server."""
-    ca, port = CertificateAuthority(tmp_path_factory.mktemp("tls")), free_port()
-    pair = ca.issue("server")
-    member: MemberProcess = module_members(kvorum).add_tls_listener(
-        f"https://127.0.0.1:{port}", pair, ca.ca_file
-    )
-    member.start()
-    query = f"cacert={ca.ca_file}&cert={pair.cert}&key={pair.key}"
-    return f"etcds://127.0.0.1:{free_port()},127.0.0.1:{port}/?{query}"
 
 
 def run_script(script: str, url: str, *, preamble: str = GEVENT_PATCH_LINE) -> None:

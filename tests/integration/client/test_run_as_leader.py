@@ -281,9 +281,9 @@ assert leads[0].sleep(0) and len(db.lead("job").contenders()) == 1
     ids=["exit", "close", "gevent"],
 )
 def test_fork_inherits_nothing_and_exit_waits_for_the_function(
-    shared_server_kvorum: MemberProcess, first_line: str, last_line: str
+    cluster_url: str, first_line: str, last_line: str
 ) -> None:
-    endpoint, prefix = shared_server_kvorum.endpoint, str(uuid4())
+    endpoint, prefix = cluster_url, str(uuid4())
     script = first_line + FORK_AND_EXIT_SCRIPT + last_line
     command = [sys.executable, "-W", "ignore", "-c", script, endpoint, prefix]
     result = subprocess.run(command, capture_output=True, text=True, timeout=100, check=False)

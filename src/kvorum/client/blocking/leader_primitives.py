@@ -5,16 +5,18 @@ from __future__ import annotations
 import asyncio
 import os
 import threading
-
-# The client's thread needs this module for some errors. If the application forks while another
-# thread imports a module, the child inherits the module's lock, and can never import it.
-import urllib.parse  # noqa: F401
 from collections.abc import Callable
 from contextlib import suppress
+from importlib import import_module
 from inspect import iscoroutinefunction
 
 from kvorum.client.aio.retry_tasks import log
 from kvorum.client.blocking import gevent_support
+
+# The client's thread would import these later, for TLS and for some errors. If the application
+# forked at that moment, the child would inherit the module's lock, and could never import it.
+import_module("encodings.idna")
+import_module("urllib.parse")
 
 
 def wait_for_stop(flag: threading.Event, timeout: float) -> bool:
