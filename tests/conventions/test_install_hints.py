@@ -12,6 +12,7 @@ INSTALL_BY_NAME = re.compile(
 
 
 def test_no_page_or_message_installs_by_name() -> None:
-    patterns = ("*.md", "*/*.md", "docs/*/*.md", "packages/*/*.md", "examples/*.py", "src/**/*.py")
+    patterns = ("*.md", "*/*.md", "docs/*/*.md", "packages/*/*.md", "src/**/*.py")
+    patterns += ("examples/**/*.py", "examples/*/*.md")
     paths = [path for pattern in patterns for path in ROOT.glob(pattern)]
     assert [path for path in paths if INSTALL_BY_NAME.search(path.read_text())] == []

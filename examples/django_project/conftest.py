@@ -1,0 +1,23 @@
+"""Gives each test process its own store, even if mysite/store.py joins a cluster."""
+
+import os
+import sys
+from tempfile import TemporaryDirectory
+from types import SimpleNamespace
+
+import django
+from django.test.utils import setup_test_environment
+
+from kvorum import embed
+
+
+def pytest_configure(config):
+    directory = TemporaryDirectory()
+    config.add_cleanup(directory.cleanup)
+    db = embed.local(directory.name)
+    config.add_cleanup(db.close)
+    sys.modules["mysite.store"] = SimpleNamespace(db=db)
+
+    os.environ["DJANGO_SETTINGS_MODULE"] = "mysite.settings"
+    django.setup()
+    setup_test_environment()

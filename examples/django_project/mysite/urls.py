@@ -1,0 +1,11 @@
+"""The routes."""
+
+from django.urls import path
+
+from mysite import views
+
+urlpatterns = [
+    path("", views.index),
+    path("tickets", views.sell_ticket),
+    path("readyz", views.readiness),
+]

@@ -1,0 +1,28 @@
+"""A shop that sells numbered tickets."""
+
+import os
+
+from django.http import HttpResponse, JsonResponse
+from django.views.decorators.http import require_POST
+
+from kvorum import Put
+from mysite.banner import banner
+from mysite.store import db
+
+
+def index(request):
+    report = db.get("report", default="").text
+    return JsonResponse({"banner": banner.value.text, "report": report, "worker": os.getpid()})
+
+
+@require_POST
+def sell_ticket(request):
+    with db.lock("tickets", timeout=20) as lock:
+        number = int(db.get("sold", default="0").text) + 1
+        if not db.commit(Put("sold", str(number)), when=lock):  # the lock has expired
+            return HttpResponse(status=503)
+    return JsonResponse({"ticket": number})
+
+
+def readiness(request):
+    return HttpResponse(status=200 if db.ready and banner.loaded else 503)
