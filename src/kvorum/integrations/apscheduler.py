@@ -2,6 +2,8 @@
 
 import asyncio
 import json
+import os
+import threading
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, suppress
@@ -13,6 +15,7 @@ from inspect import iscoroutinefunction, isfunction
 from time import monotonic
 from typing import Any, NamedTuple
 from urllib.parse import quote, unquote
+from uuid import uuid4
 from zoneinfo import ZoneInfo
 
 from apscheduler import events
@@ -28,6 +31,12 @@ from kvorum.integrations._scheduler_utils import (
     check_json_round_trip,
     connect_with_prefix,
 )
+from kvorum.integrations._startup import (
+    OUTAGE_ERRORS,
+    RETRY_SECONDS,
+    get_log_level,
+    get_startup_timeout,
+)
 
 _TRIGGER_TYPES = {
     "date": DateTrigger,
@@ -40,7 +49,6 @@ _TRIGGER_TYPES = {
 _JOB_ENDED_EVENTS = events.EVENT_JOB_EXECUTED | events.EVENT_JOB_ERROR | events.EVENT_JOB_MISSED
 _MAX_RUNS_PER_CLAIM = 1000  # so that one job cannot stall the others
 _CLAIM_WINDOW_SECONDS = 0.1  # time spent claiming before the claimed jobs start
-_RETRY_SECONDS = 1
 _NEXT_RUN_TIME = "next_run_time"
 _SIMPLE_FIELDS = (
     "args",
@@ -91,6 +99,17 @@ class _ClaimedJobTrigger(NamedTuple):
         return str(self.trigger)
 
 
+class _InitialJob(NamedTuple):
+    """A job that was added before the scheduler started."""
+
+    job: Any
+    state: dict[str, Any]
+    replace_existing: bool
+    marker: Key
+    """Written with the job. If the response is lost, the job may have had its only run before the
+    retry, which must not add it again."""
+
+
 class _IterationLimitedTriggerList(list[Any]):
     """The parts of a combined trigger. AndTrigger would loop forever if they do not agree."""
 
@@ -133,36 +152,137 @@ class KvorumJobStore(BaseJobStore):  # type: ignore[misc]
         self._is_saturated = False  # whether a job was skipped because its executor is busy
         self._hooked_executors: list[Any] = []
         self._leases = ExitStack()
-        self._db = db = connect_with_prefix(self._url, "apscheduler/")
-        self._lease = self._leases.enter_context(db.lease(ttl=self._ttl))
-        wake = scheduler.wakeup
-        self._mirror = db.mirror(on_change=lambda _: wake(), max_age=self._ttl).acquire()
+        self._db = connect_with_prefix(self._url, "apscheduler/")
+        self._unstored_jobs: list[_InitialJob] = []
+        self._is_connected = self._is_start_deferred = False
+        self._start_lock, self._stopped = threading.Lock(), threading.Event()
+        self._pid = os.getpid()
+        try:
+            self._probe_cluster()
+            self._connect()
+        except OUTAGE_ERRORS as error:
+            self._defer_start(error)
         scheduler.add_listener(self._on_job_ended, _JOB_ENDED_EVENTS)
 
+    def _probe_cluster(self) -> None:
+        self._db.with_options(timeout=get_startup_timeout(self._url)).get("jobs/")
+
+    def _connect(self) -> None:
+        db, wake = self._db, self._scheduler.wakeup
+        with ExitStack() as leases:
+            self._lease = leases.enter_context(db.lease(ttl=self._ttl))
+            self._mirror = db.mirror(on_change=lambda _: wake(), max_age=self._ttl).acquire()
+            self._leases = leases.pop_all()
+        self._is_connected = True
+
+    def _defer_start(self, error: Exception) -> None:
+        """Continue in a thread, because the scheduler may be paused, or run in an event loop."""
+        self._logger.warning("cannot store or run jobs yet, will keep trying: %s", error)
+        self._is_start_deferred = True
+        threading.Thread(
+            target=self._retry_start, args=(self._stopped, error), name="kvorum-jobs", daemon=True
+        ).start()
+
+    def _retry_start(self, stopped: threading.Event, last_error: Exception) -> None:
+        while not stopped.wait(RETRY_SECONDS) and self._is_waiting_for_cluster:
+            try:
+                self._probe_cluster()  # without the lock, which the application's calls need
+                self._finish_start()
+            except Exception as error:
+                if type(error) is not type(last_error) and not stopped.is_set():
+                    message = "cannot store or run jobs yet, will keep trying: %s"
+                    self._logger.log(get_log_level(error), message, error)
+                last_error = error
+
+    @property
+    def _is_waiting_for_cluster(self) -> bool:
+        return self._is_start_deferred and self._pid == os.getpid()  # forks leave it to the parent
+
+    def _finish_start(self) -> None:
+        """Do what `start` has deferred, or raise the client's error. Every call begins with this,
+        so that an initial job cannot overwrite a later change."""
+        if not self._is_waiting_for_cluster:
+            return
+        with self._start_lock:
+            if not self._is_connected:
+                self._connect()
+            while self._unstored_jobs:
+                initial = self._unstored_jobs[0]
+                try:
+                    self._store_initial_job(initial)
+                except (ConflictingIdError, InvalidRequest) as error:
+                    self._logger.error("cannot add job %r: %s", initial.job.id, error)
+                del self._unstored_jobs[0]
+            self._is_start_deferred = False
+
+    def _add_initial_job(self, job: Any, *, replace_existing: bool) -> None:
+        marker = Key(f"added/{uuid4().hex}")
+        initial = _InitialJob(job, self._serialize_job(job), replace_existing, marker)
+        with self._start_lock:
+            if not self._is_start_deferred:
+                try:
+                    self._store_initial_job(initial)
+                except OUTAGE_ERRORS as error:
+                    self._defer_start(error)
+            if self._is_start_deferred:
+                self._unstored_jobs.append(initial)
+
+    def _store_initial_job(self, initial: _InitialJob) -> None:
+        job, state, replace_existing, marker = initial
+        key = _make_job_key(job.id)
+        ops = Put(key, _to_json(state)), Put(marker, "")
+        result = self._db.commit(*ops, when=[key.missing, marker.missing], otherwise=Get(marker))
+        if result or marker in result.found:
+            with suppress(Error):  # a leftover marker has no effect
+                self._db.commit(Delete(marker), retry=True)
+        elif replace_existing:
+            self._conflicting_job = job
+            self._db.transact(self._merge_job_update, job, state)
+        else:
+            raise ConflictingIdError(job.id)
+
     def shutdown(self) -> None:
-        if self._scheduler:
-            self._scheduler.remove_listener(self._on_job_ended)
+        if not self._scheduler:
+            return
+        self._stopped.set()
+        self._scheduler.remove_listener(self._on_job_ended)
+        if self._is_waiting_for_cluster and self._unstored_jobs:
+            try:
+                self._probe_cluster()
+                self._finish_start()
+            except (Error, JobLookupError) as error:
+                ids = [initial.job.id for initial in self._unstored_jobs]
+                self._logger.error("shutting down before the jobs %s were stored: %s", ids, error)
+        if self._is_connected:
             with suppress(Error):
                 self._release_ended_runs()
-            self._db.close()
+        self._db.close()
 
     def lookup_job(self, job_id: str) -> Any:
+        self._finish_start()
         entry = self._db.get(_make_job_key(job_id))
         return entry and self._deserialize_job(entry)
 
     def get_all_jobs(self) -> list[Any]:
+        self._finish_start()
         return sorted(
             filter(None, map(self._deserialize_job, self._db.range(prefix="jobs/"))),
             key=_get_due_timestamp,
         )
 
     def add_job(self, job: Any) -> None:
+        for pending, _, replace_existing in self._scheduler._pending_jobs:
+            if pending is job:  # the scheduler is starting
+                self._add_initial_job(job, replace_existing=replace_existing)
+                return
+        self._finish_start()
         key = _make_job_key(job.id)
         if not self._db.commit(Put(key, _to_json(self._serialize_job(job))), when=key.missing):
             self._conflicting_job = job  # with replace_existing, update_job follows
             raise ConflictingIdError(job.id)
 
     def update_job(self, job: Any) -> None:
+        self._finish_start()
         if not isinstance(job.trigger, _ClaimedJobTrigger):  # the claim has already advanced it
             self._db.transact(self._merge_job_update, job, self._serialize_job(job))
         elif not job.trigger.next_time:
@@ -189,15 +309,20 @@ class KvorumJobStore(BaseJobStore):  # type: ignore[misc]
         tx.put(entry.key, _to_json(new))
 
     def remove_job(self, job_id: str) -> None:
+        self._finish_start()
         ops = Delete(_make_job_key(job_id)), Delete(prefix=_make_job_key(job_id, "runs") + "/")
         if not self._db.commit(*ops).deleted:
             raise JobLookupError(job_id)
 
     def remove_all_jobs(self) -> None:
+        self._finish_start()
         self._db.commit(Delete(prefix="jobs/"), Delete(prefix="runs/"))
 
     def get_due_jobs(self, now: datetime) -> list[Any]:
         """Claim the jobs that are due, and return those that this scheduler got."""
+        if self._is_start_deferred:
+            self._failed = True
+            return []
         jobs: list[Any] = []
         try:
             self._release_ended_runs()
@@ -220,7 +345,7 @@ class KvorumJobStore(BaseJobStore):  # type: ignore[misc]
         return jobs
 
     def get_next_run_time(self) -> Any:
-        retry_at = datetime.now(UTC) + timedelta(seconds=_RETRY_SECONDS)
+        retry_at = datetime.now(UTC) + timedelta(seconds=RETRY_SECONDS)
         with suppress(Exception):  # it would kill the scheduler's thread
             if not self._failed:
                 _, job = next(self._iter_claimable_jobs(), (None, None))
@@ -355,7 +480,7 @@ class KvorumJobStore(BaseJobStore):  # type: ignore[misc]
         for name, job in self._running.copy().items():
             if not job.runner._instances.get(job.id):
                 job.idle_since = job.idle_since or monotonic()
-            if job.done or 0 < job.idle_since < monotonic() - _RETRY_SECONDS:
+            if job.done or 0 < job.idle_since < monotonic() - RETRY_SECONDS:
                 self._release_claim(name, job)
 
     def _release_claim(self, name: str, job: Any) -> None:

@@ -124,9 +124,11 @@ def test_fastapi_and_django_examples_serve_requests(shared_server_kvorum: Member
     page = (ROOT / "docs" / "guide/live-settings.md").read_text()
     script = "".join(re.findall(r"```python\n(.*?)```", page, re.DOTALL))
     script += """
-import asyncio, django.conf
+import asyncio, time, django.conf
 django.conf.settings.configure()
 db.put("limits", '{"page_size": 7}')
+while limits.value.page_size != 7:
+    time.sleep(0.01)
 print(page_size_view(HttpRequest()).content.decode())
 
 async def send_request():
@@ -138,7 +140,9 @@ async def send_request():
 asyncio.run(send_request())
 """
     environment = {"ETCDCTL_ENDPOINTS": shared_server_kvorum.endpoint}
-    output = subprocess.check_output([sys.executable, "-c", script], env=environment, text=True)
+    output = subprocess.check_output(
+        [sys.executable, "-c", script], env=environment, text=True, timeout=120
+    )
     assert output.endswith('{"page_size": 7}\n7')
 
 

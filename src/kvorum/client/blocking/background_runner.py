@@ -62,9 +62,14 @@ class BackgroundRunner:
         """Whether the thread is running. In a fork it is not, because it belongs to the parent."""
         return self._pid == os.getpid() and self._thread.is_alive()
 
+    @property
+    def is_current_thread(self) -> bool:
+        """Whether the caller runs in this thread, as callbacks do."""
+        return threading.get_ident() == self._thread.ident
+
     def check_not_own_thread(self) -> None:
         """Refuse a call from this thread, which would wait for itself."""
-        if threading.get_ident() == self._thread.ident:
+        if self.is_current_thread:
             raise RuntimeError(
                 "callbacks such as on_change run in the client's own thread and cannot use that"
                 " client: do this in another thread"

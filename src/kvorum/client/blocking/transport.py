@@ -52,6 +52,8 @@ class Transport:
         self._background: BackgroundRunner | None = None
         self._closed = False
         self._background_lock = threading.Lock()
+        self._reset_locks: dict[int, threading.RLock] = {}
+        """One lock for each process ID, so that no fork inherits a lock that is held."""
         self._pid = os.getpid()
 
     def run(self, plan: Plan[T]) -> T:
@@ -172,15 +174,19 @@ class Transport:
 
     def _reset_after_fork(self) -> None:
         """Start without connections in a fork, because the existing ones belong to the parent."""
-        self._pid = os.getpid()
-        for idle in self._idle.values():
-            for connection in idle:
-                connection.close_after_fork()
-        self._idle = {}
-        self._background = None
-        # A thread of the parent may have held the old lock during the fork, and nothing in this
-        # process would ever release it.
-        self._background_lock = threading.Lock()
+        pid = os.getpid()
+        with self._reset_locks.setdefault(pid, threading.RLock()):
+            if self._pid == pid:
+                return
+            for idle in self._idle.values():
+                for connection in idle:
+                    connection.close_after_fork()
+            self._idle = {}
+            self._background = None
+            # A thread of the parent may have held the old lock during the fork, and nothing in this
+            # process would ever release it.
+            self._background_lock = threading.Lock()
+            self._pid = pid  # last, because other threads use the transport as soon as it matches
 
     @property
     def background(self) -> BackgroundRunner:
