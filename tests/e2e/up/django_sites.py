@@ -26,7 +26,7 @@ EXTRA_ARGUMENTS = {
     "runserver": "127.0.0.1:8000",
     "gunicorn": "--bind 127.0.0.1:8000 --timeout 180 --no-control-socket",
     "uvicorn": "--port 8000 --timeout-worker-healthcheck 180 --no-access-log",
-    "uwsgi": f"--plugin python3 --virtualenv {sys.prefix} --disable-logging",
+    "uwsgi": f"--virtualenv {sys.prefix} --disable-logging",
 }
 # A file lock detects overlapping calls without relying on Kvorum, and is released by SIGKILL.
 JOB_RECORDER = """
@@ -74,7 +74,9 @@ class DjangoSite:
 
     def start(self, server: str, *options: str, prefix: str = "") -> None:
         """Run the README's command for ``server``."""
-        command = find_readme_line(f"(?:python manage.py )?{server}")
+        command = find_readme_line(f"(?:python manage.py )?{server}").replace(
+            "uwsgi", "uwsgi_python3"
+        )
         command = re.sub(r"\b8000\b", str(self.port), f"{command} {EXTRA_ARGUMENTS[server]}")
         with self.log.open("ab") as log:
             self.process = subprocess.Popen(
@@ -154,7 +156,12 @@ class DjangoSite:
     def wait_for_exit(self) -> dict[int, str]:
         """Return the processes that are still running when the server has exited."""
         wait_for(self.process.poll, "the server to exit", interval=0.002)
-        return self.find_processes()
+        # uvicorn uses multiprocessing, whose resource tracker always outlives its parent.
+        return {
+            pid: line
+            for pid, line in self.find_processes().items()
+            if "resource_tracker" not in line
+        }
 
     def stop(self) -> dict[int, str]:
         """Stop the server normally, and return the processes that it leaves behind."""

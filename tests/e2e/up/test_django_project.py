@@ -130,7 +130,8 @@ def test_runserver_resumes_the_job_after_a_code_change(site: DjangoSite) -> None
     wait_for(lambda: not is_running(old), "the old process to exit")
     site.wait_ready()
     assert site.wait_for_report(site.buy_ticket()) != old
-    assert site.stop() == {}
+    site.stop()  # runserver kills its child after 0.25 s, so nothing waits for the member
+    wait_for(lambda: not site.find_processes(), "the member to stop by itself")
 
 
 @pytest.mark.parametrize("server", ["gunicorn", "uvicorn", "uwsgi"])
