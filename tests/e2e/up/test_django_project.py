@@ -41,7 +41,7 @@ def site_factory(tmp_path: Path, job_log: Path) -> Iterator[SiteFactory]:
     for site in sites:
         site.kill()
     assert "overlap" not in job_log.read_text()
-    assert "Traceback" not in logs, logs
+    assert logs.partition("Traceback")[2] == ""
 
 
 @pytest.fixture
@@ -201,8 +201,10 @@ def test_project_grows_to_three_instances_and_reloads(site_factory: SiteFactory)
     assert first.stop() == {}
     assert last.buy_ticket() == max(tickets) + 1
     last.wait_for_report(max(tickets) + 1)
-    for site in sites[1:]:
-        assert site.stop() == {}
+    assert "Traceback" not in last.log.read_text()
+    last.log.rename(last.directory / "last.log")  # without a majority, its job may log a failure
+    assert sites[1].stop() == {}
+    assert last.stop() == {}
 
 
 @pytest.mark.root
