@@ -20,12 +20,14 @@ nav:
       - evaluate/performance.md
       - evaluate/how-kvorum-is-tested.md
   - Guide:
+      - guide/join.md
       - guide/keys.md
       - guide/transactions.md
       - guide/live-settings.md
       - guide/service-discovery.md
       - guide/locks.md
       - guide/leaders.md
+      - guide/jobs.md
       - guide/queues.md
       - guide/recipes.md
       - guide/asyncio.md
@@ -33,7 +35,6 @@ nav:
       - guide/errors.md
       - guide/embedding.md
       - guide/examples.md
-      - guide/join.md
   - Integrations:
       - integrations/python-etcd3.md
       - integrations/celery.md
@@ -46,6 +47,7 @@ nav:
       - operations/index.md
       - operations/setup.md
       - operations/helm.md
+      - operations/instances.md
       - operations/production.md
       - operations/tls.md
       - operations/monitoring.md

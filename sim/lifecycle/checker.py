@@ -19,7 +19,7 @@ from kvorum.autocluster.bootstrap_protocol import (
 from sim.lifecycle.archive import Archive
 from sim.lifecycle.world import Log, MemberData, Process, Volume, World
 
-_GUIDE: Final = Path(__file__).parents[2] / "docs" / "guide" / "join.md"
+_GUIDE: Final = Path(__file__).parents[2] / "docs" / "operations" / "instances.md"
 _MAX_WRITES_BESIDE_SUCCESSOR: Final = 25
 """There is one write per second, and a member that serves contacts the others every ten."""
 TWO_CLUSTERS, LOST_WRITES, LOWER_REVISIONS = "two clusters", "lost writes", "lower revisions"

@@ -269,7 +269,7 @@ def test_two_namespaces(namespace: Namespace) -> None:
 
 
 def test_embedded_application(namespace: Namespace) -> None:
-    namespace.follow("Run it on Kubernetes", page="guide/join.md")
+    namespace.follow("Run it on Kubernetes", page="operations/instances.md")
     address = json.loads(namespace.read("services/app"))["spec"]["clusterIP"]
     restart = "kubectl rollout restart statefulset/app; kubectl rollout status statefulset/app"
     tickets, times = [], [time.monotonic()]

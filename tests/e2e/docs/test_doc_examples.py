@@ -25,7 +25,7 @@ TESTED_ELSEWHERE: Final = {
     "backups.md": "covered by tests/integration/sidecar/backup and tests/e2e/backup",
     "README.md": "only `make run` and build commands",
     "helm.md": "covered by tests/kubelet",
-    "join.md": "the commands for Kubernetes are covered by tests/kubelet",
+    "instances.md": "the commands for Kubernetes are covered by tests/kubelet",
     "kvorumctl.md": "tests/integration/cli/ctl covers it",
     "members.md": "covered by tests/e2e/docs/test_operating_guide.py",
     "monitoring.md": "covered by tests/e2e/docs/test_operating_guide.py",
