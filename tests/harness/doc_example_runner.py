@@ -30,7 +30,7 @@ from io import StringIO
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
-from tests.harness.free_ports import free_port
+from tests.harness.free_ports import find_free_port_range
 from tests.harness.polling import WaitTimeoutError, wait_for
 from tests.harness.user_project import ROOT
 
@@ -48,8 +48,9 @@ INSTALL_COMMAND_PATTERN: Final = re.compile(
 """Installation commands. These are skipped unless ``run_installs`` is set."""
 VOLATILE_OUTPUT_PATTERN: Final = re.compile(r'(?<=in )\d+\.\d+s|(?<=_id":")\d+')
 """Output that varies between runs: durations and member IDs."""
-PROXY_PORT_PATTERN: Final = re.compile(r":2379\d\b")
-"""Matches the proxy ports in the examples. Each is replaced with a free port."""
+PORT_PATTERN: Final = re.compile(r":(2379\d|70\d0)\b")
+"""Matches the ports of proxies and instances in the examples. Each is replaced with the first of
+three free ports, which is what an instance needs."""
 COMMAND_TIMEOUT_SECONDS: Final = 60.0
 INSTALL_TIMEOUT_SECONDS: Final = 400.0
 
@@ -161,9 +162,9 @@ class DocExampleRunner:
         self._loop.close()
 
     def run_page(self, page: Path) -> None:
-        remap_port = cache(lambda _: f":{free_port()}")
+        remap_port = cache(lambda _: f":{find_free_port_range(3)}")
         for example in extract_doc_examples(page):
-            text = PROXY_PORT_PATTERN.sub(lambda match: remap_port(match[0]), example.text)
+            text = PORT_PATTERN.sub(lambda match: remap_port(match[0]), example.text)
             location = f"{page.name}, line {example.line}"
             try:
                 self._run_example(example._replace(text=text), location)
@@ -246,16 +247,3 @@ class DocExampleRunner:
         directory = self._directory / f"tests_{self.test_count}"
         directory.mkdir(exist_ok=True)
         return directory
-
-
-def make_free_port_env() -> dict[str, str]:
-    """Return environment variables that replace etcd's default ports with free ones."""
-    client, peer = (f"127.0.0.1:{free_port()}" for _ in range(2))
-    return {
-        "ETCD_LISTEN_CLIENT_URLS": f"http://{client}",
-        "ETCD_ADVERTISE_CLIENT_URLS": f"http://{client}",
-        "ETCD_LISTEN_PEER_URLS": f"http://{peer}",
-        "ETCD_INITIAL_ADVERTISE_PEER_URLS": f"http://{peer}",
-        "ETCD_INITIAL_CLUSTER": f"default=http://{peer}",
-        "ETCDCTL_ENDPOINTS": client,
-    }

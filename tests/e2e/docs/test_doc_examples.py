@@ -16,7 +16,6 @@ from tests.harness.doc_example_runner import (
     EXAMPLE_PATTERN,
     DocExampleRunner,
     extract_doc_examples,
-    make_free_port_env,
 )
 from tests.harness.user_project import ROOT, TempUserProject, parse_pytest_summary
 
@@ -74,12 +73,12 @@ def test_examples_behave_as_documented(
     project = TempUserProject(tmp_path)
     with kvorum_factory.member() as member:
         env = {"ETCDCTL_ENDPOINTS": member.endpoint}
-        if any(example.text == "kvorum\n" for example in extract_doc_examples(page)):
-            env = make_free_port_env()
+        if any("KVORUM_DIR=" in example.text for example in extract_doc_examples(page)):
+            env = {}  # the endpoint would take precedence
         monkeypatch.chdir(project.directory)
         for name, value in env.items():
             monkeypatch.setenv(name, value)
-        connect = f'connect-to = "localhost:2379:{env["ETCDCTL_ENDPOINTS"]}"\n'
+        connect = f'connect-to = "localhost:2379:{member.endpoint}"\n'
         (tmp_path / ".curlrc").write_text(connect)
         env |= {"CURL_HOME": str(tmp_path), "PYTHONUNBUFFERED": "1"}
         runner = DocExampleRunner(project.directory, project.environment | env)

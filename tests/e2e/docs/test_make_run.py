@@ -8,10 +8,23 @@ import sys
 from itertools import takewhile
 from pathlib import Path
 
-from tests.harness.doc_example_runner import make_free_port_env
+from tests.harness.free_ports import free_port
 from tests.harness.user_project import ROOT
 
 COMMAND = [sys.executable, ROOT / "scripts" / "dev_server.py"]
+
+
+def make_free_port_env() -> dict[str, str]:
+    """Return environment variables that replace etcd's default ports with free ones."""
+    client, peer = (f"127.0.0.1:{free_port()}" for _ in range(2))
+    return {
+        "ETCD_LISTEN_CLIENT_URLS": f"http://{client}",
+        "ETCD_ADVERTISE_CLIENT_URLS": f"http://{client}",
+        "ETCD_LISTEN_PEER_URLS": f"http://{peer}",
+        "ETCD_INITIAL_ADVERTISE_PEER_URLS": f"http://{peer}",
+        "ETCD_INITIAL_CLUSTER": f"default=http://{peer}",
+        "ETCDCTL_ENDPOINTS": client,
+    }
 
 
 def test_log_is_only_shown_if_the_member_fails(tmp_path: Path) -> None:

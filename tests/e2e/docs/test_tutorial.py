@@ -8,7 +8,7 @@ import sys
 from pathlib import Path
 
 from scripts.release import copy_sources
-from tests.harness.doc_example_runner import DocExampleRunner, make_free_port_env
+from tests.harness.doc_example_runner import DocExampleRunner
 from tests.harness.user_project import ROOT
 
 
@@ -23,7 +23,7 @@ def test_tutorial_works_in_clean_environment(tmp_path: Path) -> None:
         "KVORUM_COMPILE": "0",
         "PYTHONUNBUFFERED": "1",
     }
-    runner = DocExampleRunner(directory, environment | make_free_port_env(), run_installs=True)
+    runner = DocExampleRunner(directory, environment, run_installs=True)
     try:
         runner.run_page(ROOT / "docs/start/tutorial.md")
     finally:
