@@ -31,7 +31,8 @@ from threading import Lock
 from typing import IO, Any, Final, ParamSpec, Self, TypeVar
 
 from kvorum.common.close_on_fork import CLOSE_ON_FORK, FORK_LOCK
-from kvorum.common.current_process import find_python, read_proc_stat
+from kvorum.common.current_process import read_proc_stat
+from kvorum.common.interpreter import find_python
 from kvorum.common.log import MAX_TEXT_LENGTH, format_exception_stack, get_logger
 from kvorum.common.thread_pool import run_in_thread_to_completion
 

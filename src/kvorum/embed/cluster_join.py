@@ -23,7 +23,7 @@ from kvorum.client.blocking.transport import Transport
 from kvorum.client.errors import InvalidRequest
 from kvorum.client.session import SharedConnectionState
 from kvorum.client.validation import check_seconds, check_str
-from kvorum.common.current_process import can_spawn_python
+from kvorum.common.interpreter import can_spawn_python
 from kvorum.embed.join_ipc import JoinOptions
 from kvorum.embed.join_supervisor import MemberSupervisor
 

@@ -21,7 +21,7 @@ from weakref import WeakSet
 from kvorum.client.errors import InvalidRequest, Unavailable
 from kvorum.client.session import SharedConnectionState
 from kvorum.client.settings import DEFAULT_TIMEOUT_SECONDS, parse_endpoint, resolve_settings
-from kvorum.common.current_process import find_python
+from kvorum.common.interpreter import find_python
 from kvorum.common.reserved_names import INSTANCE_METADATA
 from kvorum.embed.join_ipc import (
     LONG_WAIT_SECONDS,

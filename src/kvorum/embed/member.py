@@ -9,9 +9,9 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final, Self
 
 from kvorum.common.close_on_fork import CLOSE_ON_FORK, FORK_LOCK
-from kvorum.common.current_process import can_spawn_python
 from kvorum.common.futures import shield
 from kvorum.common.gocompat.text_format import format_byte_size
+from kvorum.common.interpreter import can_spawn_python
 from kvorum.common.log import get_logger
 from kvorum.common.metrics.definitions import MemberMetricGroups
 from kvorum.common.request_error_log import make_counting_error_reporter

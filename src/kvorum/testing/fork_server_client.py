@@ -19,6 +19,8 @@ from pathlib import Path
 from tempfile import TemporaryFile
 from typing import Any, Final
 
+from kvorum.common.interpreter import find_python
+
 RESPONSE_TIMEOUT_SECONDS: Final = 60.0
 """Seconds to wait for a response. Even on an overloaded machine, none arrives after that."""
 
@@ -112,8 +114,6 @@ class ForkServerClient:
 
         Raises MemberError if the process cannot start.
         """
-        from kvorum.common.current_process import find_python  # it does not load on Windows
-
         sock, child_sock = socket.socketpair()
         self._channel = ProcessControlChannel(sock)
         # A file instead of a pipe, because nothing reads from it while the tests run, and a full

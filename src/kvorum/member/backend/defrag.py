@@ -25,8 +25,8 @@ from typing import Final
 import lmdb
 
 from kvorum.common import failpoint
-from kvorum.common.current_process import can_spawn_python
 from kvorum.common.fsync import fsync_directory, sync_data, sync_file
+from kvorum.common.interpreter import can_spawn_python
 from kvorum.common.thread_pool import ThreadPool
 from kvorum.common.worker_processes import Worker
 from kvorum.member.backend import lmdb_pages

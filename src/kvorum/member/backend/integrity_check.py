@@ -17,7 +17,7 @@ from typing import Final
 
 import lmdb
 
-from kvorum.common.current_process import can_spawn_python
+from kvorum.common.interpreter import can_spawn_python
 from kvorum.common.worker_processes import Worker, WorkerError
 from kvorum.member.backend import bucket_checksums, lmdb_pages
 from kvorum.member.backend.bucket import Bucket

@@ -8,7 +8,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Final
 
-from kvorum.common.current_process import can_spawn_python
+from kvorum.common.interpreter import can_spawn_python
 from kvorum.member.backend import ViewClosedError
 from kvorum.member.mvcc.index.file_manager import FLUSH_THRESHOLD_CHANGES
 from kvorum.member.mvcc.store import Store

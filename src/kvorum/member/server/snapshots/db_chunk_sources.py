@@ -12,7 +12,7 @@ from contextlib import AsyncExitStack
 from threading import Lock
 from typing import Any, Final, Protocol
 
-from kvorum.common.current_process import can_spawn_python
+from kvorum.common.interpreter import can_spawn_python
 from kvorum.common.log import get_logger
 from kvorum.common.thread_pool import run_in_thread_to_completion
 from kvorum.common.worker_processes import Worker

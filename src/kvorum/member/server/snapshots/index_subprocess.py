@@ -13,7 +13,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Final
 
-from kvorum.common.current_process import can_spawn_python
+from kvorum.common.interpreter import can_spawn_python
 from kvorum.common.log import get_logger
 from kvorum.common.worker_processes import Worker
 from kvorum.member.backend import DB_FILE_NAME, INDEX_FILE_NAME, Backend

@@ -20,7 +20,7 @@ from typing import Final
 
 from kvorum.common import errors
 from kvorum.common.backoff import Backoff
-from kvorum.common.current_process import can_spawn_python
+from kvorum.common.interpreter import can_spawn_python
 from kvorum.common.log import get_logger
 from kvorum.common.thread_pool import run_in_thread_to_completion
 from kvorum.common.types import MemberID
