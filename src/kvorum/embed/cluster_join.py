@@ -16,7 +16,7 @@ from collections.abc import AsyncIterator, Iterable
 from concurrent import futures
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from itertools import pairwise
-from typing import Final
+from typing import Any, Final
 
 from kvorum.client import AsyncClient, Client
 from kvorum.client.blocking.transport import Transport
@@ -336,7 +336,20 @@ def build_join_options(
     )
 
 
+def _check_uwsgi_has_forked() -> None:
+    """uWSGI forks without preparing the interpreter, so its workers can hang if threads exist."""
+    uwsgi: Any = sys.modules.get("uwsgi")
+    if not hasattr(uwsgi, "masterpid") or uwsgi.worker_id():
+        return
+    if uwsgi.masterpid() == os.getpid() or (not uwsgi.masterpid() and uwsgi.numproc > 1):
+        raise InvalidRequest(
+            "uWSGI is loading the application before it forks its workers, which can make them"
+            " hang: start it with --lazy-apps --enable-threads --die-on-term"
+        )
+
+
 def _build_local_options(data_dir: str | os.PathLike[str]) -> JoinOptions:
+    _check_uwsgi_has_forked()
     if not can_spawn_python():
         raise InvalidRequest(
             "the member needs a Python process, but this program is frozen, or there is no"

@@ -92,6 +92,11 @@ def fetch_raft_terms(site: DjangoSite) -> list[int]:
     return [status["Status"]["raftTerm"] for status in statuses]
 
 
+def require_uwsgi() -> None:
+    skip_unless(sys.base_prefix == "/usr", "Debian's uWSGI only works with Debian's Python")
+    require_prerequisite(bool(shutil.which("uwsgi_python3")), "needs uwsgi-plugin-python3")
+
+
 def check_features(site: DjangoSite, *, workers: int) -> None:
     site.wait_ready()
     site.wait_for_banner("Welcome", workers=workers)
@@ -137,8 +142,7 @@ def test_runserver_resumes_the_job_after_a_code_change(site: DjangoSite) -> None
 @pytest.mark.parametrize("server", ["gunicorn", "uvicorn", "uwsgi"])
 def test_job_resumes_after_its_worker_is_killed(site: DjangoSite, server: str) -> None:
     if server == "uwsgi":
-        require_prerequisite(bool(shutil.which("uwsgi_python3")), "needs uwsgi-plugin-python3")
-        skip_unless(sys.base_prefix == "/usr", "Debian's uWSGI only works with Debian's Python")
+        require_uwsgi()
     site.start(server)
     check_features(site, workers=2)
     (member,) = site.find_members()
@@ -229,3 +233,11 @@ def test_gunicorn_as_pid_1_uploads_its_last_backup(
     site.start("gunicorn")
     site.wait_ready()
     assert site.buy_ticket() == 2
+
+
+@pytest.mark.parametrize("option", ["--master", "--processes=2"])
+def test_uwsgi_is_refused_without_lazy_apps(site: DjangoSite, option: str) -> None:
+    require_uwsgi()
+    command = f"uwsgi_python3 --virtualenv {sys.prefix} --module mysite.wsgi --need-app {option}"
+    with pytest.raises(AssertionError, match="start it with --lazy-apps"):
+        site.run(f"{command} --http-socket 127.0.0.1:{site.port}")
