@@ -220,6 +220,9 @@ class MemberSupervisor:
             if self._is_awaited:
                 self._fail_permanently(f"the member cannot start: {self.reason}")
             self._stopped.set_result(None)
+        if os.getpid() != self._owner_pid:
+            # gevent kept this thread in a fork. `threading` has forgotten it, and fails if it ends.
+            threading.Event().wait()
         if self._released_child is not None:
             self._released_child.wait()
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import shutil
 import socket
 import ssl
 import subprocess
@@ -46,6 +47,19 @@ else:
         time.sleep(0.01)
     while not db.ready:
         time.sleep(0.01)
+"""
+
+GEVENT_PROGRAM = """
+from gevent import monkey
+monkey.patch_all()
+import os, sys
+from kvorum import embed
+
+db = embed.local(sys.argv[1])
+if os.fork():
+    assert os.wait()[1] == 0
+else:
+    db.put("from", "the child")
 """
 
 
@@ -95,6 +109,34 @@ def test_fork_follows_the_member_and_exit_stops_it(tmp_path: Path) -> None:
     subprocess.run(command, timeout=TIMEOUT_SECONDS, check=True)
     last_run = (tmp_path / "kvorum.log").read_text().rpartition("restarting local member")[2]
     assert "closed etcd server" in last_run
+
+
+def test_fork_under_gevent_prints_no_traceback(tmp_path: Path) -> None:
+    command = [sys.executable, "-c", GEVENT_PROGRAM, tmp_path]
+    result = subprocess.run(command, timeout=TIMEOUT_SECONDS, check=True, capture_output=True)
+    assert b"Traceback" not in result.stderr
+
+
+@pytest.mark.long
+def test_copy_of_a_directory_is_a_separate_store(tmp_path: Path) -> None:
+    original, copy = tmp_path / "original", tmp_path / "copy"
+    create_local(original)
+    shutil.copytree(original, copy)
+    with embed.local(copy) as copied:  # it takes the original's port
+        assert load_access(copy).password != load_access(original).password
+        assert copied.delete("origin")
+        with embed.local(original, timeout=TIMEOUT_SECONDS) as db:
+            assert db.get("origin")
+
+
+def test_join_that_found_no_cluster_leaves_the_directory_usable(tmp_path: Path) -> None:
+    addresses = allocate_addresses(3)
+    with embed.join(
+        addresses, secret=CLUSTER_SECRET, data_dir=tmp_path, address=addresses[0], wait=False
+    ) as db:
+        wait_for(lambda: "is not responding" in db.reason, "the wait", timeout=TIMEOUT_SECONDS)
+    create_local(tmp_path)
+    assert (urlsplit(load_access(tmp_path).endpoints).port or 0) >= 61000
 
 
 @pytest.mark.long
