@@ -113,6 +113,11 @@ def test_failure_is_logged_and_retried(
     assert times[4] - times[3] > 0.06  # the delay has doubled three times
 
 
+def test_returning_a_coroutine_is_a_failure(db: Client, caplog: pytest.LogCaptureFixture) -> None:
+    db.run_as_leader("job", lambda _: asyncio.sleep(0))
+    wait_for(lambda: "instead of running it" in caplog.text, "the error")
+
+
 def test_no_campaign_while_the_previous_call_runs(
     db: Client, revoke_lease: Callable[[int], None], caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from contextvars import ContextVar
 from functools import partial
+from inspect import iscoroutine
 from typing import Final
 
 from kvorum.client.aio.campaign import Campaign, FunctionCall
@@ -109,7 +110,10 @@ class AsyncLeaderJob:
         SUPPRESS_TRACING.set(False)
         try:
             if lead.held:
-                await self._function(lead)
+                result = await self._function(lead)
+                if iscoroutine(result):  # this process would remain the leader, and do nothing
+                    result.close()
+                    raise TypeError(f"function returned {result!r} instead of running it")
         except Exception:
             log.exception("%s has failed", self._description)
             return False

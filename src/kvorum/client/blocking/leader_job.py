@@ -7,6 +7,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextvars import ContextVar
 from functools import partial
+from inspect import iscoroutine
 from typing import Final
 
 from kvorum.client.aio.campaign import Campaign, FunctionCall
@@ -111,7 +112,10 @@ class LeaderJob:
         SUPPRESS_TRACING.set(False)
         try:
             if lead.held:
-                self._function(lead)
+                result = self._function(lead)
+                if iscoroutine(result):  # this process would remain the leader, and do nothing
+                    result.close()
+                    raise TypeError(f"function returned {result!r} instead of running it")
         except Exception:
             log.exception("%s has failed", self._description)
             return False
