@@ -336,20 +336,22 @@ def build_join_options(
     )
 
 
-def _check_uwsgi_has_forked() -> None:
-    """uWSGI forks without preparing the interpreter, so its workers can hang if threads exist."""
+def _check_uwsgi_options() -> None:
+    """By default, uWSGI forks without preparing the interpreter, so its workers can hang if threads
+    exist. And before 2.0.27, threads only run during requests."""
     uwsgi: Any = sys.modules.get("uwsgi")
-    if not hasattr(uwsgi, "masterpid") or uwsgi.worker_id():
+    if not hasattr(uwsgi, "masterpid"):
         return
-    if uwsgi.masterpid() == os.getpid() or (not uwsgi.masterpid() and uwsgi.numproc > 1):
+    is_parent = uwsgi.masterpid() == os.getpid() or (not uwsgi.masterpid() and uwsgi.numproc > 1)
+    if (is_parent and not uwsgi.worker_id()) or not uwsgi.has_threads:
         raise InvalidRequest(
-            "uWSGI is loading the application before it forks its workers, which can make them"
-            " hang: start it with --lazy-apps --enable-threads --die-on-term"
+            "Kvorum needs threads, so uWSGI must enable them, and load the application after it"
+            " forks: start it with --lazy-apps --enable-threads --die-on-term"
         )
 
 
 def _build_local_options(data_dir: str | os.PathLike[str]) -> JoinOptions:
-    _check_uwsgi_has_forked()
+    _check_uwsgi_options()
     if not can_spawn_python():
         raise InvalidRequest(
             "the member needs a Python process, but this program is frozen, or there is no"

@@ -172,6 +172,19 @@ def test_member_outlives_gunicorns_workers(
         assert set(job_log.read_text().split()) == {str(site.process.pid)}
 
 
+def test_preloaded_job_resumes_after_its_master_is_killed(site_factory: SiteFactory) -> None:
+    first, second = site_factory(), site_factory()
+    second.environment["DATA_DIR"] = str(first.data_dir)
+    for site in (first, second):
+        site.start("gunicorn", "--preload")
+        site.wait_ready()
+        assert site.wait_for_report(site.buy_ticket()) == first.process.pid
+    first.process.kill()  # its workers must neither take over nor keep its leadership alive
+    first.process.wait()
+    assert second.wait_for_report(second.buy_ticket()) == second.process.pid
+    second.stop()
+
+
 def test_project_grows_to_three_instances_and_reloads(site_factory: SiteFactory) -> None:
     first, _, last = sites = [site_factory() for _ in range(3)]
     first.start("gunicorn")
@@ -235,8 +248,10 @@ def test_gunicorn_as_pid_1_uploads_its_last_backup(
     assert site.buy_ticket() == 2
 
 
-@pytest.mark.parametrize("option", ["--master", "--processes=2"])
-def test_uwsgi_is_refused_without_lazy_apps(site: DjangoSite, option: str) -> None:
+@pytest.mark.parametrize(
+    "option", ["--enable-threads --master", "--enable-threads --processes=2", "--lazy-apps"]
+)
+def test_uwsgi_is_refused_without_lazy_apps_and_threads(site: DjangoSite, option: str) -> None:
     require_uwsgi()
     command = f"uwsgi_python3 --virtualenv {sys.prefix} --module mysite.wsgi --need-app {option}"
     with pytest.raises(AssertionError, match="start it with --lazy-apps"):
