@@ -32,8 +32,8 @@ from kvorum import embed
 
 sys.executable = "/bin/false"  # as under uWSGI
 db = embed.local(sys.argv[1], wait=False)
-if os.fork():
-    assert os.wait()[1] == 0
+if child := os.fork():
+    assert os.waitpid(child, 0)[1] == 0
     assert db.with_options(timeout=60).get("from").text == "the child"
     while not db.ready:
         time.sleep(0.01)
@@ -56,8 +56,8 @@ import os, sys
 from kvorum import embed
 
 db = embed.local(sys.argv[1])
-if os.fork():
-    assert os.wait()[1] == 0
+if child := os.fork():
+    assert os.waitpid(child, 0)[1] == 0
 else:
     db.put("from", "the child")
 """
