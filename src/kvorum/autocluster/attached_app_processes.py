@@ -86,7 +86,7 @@ class AttachedAppProcesses:
 
     @property
     def is_leaving(self) -> bool:
-        """Whether the last application has left its ``with`` block, or has exited."""
+        """Whether the last application has closed its client, or has exited."""
         return self._all_left.is_set()
 
     def describe_processes(self) -> str:

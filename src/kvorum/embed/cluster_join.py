@@ -138,8 +138,7 @@ def join(
     cluster is created once, when all instances in the list are running with empty directories. With
     ``create=False``, this instance only joins an existing cluster. A member that is unreachable for
     `replace_after` seconds is replaced, if an instance without a member is running. If the running
-    instances differ in `members`, the largest number applies once enough instances are running for
-    it.
+    instances differ in `members`, the largest number applies once enough of them are running.
 
     `backup_to` is the URL of an archive for continuous backups, such as ``s3://bucket/app``. A new
     cluster starts with the newest backups in `restore_from`, if there are any. Otherwise, it starts

@@ -21,6 +21,7 @@ from weakref import WeakSet
 from kvorum.client.errors import InvalidRequest, Unavailable
 from kvorum.client.session import SharedConnectionState
 from kvorum.client.settings import DEFAULT_TIMEOUT_SECONDS, parse_endpoint, resolve_settings
+from kvorum.common.close_on_fork import FORK_LOCK
 from kvorum.common.interpreter import find_python
 from kvorum.common.reserved_names import INSTANCE_METADATA
 from kvorum.embed.join_ipc import (
@@ -45,23 +46,22 @@ log: Final = logging.getLogger("kvorum.join")
 
 _connections: Final[WeakSet[socket.socket]] = WeakSet()
 """This application's connections to the processes of members."""
-_fork_lock: Final = threading.RLock()
-"""Delays a fork while a supervisor's thread is at work. The child would otherwise inherit a module
-that is half imported, or keep the pipe open for which `subprocess.Popen` waits."""
 
 
 def _close_inherited_connections() -> None:
     """Close the connections in a forked child, which would otherwise keep members running after its
     parent exits."""
     with suppress(RuntimeError):  # uWSGI can call this hook without the one before the fork
-        _fork_lock.release()
+        FORK_LOCK.release()
     for connection in list(_connections):
         connection.close()
 
 
+# A fork waits while a supervisor's thread is at work. The child would otherwise inherit a module
+# that is half imported, or keep the pipe open for which `subprocess.Popen` waits.
 os.register_at_fork(
-    before=_fork_lock.acquire,
-    after_in_parent=_fork_lock.release,
+    before=FORK_LOCK.acquire,
+    after_in_parent=FORK_LOCK.release,
     after_in_child=_close_inherited_connections,
 )
 
@@ -96,7 +96,8 @@ class MemberSupervisor:
         self._is_restart_expected = False
         """Whether the connection ends for a normal reason."""
         self._session = session
-        session.get_wait_reason = self._explain_missing_connection
+        if not session.settings.password:  # a fork keeps using the members that its parent knew
+            session.get_wait_reason = self._explain_missing_connection
         self._address = ""
         self._connection_info: list[Any] = []
         """The endpoints, the user, the password, and the path of the CA's certificate."""
@@ -126,7 +127,7 @@ class MemberSupervisor:
         other child processes do not keep the member running."""
         if (latest := self.latest)._owner_pid == os.getpid() or latest._is_released:
             return latest
-        with _fork_lock:
+        with FORK_LOCK:
             if latest._forked is None:
                 latest._forked = MemberSupervisor(latest._options, self._session, waits=False)
                 latest._forked.start()
@@ -230,7 +231,7 @@ class MemberSupervisor:
         """Connect to the member's process or start it, and handle its reports until the connection
         ends. Return False if the application is leaving, or is a fork in which gevent kept this
         thread."""
-        with _fork_lock, self._lock:
+        with FORK_LOCK, self._lock:
             if self._leaving.is_set() or os.getpid() != self._owner_pid:
                 return False
             child, connection = None, connect_to_member_process(self._options.data_dir)
@@ -281,7 +282,7 @@ class MemberSupervisor:
             # After a failover, the client returns to this instance's member as soon as that works.
             # It is then unaffected by failures of the others.
             self._connection_info = value if kind == "access" else self._connection_info
-            with _fork_lock:
+            with FORK_LOCK:
                 self._update_session()
         elif kind == "address":
             self._address = value
@@ -323,7 +324,6 @@ class MemberSupervisor:
         session = self._session
         if session.settings.password == password:
             session.set_endpoints([parse_endpoint(url, secure=True) for url in endpoints])
-            session.get_wait_reason = None
             return
         try:
             settings = resolve_settings(

@@ -17,6 +17,7 @@ from urllib.request import urlopen
 import pytest
 
 from kvorum import AccessDenied, InvalidRequest, embed
+from kvorum.embed.join_supervisor import MemberSupervisor
 from kvorum.provisioning.member_dir import AdminConnectionSettings, MemberDir
 from tests.e2e.up.bad_year import run_ctl
 from tests.e2e.up.writer_processes import (
@@ -109,6 +110,19 @@ def test_fork_follows_the_member_and_exit_stops_it(tmp_path: Path) -> None:
     subprocess.run(command, timeout=TIMEOUT_SECONDS, check=True)
     last_run = (tmp_path / "kvorum.log").read_text().rpartition("restarting local member")[2]
     assert "closed etcd server" in last_run
+
+
+def test_fork_uses_the_known_members_while_it_cannot_attach(tmp_path: Path) -> None:
+    with embed.local(tmp_path) as db:
+        if not (child := os.fork()):
+            try:
+                MemberSupervisor._run_thread = lambda _: None
+                for _ in range(2):  # the first call begins to attach
+                    db.with_options(timeout=30).put("key", "")
+                os._exit(0)
+            finally:
+                os._exit(1)
+        assert os.waitpid(child, 0)[1] == 0
 
 
 def test_fork_under_gevent_prints_no_traceback(tmp_path: Path) -> None:
