@@ -838,6 +838,7 @@ interface MemberReport {
   wal_dir?: string;
   wal_disk_free?: string;
   wal_disk_size?: string;
+  disk_reads?: number;
 }
 
 interface MembersRequest {

@@ -43,6 +43,12 @@ def read_anonymous_memory_bytes(pid: int | str = "self") -> int:
     return (resident - mapped) * resource.getpagesize()
 
 
+def count_major_faults() -> int:
+    """Return how often the calling thread has waited for a page of memory to be read from disk.
+    Only Linux counts this for each thread. Elsewhere, the count is for the whole process."""
+    return resource.getrusage(getattr(resource, "RUSAGE_THREAD", resource.RUSAGE_SELF)).ru_majflt
+
+
 def mark_process_dedicated() -> None:
     """Record that this process runs nothing but Kvorum."""
     global _is_dedicated

@@ -218,6 +218,7 @@ class MemberReport(_message.Message):
     WAL_DIR_FIELD_NUMBER: _builtins.int
     WAL_DISK_FREE_FIELD_NUMBER: _builtins.int
     WAL_DISK_SIZE_FIELD_NUMBER: _builtins.int
+    DISK_READS_FIELD_NUMBER: _builtins.int
     id: _builtins.int
     name: _builtins.str
     state: Global___MemberReport.State.ValueType
@@ -281,6 +282,8 @@ class MemberReport(_message.Message):
     """these three are only set if the log is on a separate disk"""
     wal_disk_free: _builtins.int
     wal_disk_size: _builtins.int
+    disk_reads: _builtins.float
+    """per second; only those that its event loop waits for"""
     @_builtins.property
     def client_urls(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property
@@ -381,10 +384,11 @@ class MemberReport(_message.Message):
         wal_dir: _builtins.str = ...,
         wal_disk_free: _builtins.int | None = ...,
         wal_disk_size: _builtins.int | None = ...,
+        disk_reads: _builtins.float | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_backup", b"_backup", "_behind", b"_behind", "_call_p99", b"_call_p99", "_calls", b"_calls", "_clock_offset", b"_clock_offset", "_confirmed", b"_confirmed", "_cpu", b"_cpu", "_db_size", b"_db_size", "_db_size_in_use", b"_db_size_in_use", "_disk_free", b"_disk_free", "_disk_size", b"_disk_size", "_last_heard", b"_last_heard", "_last_words", b"_last_words", "_memory", b"_memory", "_quota", b"_quota", "_started", b"_started", "_sync_p50", b"_sync_p50", "_sync_p99", b"_sync_p99", "_wal_disk_free", b"_wal_disk_free", "_wal_disk_size", b"_wal_disk_size", "autopilot", b"autopilot", "backup", b"backup", "behind", b"behind", "call_p99", b"call_p99", "calls", b"calls", "clock_offset", b"clock_offset", "confirmed", b"confirmed", "cpu", b"cpu", "db_size", b"db_size", "db_size_in_use", b"db_size_in_use", "disk_free", b"disk_free", "disk_size", b"disk_size", "integrity", b"integrity", "last_heard", b"last_heard", "last_words", b"last_words", "memory", b"memory", "quota", b"quota", "started", b"started", "sync_p50", b"sync_p50", "sync_p99", b"sync_p99", "wal_disk_free", b"wal_disk_free", "wal_disk_size", b"wal_disk_size"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_backup", b"_backup", "_behind", b"_behind", "_call_p99", b"_call_p99", "_calls", b"_calls", "_clock_offset", b"_clock_offset", "_confirmed", b"_confirmed", "_cpu", b"_cpu", "_db_size", b"_db_size", "_db_size_in_use", b"_db_size_in_use", "_disk_free", b"_disk_free", "_disk_reads", b"_disk_reads", "_disk_size", b"_disk_size", "_last_heard", b"_last_heard", "_last_words", b"_last_words", "_memory", b"_memory", "_quota", b"_quota", "_started", b"_started", "_sync_p50", b"_sync_p50", "_sync_p99", b"_sync_p99", "_wal_disk_free", b"_wal_disk_free", "_wal_disk_size", b"_wal_disk_size", "autopilot", b"autopilot", "backup", b"backup", "behind", b"behind", "call_p99", b"call_p99", "calls", b"calls", "clock_offset", b"clock_offset", "confirmed", b"confirmed", "cpu", b"cpu", "db_size", b"db_size", "db_size_in_use", b"db_size_in_use", "disk_free", b"disk_free", "disk_reads", b"disk_reads", "disk_size", b"disk_size", "integrity", b"integrity", "last_heard", b"last_heard", "last_words", b"last_words", "memory", b"memory", "quota", b"quota", "started", b"started", "sync_p50", b"sync_p50", "sync_p99", b"sync_p99", "wal_disk_free", b"wal_disk_free", "wal_disk_size", b"wal_disk_size"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_backup", b"_backup", "_behind", b"_behind", "_call_p99", b"_call_p99", "_calls", b"_calls", "_clock_offset", b"_clock_offset", "_confirmed", b"_confirmed", "_cpu", b"_cpu", "_db_size", b"_db_size", "_db_size_in_use", b"_db_size_in_use", "_disk_free", b"_disk_free", "_disk_size", b"_disk_size", "_last_heard", b"_last_heard", "_last_words", b"_last_words", "_memory", b"_memory", "_quota", b"_quota", "_started", b"_started", "_sync_p50", b"_sync_p50", "_sync_p99", b"_sync_p99", "_wal_disk_free", b"_wal_disk_free", "_wal_disk_size", b"_wal_disk_size", "alarms", b"alarms", "applied", b"applied", "autopilot", b"autopilot", "backup", b"backup", "behind", b"behind", "build_missing", b"build_missing", "call_p99", b"call_p99", "calls", b"calls", "certificates", b"certificates", "certificates_unknown", b"certificates_unknown", "client_urls", b"client_urls", "clock_offset", b"clock_offset", "cluster_alarms", b"cluster_alarms", "committed", b"committed", "compacted", b"compacted", "confirmed", b"confirmed", "cpu", b"cpu", "data_dir", b"data_dir", "db_size", b"db_size", "db_size_in_use", b"db_size_in_use", "disk_free", b"disk_free", "disk_size", b"disk_size", "from_wheel", b"from_wheel", "has_tokens", b"has_tokens", "heard_words", b"heard_words", "id", b"id", "integrity", b"integrity", "last_heard", b"last_heard", "last_words", b"last_words", "leader", b"leader", "learner", b"learner", "links", b"links", "log_index", b"log_index", "log_term", b"log_term", "memory", b"memory", "name", b"name", "overrides", b"overrides", "peer_urls", b"peer_urls", "quota", b"quota", "release", b"release", "repaired", b"repaired", "secondhand", b"secondhand", "silence", b"silence", "started", b"started", "state", b"state", "sync_history", b"sync_history", "sync_p50", b"sync_p50", "sync_p99", b"sync_p99", "term", b"term", "version", b"version", "wal_dir", b"wal_dir", "wal_disk_free", b"wal_disk_free", "wal_disk_size", b"wal_disk_size"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_backup", b"_backup", "_behind", b"_behind", "_call_p99", b"_call_p99", "_calls", b"_calls", "_clock_offset", b"_clock_offset", "_confirmed", b"_confirmed", "_cpu", b"_cpu", "_db_size", b"_db_size", "_db_size_in_use", b"_db_size_in_use", "_disk_free", b"_disk_free", "_disk_reads", b"_disk_reads", "_disk_size", b"_disk_size", "_last_heard", b"_last_heard", "_last_words", b"_last_words", "_memory", b"_memory", "_quota", b"_quota", "_started", b"_started", "_sync_p50", b"_sync_p50", "_sync_p99", b"_sync_p99", "_wal_disk_free", b"_wal_disk_free", "_wal_disk_size", b"_wal_disk_size", "alarms", b"alarms", "applied", b"applied", "autopilot", b"autopilot", "backup", b"backup", "behind", b"behind", "build_missing", b"build_missing", "call_p99", b"call_p99", "calls", b"calls", "certificates", b"certificates", "certificates_unknown", b"certificates_unknown", "client_urls", b"client_urls", "clock_offset", b"clock_offset", "cluster_alarms", b"cluster_alarms", "committed", b"committed", "compacted", b"compacted", "confirmed", b"confirmed", "cpu", b"cpu", "data_dir", b"data_dir", "db_size", b"db_size", "db_size_in_use", b"db_size_in_use", "disk_free", b"disk_free", "disk_reads", b"disk_reads", "disk_size", b"disk_size", "from_wheel", b"from_wheel", "has_tokens", b"has_tokens", "heard_words", b"heard_words", "id", b"id", "integrity", b"integrity", "last_heard", b"last_heard", "last_words", b"last_words", "leader", b"leader", "learner", b"learner", "links", b"links", "log_index", b"log_index", "log_term", b"log_term", "memory", b"memory", "name", b"name", "overrides", b"overrides", "peer_urls", b"peer_urls", "quota", b"quota", "release", b"release", "repaired", b"repaired", "secondhand", b"secondhand", "silence", b"silence", "started", b"started", "state", b"state", "sync_history", b"sync_history", "sync_p50", b"sync_p50", "sync_p99", b"sync_p99", "term", b"term", "version", b"version", "wal_dir", b"wal_dir", "wal_disk_free", b"wal_disk_free", "wal_disk_size", b"wal_disk_size"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__backup: _TypeAlias = _typing.Literal["backup"]  # noqa: Y015
     _WhichOneofArgType__backup: _TypeAlias = _typing.Literal["_backup", b"_backup"]  # noqa: Y015
@@ -406,6 +410,8 @@ class MemberReport(_message.Message):
     _WhichOneofArgType__db_size_in_use: _TypeAlias = _typing.Literal["_db_size_in_use", b"_db_size_in_use"]  # noqa: Y015
     _WhichOneofReturnType__disk_free: _TypeAlias = _typing.Literal["disk_free"]  # noqa: Y015
     _WhichOneofArgType__disk_free: _TypeAlias = _typing.Literal["_disk_free", b"_disk_free"]  # noqa: Y015
+    _WhichOneofReturnType__disk_reads: _TypeAlias = _typing.Literal["disk_reads"]  # noqa: Y015
+    _WhichOneofArgType__disk_reads: _TypeAlias = _typing.Literal["_disk_reads", b"_disk_reads"]  # noqa: Y015
     _WhichOneofReturnType__disk_size: _TypeAlias = _typing.Literal["disk_size"]  # noqa: Y015
     _WhichOneofArgType__disk_size: _TypeAlias = _typing.Literal["_disk_size", b"_disk_size"]  # noqa: Y015
     _WhichOneofReturnType__last_heard: _TypeAlias = _typing.Literal["last_heard"]  # noqa: Y015
@@ -446,6 +452,8 @@ class MemberReport(_message.Message):
     def WhichOneof(self, oneof_group: _WhichOneofArgType__db_size_in_use) -> _WhichOneofReturnType__db_size_in_use | None: ...
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__disk_free) -> _WhichOneofReturnType__disk_free | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__disk_reads) -> _WhichOneofReturnType__disk_reads | None: ...
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__disk_size) -> _WhichOneofReturnType__disk_size | None: ...
     @_typing.overload

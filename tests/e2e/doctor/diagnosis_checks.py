@@ -19,7 +19,7 @@ DETECTION_TIMEOUT_SECONDS: Final = 15.0
 """The time allowed for ``doctor`` to identify the faulty member. Some rules first need to collect
 statistics."""
 _BLAMING_SEVERITIES: Final = ("WARNING", "FAILING")
-_SYMPTOM_RULES: Final = ("slow-calls", "busy", "behind")
+_SYMPTOM_RULES: Final = ("slow-calls", "disk-reads", "busy", "behind")
 """Rules that report symptoms. They can fire for a healthy member when another member is at
 fault."""
 

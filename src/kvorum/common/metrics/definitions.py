@@ -324,6 +324,10 @@ class ServerMetrics:
             "kvorum_wal_disk_free_bytes",
             "Free disk space for the log, if --wal-dir is on a separate disk.",
         )
+        self.major_faults = r.counter(
+            "kvorum_event_loop_major_faults_total",
+            "Reads from disk that the event loop waited for, because a page was not in memory.",
+        )
         self.repaired_records = r.counter(
             "kvorum_damaged_records_repaired_total",
             "Damaged records replaced with copies from other members.",

@@ -116,6 +116,8 @@ class ServerActivityReport(NamedTuple):
     """Calls since the start of the member."""
     cpu: float
     """CPU time of the server process since its start, in seconds."""
+    major_faults: int
+    """How often the event loop has waited for a page to be read from disk since the start."""
     put_bytes: int
     """The total size of the keys and values that were put since the start."""
     connected: list[int]

@@ -12,16 +12,22 @@ from kvorum.sidecar.insight.sidecar_context import SidecarContext
 
 RATE_WINDOW_SECONDS: Final = 10
 """Rates are averages over this many seconds. Over a shorter time, they would fluctuate."""
+LATENCY_WINDOW_SECONDS: Final = 20
+"""Seconds. Older calls are not included in the current latency, and older disk reads are not
+included in the rate that may explain this latency."""
 
 
 class HealthTracker:
-    """Tracks fsync latency, request rate, CPU usage, and when each peer was last seen."""
+    """Tracks fsync latency, request rate, CPU usage, disk reads, and when each peer was last
+    seen."""
 
     def __init__(self, context: SidecarContext) -> None:
         self.fsync_latency = FsyncLatencyTracker()
         self._context = context
         self._last_seen: dict[MemberID, float] = {}
         self._samples: deque[ServerActivityReport] = deque(maxlen=RATE_WINDOW_SECONDS + 1)
+        self._fault_counts: deque[tuple[float, int]] = deque(maxlen=LATENCY_WINDOW_SECONDS + 1)
+        """The time and the major faults of one report per second."""
         self._newest: ServerActivityReport | None = None
 
     def observe(self, report: ServerActivityReport) -> bool:
@@ -35,6 +41,7 @@ class HealthTracker:
         if self._samples and 0 <= report.time - self._samples[-1].time < 0.9 * SLICE_SECONDS:
             return False
         self._samples.append(report)
+        self._fault_counts.append((report.time, report.major_faults))
         self.fsync_latency.rotate_histogram()
         return True
 
@@ -56,3 +63,10 @@ class HealthTracker:
         oldest = self._samples[0]
         seconds = max(newest.time - oldest.time, 0.001)
         return (newest.calls - oldest.calls) / seconds, (newest.cpu - oldest.cpu) / seconds
+
+    def get_disk_read_rate(self) -> float:
+        """Return how many times per second the server's event loop waits for a read from disk."""
+        if self._newest is None:
+            return 0.0
+        time, faults = self._fault_counts[0]
+        return (self._newest.major_faults - faults) / max(self._newest.time - time, SLICE_SECONDS)

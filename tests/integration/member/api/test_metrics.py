@@ -39,6 +39,7 @@ KVORUM_STARTUP_FAMILIES = {
     "kvorum_memory_budget_refusals_total",
     "kvorum_scrub_timestamp_seconds",
     "kvorum_disk_free_bytes",
+    "kvorum_event_loop_major_faults_total",
     "kvorum_wal_disk_free_bytes",
     "kvorum_server_failures_total",
 }

@@ -229,6 +229,33 @@ def test_slow_requests_on_one_member_are_reported() -> None:
     assert "run `kvorumctl top`" in finding.figures
 
 
+def test_disk_reads_replace_the_finding_about_slow_requests() -> None:
+    cold = make_report("n2", disk_reads=2400.0, call_p99=1.9)
+    [finding] = get_findings("disk-reads", N1, cold, N3)
+    assert format_finding(finding) == (
+        "n2 is slow because it reads its data from disk. It waits for 2,400 disk reads per second,"
+        " and the p99 latency of its requests is 1.9 s. After a reboot, this stops once the data is"
+        " cached again. If it continues, give n2 a faster disk, or more memory to cache its 5 GiB"
+        " of data."
+    )
+    assert not get_findings("slow-calls", N1, cold, N3)
+
+
+@pytest.mark.parametrize(
+    ("report", "is_reported"),
+    [
+        pytest.param(make_report("n2", disk_reads=100.0, call_p99=0.05), True, id="at the limits"),
+        pytest.param(make_report("n2", disk_reads=3.0, call_p99=1.9), False, id="warm"),
+        pytest.param(make_report("n2", disk_reads=2400.0), False, id="no requests"),
+        pytest.param(make_report("n2", disk_reads=2400.0, call_p99=0.01), False, id="fast disk"),
+    ],
+)
+def test_disk_reads_are_only_reported_if_requests_are_slow(
+    report: pb.MemberReport, is_reported: bool
+) -> None:
+    assert bool(get_findings("disk-reads", N1, report, N3)) == is_reported
+
+
 def test_member_at_cpu_limit_is_reported() -> None:
     [finding] = get_findings("busy", N1, make_report("n2", cpu=0.99, calls=12_000.0), N3)
     assert format_finding(finding) == (

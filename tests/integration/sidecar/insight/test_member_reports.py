@@ -40,6 +40,7 @@ def test_healthy_cluster_has_complete_reports(kvorum_factory: Factory) -> None:
         assert 0 < report.disk_free < report.disk_size
         assert report.memory > 1 << 20
         assert report.HasField("cpu")
+        assert report.HasField("disk_reads")
         assert report.started <= report.last_heard
     assert by_name[queried.name].clock_offset == 0
 

@@ -6,6 +6,7 @@ from __future__ import annotations
 from os.path import basename
 
 from kvorum.common import buildinfo
+from kvorum.common.current_process import count_major_faults
 from kvorum.common.metrics.definitions import MemberMetricGroups
 from kvorum.common.metrics.types import Samples
 from kvorum.config.disk_and_cert_status import DiskSpace
@@ -50,6 +51,8 @@ def _bind_status_metrics(telemetry: MemberMetricGroups, server: Server) -> None:
             for name, gate in FEATURE_GATES.items()
         }
     )
+    # Scrapes run on the event loop, so this counts the faults of its thread.
+    metrics.major_faults.set_function(count_major_faults)
     metrics.fds_used.set_function(count_open_fds)
     metrics.fds_limit.set_function(get_soft_rlimit)
     metrics.quota.set_function(lambda: server.state.quota.limit)

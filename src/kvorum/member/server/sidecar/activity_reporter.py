@@ -9,6 +9,7 @@ from collections.abc import Callable
 from operator import itemgetter
 from typing import Any, Final
 
+from kvorum.common.current_process import count_major_faults
 from kvorum.common.errors import EtcdError
 from kvorum.common.metrics.definitions import MemberMetricGroups
 from kvorum.member.ipc.key_truncation import MAX_LABEL_CHARS, MAX_PREFIX_BYTES
@@ -107,6 +108,7 @@ class ActivityReporter:
             self._syncs,
             sum(source().values()) if source else 0.0,
             time.process_time(),
+            count_major_faults(),
             self._store.operations.put_bytes,
             [member.id for member in others if transport.active_since(member.id) is not None],
             list(map(tuple, self._cluster.sorted_members())) if self._members_changed else None,

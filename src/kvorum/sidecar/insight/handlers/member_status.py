@@ -22,6 +22,7 @@ from kvorum.pb import insightpb as pb
 from kvorum.server_install_check import is_server_from_wheel
 from kvorum.sidecar.insight.exit_reports import attach_exit_reports, exit_report_to_proto
 from kvorum.sidecar.insight.handlers.base import InsightHandler
+from kvorum.sidecar.insight.health_tracker import LATENCY_WINDOW_SECONDS
 from kvorum.sidecar.insight.peer_client import ETCD_MEMBER_REASON, PEER_TIMEOUT_SECONDS, PeerResult
 from kvorum.sidecar.insight.rules.cluster_state import reconcile_member_reports
 from kvorum.sidecar.insight.rules.remediation import NEVER_STARTED
@@ -37,8 +38,6 @@ RELEASE: Final = f"kvorum {VERSION}"
 # Checked once, because a later installation does not change what this member runs.
 _IS_BUILD_MISSING: Final = is_build_missing()
 _IS_FROM_WHEEL: Final = is_server_from_wheel()
-LATENCY_WINDOW_SECONDS: Final = 20.0
-"""Seconds. Older calls are not included in the current latency."""
 LINK_LIVENESS_SECONDS: Final = 0.8
 """Seconds without a heartbeat, or a response to one, after which a link no longer counts as live.
 It is less than `PEER_TIMEOUT_SECONDS`, so a member that froze before a probe is not live after
@@ -151,6 +150,7 @@ class MemberStatusHandler(InsightHandler):
             report.wal_dir = os.path.abspath(self.context.config.wal_dir)
         report.memory, report.repaired = status.memory, self.insight.events.repair_count
         report.calls, report.cpu = health.get_call_rate_and_cpu()
+        report.disk_reads = health.get_disk_read_rate()
         latency = self._compute_p99_latency()
         if latency >= 0:
             report.call_p99 = latency

@@ -13,6 +13,7 @@ from kvorum.sidecar.insight.rules.cluster_state import ClusterState
 from kvorum.sidecar.insight.rules.formatting import (
     format_duration,
     format_percent,
+    format_size,
     join_names,
     median_low,
 )
@@ -22,6 +23,11 @@ OUTLIER_FACTOR: Final = 4
 """A member stands out if its value is at least this many times the others' value."""
 SLOW_CALL_SECONDS: Final = 1.0
 """Seconds. Users notice such a delay, and clients start to retry."""
+FREQUENT_DISK_READS: Final = 100
+"""Reads per second. On a cloud disk, this many block the event loop for a tenth of the time."""
+DISK_BOUND_CALL_SECONDS: Final = 0.05
+"""The p99 latency at which frequent disk reads are reported, in seconds. A fast disk can serve
+them without a noticeable delay."""
 MAX_CLOCK_SKEW_SECONDS: Final = 1.0
 """Maximum difference between clocks, in seconds, as in etcd."""
 BUSY_CPU_FRACTION: Final = 0.95
@@ -116,10 +122,30 @@ def _format_member_names(others: Sequence[pb.MemberReport]) -> str:
     )
 
 
+def _is_slowed_by_disk_reads(member: pb.MemberReport) -> bool:
+    return member.disk_reads >= FREQUENT_DISK_READS and member.call_p99 >= DISK_BOUND_CALL_SECONDS
+
+
+def check_disk_reads(cluster: ClusterState) -> Iterator[pb.Finding]:
+    """Report members that are slow because their data is not in the page cache."""
+    for member in filter(_is_slowed_by_disk_reads, cluster.responsive_members):
+        yield pb.Finding(
+            severity=pb.WARNING,
+            fault=f"{member.name} is slow because it reads its data from disk.",
+            figures=f"It waits for {member.disk_reads:,.0f} disk reads per second, and the p99"
+            f" latency of its requests is {format_duration(member.call_p99)}. After a reboot, this"
+            f" stops once the data is cached again. If it continues, give {member.name} a faster"
+            f" disk, or more memory to cache its {format_size(member.db_size_in_use)} of data.",
+            link=f"#/members/{member.name}",
+            member=member.name,
+            column="call_p99",
+        )
+
+
 def check_slow_requests(cluster: ClusterState) -> Iterator[pb.Finding]:
-    """Report members that are slow to respond to clients."""
+    """Report members that are slow to respond to clients, unless `check_disk_reads` knows why."""
     for member in cluster.responsive_members:
-        if member.call_p99 < SLOW_CALL_SECONDS:
+        if member.call_p99 < SLOW_CALL_SECONDS or _is_slowed_by_disk_reads(member):
             continue
         others = [
             peer for peer in cluster.get_responsive_peers(member) if peer.HasField("call_p99")

@@ -88,6 +88,11 @@ RULES: Final = (
     DiagnosticRule("silent", quorum.check_unresponsive_members, "{member} is responding again."),
     DiagnosticRule("behind", member_outliers.check_replication_lag, "{member} has caught up."),
     DiagnosticRule(
+        "disk-reads",
+        member_outliers.check_disk_reads,
+        "Disk reads no longer slow down {member}.",
+    ),
+    DiagnosticRule(
         "slow-calls", member_outliers.check_slow_requests, "Requests to {member} are fast again."
     ),
     DiagnosticRule(
@@ -155,6 +160,7 @@ _CLUSTER_WIDE_RESOLVED_TEXTS: Final = {"slow-disk": "The disks are fast again."}
 """The texts for resolved findings that were about all members, and so name none."""
 SUPERSEDED_BY: Final = {
     "nearly-full": ("full",),
+    "slow-calls": ("disk-reads",),
     "autopilot": ("nearly-full", "full"),
     "backup-error": ("backup-late", "backup-bad"),
 }
