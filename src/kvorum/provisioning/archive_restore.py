@@ -24,6 +24,7 @@ from kvorum.common.fsync import durable_rename
 from kvorum.common.log import get_logger
 from kvorum.config import ServerConfig
 from kvorum.member.backend import DB_FILE_NAME, BackendError, ReadView
+from kvorum.member.backend.tracked_view import TrackedView
 from kvorum.member.bootstrap.initial_cluster import InitialCluster
 from kvorum.member.mvcc.offline_reader import read_last_revision
 from kvorum.member.wal.errors import WALError
@@ -329,9 +330,10 @@ async def store_first_backup(config: ServerConfig) -> None:
             return
         path, now = spool / "full", int(time.time())
         with open_database_readonly(Path(config.snap_dir, DB_FILE_NAME), 1.0) as source:
-            assert isinstance(source.view, ReadView), "a restore writes Kvorum's format"
-            revision = max(1, read_last_revision(source.view))
-            write_full_backup(source.view, revision, path)
+            view = source.view.inner if isinstance(source.view, TrackedView) else source.view
+            assert isinstance(view, ReadView), "a restore writes Kvorum's format"
+            revision = max(1, read_last_revision(view))
+            write_full_backup(view, revision, path)
         backup = BackupObject(
             cluster, generate_timeline_name(now), BackupObjectKind.FULL, revision, now
         )

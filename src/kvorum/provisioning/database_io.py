@@ -15,6 +15,7 @@ from typing import Final, NamedTuple, TypeVar
 from kvorum.bolt.errors import BoltLockedError
 from kvorum.bolt.reader import BoltFile
 from kvorum.common.fsync import durable_rename
+from kvorum.common.progress import measure_file, report_phase
 from kvorum.common.types import KeyValuePair
 from kvorum.member.backend import Bucket, CorruptDatabaseError, DatabaseLockedError
 from kvorum.member.backend.bulk_load import write_database
@@ -23,6 +24,7 @@ from kvorum.member.backend.database import LOCK_SUFFIX, BucketWrites, Database
 from kvorum.member.backend.integrity_check import check_file_integrity
 from kvorum.member.backend.raw_file_copy import is_lmdb_file, read_lmdb_file_size
 from kvorum.member.backend.read_view import DatabaseView
+from kvorum.member.backend.tracked_view import TrackedView
 from kvorum.member.snap.bolt_backend_reader import BoltView
 from kvorum.member.snap.bolt_convert import (
     convert_bolt_to_backend,
@@ -125,16 +127,18 @@ def open_database_readonly(path: Path, timeout: float) -> Iterator[SourceDatabas
     """
     if is_lmdb_file(path):
         with _hold_shared_lock(path, timeout):
+            report_phase("Checking the database")
             try:
                 check_file_integrity(path, check_records=True)
             except CorruptDatabaseError as error:
                 raise CorruptDatabaseError(f"the database {path} is damaged: {error}") from error
             size = read_lmdb_file_size(path)
             with open_readonly_view(path, size, lock=False) as view:
-                yield SourceDatabase(path, False, size, view)
+                yield SourceDatabase(path, False, size, TrackedView(view, view.count(Bucket.KEY)))
     else:
         with retry_while_locked(lambda: BoltFile(path), timeout) as file:
-            yield SourceDatabase(path, True, file.db_size, BoltView(file))
+            tracked = TrackedView(BoltView(file), file.db_size, in_bytes=True)
+            yield SourceDatabase(path, True, file.db_size, tracked)
 
 
 @contextmanager
@@ -166,6 +170,7 @@ def copy_database(
     """Copy a database to a new file, in the format of etcd or Kvorum. If this fails, an incomplete
     file remains."""
     if source.is_bolt and to_etcd and not extra and not source.newest_revision:
+        report_phase("Copying the database", lambda: measure_file(target, source.size))
         shutil.copyfile(source.path, target)
         # Other users may be able to read a backup, but not a member's database.
         target.chmod(0o600)
@@ -182,9 +187,13 @@ def copy_defragmented(
     if to_etcd:
         export_view_to_bolt(source.view, target, extra)
     elif source.is_bolt and not extra and not source.newest_revision:
-        convert_bolt_to_backend(source.path, target)
+        convert_bolt_to_backend(source.path, target, _report_conversion)
     else:
         write_database(target, _iter_record_batches(source.view, extra or {}))
+
+
+def _report_conversion(done: int, total: int) -> None:
+    report_phase("Converting the database", lambda: min(done / total, 1.0))
 
 
 def _iter_record_batches(

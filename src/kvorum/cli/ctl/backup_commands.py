@@ -14,6 +14,7 @@ from kvorum.cli.ctl.insight_client import BACKUPS, UNKNOWN_METHOD, message_to_di
 from kvorum.cli.ctl.printer import check_output_format, print_json, write_stdout
 from kvorum.cli.framework.argparser import Invocation
 from kvorum.cli.framework.errors import EXIT_BAD_ARGS, CommandError
+from kvorum.cli.framework.progress_bar import show_progress
 from kvorum.client.errors import InvalidRequest
 from kvorum.common.gocompat.text_format import format_byte_size
 from kvorum.common.stdio import escape_for_terminal
@@ -127,9 +128,10 @@ def _format_utc_ms(unix_ms: int) -> str:
 def run_backup_now(invocation: Invocation) -> int:
     """Request a full backup, and wait until it is finished."""
     require_args(invocation, 0, 0, "backup now accepts no arguments")
-    result = _request_backup_action(
-        invocation, pb.BackupsRequest.FULL, "full backup", lambda report: report.full
-    )
+    with show_progress("Waiting for the full backup"):
+        result = _request_backup_action(
+            invocation, pb.BackupsRequest.FULL, "full backup", lambda report: report.full
+        )
     write_stdout(f"{result.name} has written a full backup to {result.archive}\n")
     return 0
 
@@ -186,7 +188,10 @@ def run_backup_test(invocation: Invocation) -> int:
             "members cannot test encrypted backups. On a machine that has the key, run:"
             f" kvorumctl backup test {report.archive} --identity FILE"
         )
-    _request_backup_action(invocation, pb.BackupsRequest.TEST, "test", lambda report: report.tested)
+    with show_progress(f"Waiting for {escape_for_terminal(report.name)} to test the backup"):
+        _request_backup_action(
+            invocation, pb.BackupsRequest.TEST, "test", lambda report: report.tested
+        )
     write_stdout("The newest backup can be restored: all of its keys match the cluster\n")
     return 0
 
@@ -207,7 +212,10 @@ def _test_archive_locally(invocation: Invocation) -> int:
         write_verification_marker,
     )
 
-    with open_archive(invocation.args[0], invocation) as archive:
+    with (
+        open_archive(invocation.args[0], invocation) as archive,
+        show_progress("Hashing the cluster's data"),
+    ):
 
         async def find_newest(connections: ClusterConnections) -> tuple[Timeline, KeyValueHash]:
             source = await ClientBackupSource.connect(

@@ -18,6 +18,7 @@ from kvorum.cli.ctl.printer import (
     to_go_json_dict,
     write_stdout,
 )
+from kvorum.cli.ctl.server_progress import get_timeout_hint, show_server_progress
 from kvorum.cli.framework.argparser import Invocation
 from kvorum.cli.framework.errors import EXIT_ERROR, CommandError
 from kvorum.client.errors import AccessDenied, Error
@@ -53,12 +54,13 @@ def query_selected_endpoints(
     """Send a request to all endpoints concurrently, so that a slow one does not delay the others.
     With --cluster, use the endpoints of all members."""
     connection = Connection(invocation)
-    names = (
-        _fetch_cluster_endpoints(invocation, connection)
-        if invocation["cluster"]
-        else connection.endpoints
-    )
-    return query_endpoints(connection, names, query)
+    return query_endpoints(connection, _select_endpoints(invocation, connection), query)
+
+
+def _select_endpoints(invocation: Invocation, connection: Connection) -> list[str]:
+    if invocation["cluster"]:
+        return _fetch_cluster_endpoints(invocation, connection)
+    return connection.endpoints
 
 
 def query_endpoints(
@@ -278,10 +280,15 @@ def _format_health_results(results: list[tuple[str, bool, str, str]]) -> Any:
 def run_endpoint_hashkv(invocation: Invocation) -> int:
     check_output_format(invocation, TEXT_FORMATS)
     request = pb.HashKVRequest(revision=invocation["rev"])
-    replies = query_selected_endpoints(
-        invocation,
-        lambda connection, endpoint: connection.request(HASH_KV, request, endpoint=endpoint),
-    )
+    connection = Connection(invocation)
+    names = _select_endpoints(invocation, connection)
+    urls = [connection.make_endpoint(name).url for name in names]
+    with show_server_progress(invocation, "Hashing", "hash", urls):
+        replies = query_endpoints(
+            connection,
+            names,
+            lambda conn, endpoint: conn.request(HASH_KV, request, endpoint=endpoint),
+        )
     _print_endpoint_errors(invocation, replies, "get the hash of endpoint {}")
     responses = [(reply.endpoint, reply.response) for reply in replies if reply.response]
     rows = [[name, str(response.hash), str(response.hash_revision)] for name, response in responses]
@@ -293,7 +300,7 @@ def run_endpoint_hashkv(invocation: Invocation) -> int:
     )
     for reply in replies:
         if reply.error:
-            raise to_command_error(reply.error, invocation)
+            raise to_command_error(reply.error, invocation, hint=get_timeout_hint(reply.error))
     return 0
 
 
@@ -312,24 +319,23 @@ def run_defrag(invocation: Invocation) -> int:
     """Defragment one member after the other, because etcd members cannot serve clients
     meanwhile."""
     connection = Connection(invocation)
-    names = (
-        _fetch_cluster_endpoints(invocation, connection)
-        if invocation["cluster"]
-        else connection.endpoints
-    )
     exit_code = 0
-    for name in names:
-        reply = _query_endpoint(
-            connection,
-            name,
-            lambda conn, endpoint: conn.request(
-                DEFRAGMENT, pb.DefragmentRequest(), endpoint=endpoint
-            ),
-        )
+    for name in _select_endpoints(invocation, connection):
+        url = connection.make_endpoint(name).url
+        with show_server_progress(invocation, f"Defragmenting {name}", "defragment", [url]):
+            reply = _query_endpoint(
+                connection,
+                name,
+                lambda conn, endpoint: conn.request(
+                    DEFRAGMENT, pb.DefragmentRequest(), endpoint=endpoint
+                ),
+            )
         member = f"etcd member[{name}]. took {reply.duration_text}"
         if reply.error:
             exit_code = EXIT_ERROR
             print_stderr(f"Failed to defragment {member}. ({format_error(reply.error)})")
+            if hint := get_timeout_hint(reply.error):
+                print_stderr(hint)
         else:
             write_stdout(f"Finished defragmenting {member}\n")
             sys.stdout.flush()

@@ -72,15 +72,16 @@ def format_error(error: Error) -> str:
 
 
 def to_command_error(
-    error: Error, invocation: Invocation, template: str = "", code: int = 0
+    error: Error, invocation: Invocation, template: str = "", code: int = 0, *, hint: str = ""
 ) -> CommandError:
     """Convert a client's error to the error with which the program exits. ``template`` can contain
-    ``{}`` as a placeholder for the client's error."""
+    ``{}`` as a placeholder for the client's error. ``hint`` replaces the usual advice, and is also
+    printed outside a terminal."""
     message = format_error(error)
     if template:
         message = template.format(message)
     return CommandError(
-        message + get_error_hint(error, invocation),
+        f"{message}\n{hint}" if hint else message + get_error_hint(error, invocation),
         code or (EXIT_BAD_CONNECTION if error.message == _AUTH_FAILED_MESSAGE else EXIT_ERROR),
     )
 

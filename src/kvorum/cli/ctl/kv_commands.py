@@ -9,6 +9,7 @@ from kvorum.cli.ctl.connection import Connection, encode_arg, require_args
 from kvorum.cli.ctl.printer import check_output_format, format_key_values, print_response
 from kvorum.cli.framework.argparser import INT, Invocation
 from kvorum.cli.framework.errors import EXIT_BAD_ARGS, EXIT_UNSUPPORTED, CommandError
+from kvorum.client.errors import Error
 from kvorum.client.rpc_methods import COMPACT, DELETE, PUT, RANGE
 from kvorum.common.gocompat.text_format import quote
 from kvorum.common.key_ranges import get_prefix_range_end
@@ -221,6 +222,23 @@ def run_compaction(invocation: Invocation) -> int:
     except ValueError as error:
         raise CommandError(str(error)) from None
     request = pb.CompactionRequest(revision=revision, physical=invocation["physical"])
-    Connection(invocation).request(COMPACT, request)
+    if request.physical:
+        _compact_physically(invocation, request)
+    else:
+        Connection(invocation).request(COMPACT, request)
     sys.stdout.write(f"compacted revision {revision}\n")
     return 0
+
+
+def _compact_physically(invocation: Invocation, request: pb.CompactionRequest) -> None:
+    # Imported here, so that `get` and `put` start faster.
+    from kvorum.cli.ctl.error_messages import to_command_error
+    from kvorum.cli.ctl.server_progress import get_timeout_hint, show_server_progress
+
+    connection = Connection(invocation)
+    urls = [endpoint.url for endpoint in connection.session.endpoints]
+    try:
+        with show_server_progress(invocation, "Compacting", "compact", urls):
+            connection.request(COMPACT, request)
+    except Error as error:
+        raise to_command_error(error, invocation, hint=get_timeout_hint(error)) from None

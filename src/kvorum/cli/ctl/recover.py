@@ -19,6 +19,7 @@ from kvorum.cli.ctl.local_member_defaults import OTHER_MEMBERS_KEY
 from kvorum.cli.ctl.printer import write_stdout
 from kvorum.cli.framework.argparser import Invocation
 from kvorum.cli.framework.errors import EXIT_BAD_ARGS, EXIT_INTERRUPTED, CommandError
+from kvorum.cli.framework.progress_bar import show_progress
 from kvorum.common.member_env_file import DIR_ENV_VAR
 from kvorum.common.stdio import escape_for_terminal
 from kvorum.config import ServerConfig
@@ -87,7 +88,8 @@ def _recover(member_dir: MemberDir, *, is_confirmed: bool) -> None:
         _confirm(survey, presences)
         check_recovery_needed(*_inspect(config, join))  # members may have returned meanwhile
     token = make_successor_token(latest, secrets.token_hex(RECOVERY_ID_BYTES))
-    kept = recover(member_dir, config, survey.log.cluster, token, bump)
+    with show_progress("Recovering"):
+        kept = recover(member_dir, config, survey.log.cluster, token, bump)
     if config.backup_to:
         next_steps += " The cluster serves once it has stored its first backup."
     _print(f"Recovered. The old files are in {kept}. {next_steps}")
@@ -97,7 +99,8 @@ def _inspect(
     config: ServerConfig, join: JoinInspection | None
 ) -> tuple[Survey, dict[int, Presence]]:
     """Return the survey, and the presences by ID. This member's is left out if it can run."""
-    survey = survey_cluster(config, join.find_members) if join else survey_cluster(config)
+    with show_progress("Inspecting the members"):
+        survey = survey_cluster(config, join.find_members) if join else survey_cluster(config)
     presences: dict[int, Presence] = {}
     for other in survey.others:
         presence = survey.get_presence(other)

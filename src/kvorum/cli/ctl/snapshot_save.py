@@ -7,6 +7,7 @@ import sys
 from kvorum.cli.ctl.async_helpers import ClusterConnections, run_with_connections
 from kvorum.cli.ctl.connection import require_args
 from kvorum.cli.ctl.error_messages import to_command_error
+from kvorum.cli.ctl.server_progress import get_timeout_hint
 from kvorum.cli.framework.argparser import Invocation
 from kvorum.cli.framework.errors import EXIT_INTERRUPTED, CommandError
 from kvorum.cli.framework.progress_bar import ProgressBar
@@ -26,19 +27,27 @@ def run_snapshot_save(invocation: Invocation) -> int:
         )
     bar = ProgressBar("saved", "B")
     version = ""
+    # As in etcdctl, the default timeout does not apply to this command.
+    has_timeout = "command-timeout" in invocation.explicit_flags
 
     def on_chunk(chunk: pb.SnapshotResponse) -> None:
         nonlocal version
         version = chunk.version or version
         bar.advance(len(chunk.blob), chunk.remaining_bytes)
+        if not chunk.remaining_bytes:
+            bar.set_phase("Verifying the snapshot")
 
     async def save_snapshot(connections: ClusterConnections) -> None:
-        await snapshot.save_snapshot(connections.transport, connections.view, path, on_chunk)
+        bar.set_phase("Waiting for the member to prepare the snapshot")
+        await snapshot.save_snapshot(
+            connections.transport, connections.view, path, on_chunk, patient=not has_timeout
+        )
 
     try:
         run_with_connections(invocation, save_snapshot)
     except Error as error:
-        raise to_command_error(error, invocation, code=EXIT_INTERRUPTED) from None
+        hint = get_timeout_hint(error) if has_timeout else ""
+        raise to_command_error(error, invocation, code=EXIT_INTERRUPTED, hint=hint) from None
     except OSError as error:
         text = f"open {error.filename}: {(error.strerror or '').lower()}"
         raise CommandError(f"could not open {error.filename} ({text})", EXIT_INTERRUPTED) from None

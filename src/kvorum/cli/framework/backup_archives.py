@@ -8,7 +8,7 @@ import sys
 import tempfile
 import time
 from collections.abc import Iterator
-from contextlib import ExitStack, closing, contextmanager
+from contextlib import ExitStack, contextmanager
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -16,7 +16,7 @@ from typing import Final, NamedTuple
 from kvorum.bolt.errors import BoltError
 from kvorum.cli.framework.argparser import Invocation
 from kvorum.cli.framework.errors import EXIT_BAD_ARGS, CommandError
-from kvorum.cli.framework.progress_bar import ProgressBar
+from kvorum.cli.framework.progress_bar import erase_progress, show_progress
 from kvorum.sidecar.backup.archive import Archive
 from kvorum.sidecar.backup.download import BackupDownloader
 from kvorum.sidecar.backup.errors import ArchiveAccessError, BackupError, NoMatchingBackupError
@@ -66,9 +66,7 @@ class BackupArchiveReader:
         self.archive = Archive(url, identity=invocation["identity"], signed_by=keys)
         self._cluster, self._timeline = _parse_cluster_id(invocation["cluster-id"])
         self._accepts_unsigned = invocation["unsigned"]
-        self._bar = ProgressBar("loaded", "B")
-        self._remaining_bytes = 0
-        self.loader = BackupDownloader(self.archive, directory, on_downloaded=self._on_downloaded)
+        self.loader = BackupDownloader(self.archive, directory)
 
     def find_restore_point(self, text: str) -> RestorePoint:
         """Find the revision for a time or a revision that a user typed; the newest if the text is
@@ -156,6 +154,7 @@ class BackupArchiveReader:
     def _print_signer(self, listing: BackupListing) -> None:
         """Print which key has signed the backups, and warn about newer ones that are ignored."""
         if not self.archive.trusted_keys:
+            erase_progress()
             sys.stderr.write(
                 f"The backups are signed with {listing.oldest_key}, the first key in this archive."
                 " To accept only a key that you know, add --signed-by KEY\n"
@@ -172,18 +171,11 @@ class BackupArchiveReader:
         self, point: RestorePoint, prefix: bytes, *, keep_history: bool = False
     ) -> Iterator[MergedBackupView]:
         """Provide the keys with a prefix as of a revision, and show the download's progress."""
-        self._remaining_bytes = point.size
         scope = ViewScope(point.revision, 0 if keep_history else point.revision, prefix)
         with ExitStack() as stack:
-            with closing(self._bar):
+            with show_progress("Downloading the backups"):
                 view = stack.enter_context(self.loader.open_merged_view(point.timeline, scope))
-            self._remaining_bytes = 0
             yield view
-
-    def _on_downloaded(self, size: int) -> None:
-        if self._remaining_bytes:
-            self._remaining_bytes = max(0, self._remaining_bytes - size)
-            self._bar.advance(size, self._remaining_bytes)
 
 
 def parse_public_keys(text: str) -> list[str]:
@@ -207,6 +199,7 @@ def _parse_cluster_id(text: str) -> tuple[int, str]:
 
 
 def _print_warning(text: str) -> None:
+    erase_progress()
     sys.stderr.write(f"Warning: {text}\n")
 
 

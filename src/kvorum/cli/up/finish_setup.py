@@ -6,8 +6,10 @@ from __future__ import annotations
 import time
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import nullcontext
 from typing import TYPE_CHECKING, Final
 
+from kvorum.cli.framework.progress_bar import show_progress
 from kvorum.client.errors import Error, OutcomeUnknown, Unavailable
 from kvorum.client.results import Member
 from kvorum.config import ServerConfig
@@ -72,7 +74,8 @@ def finish_member_setup(
             print_line(
                 f"{local_member.name} joined as a learner. It can vote once it has copied all data."
             )
-        finish_replacement(client, local_member, access.create_anonymous_client, print_line)
+        with show_progress("Copying the cluster's data") if local_member.learner else nullcontext():
+            finish_replacement(client, local_member, access.create_anonymous_client, print_line)
         other_urls = join_url_lists(
             member.client_urls
             for member in client.cluster.members()

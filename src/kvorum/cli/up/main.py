@@ -12,6 +12,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, Final
 
+from kvorum.cli.framework.progress_bar import erase_progress
 from kvorum.cli.up import failure_messages, join
 from kvorum.cli.up.bootstrap import (
     DataCreator,
@@ -111,6 +112,7 @@ def main(argv: list[str]) -> int:
 
 
 def print_line(text: str) -> None:
+    erase_progress()
     # If the output is closed, the member keeps running. `print` would keep the text and fail again
     # when the process exits.
     with suppress(OSError):

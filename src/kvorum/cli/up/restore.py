@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Final
 
+from kvorum.cli.framework.progress_bar import show_progress
 from kvorum.cli.up.bootstrap import DataCreator
 from kvorum.common import log
 from kvorum.member.bootstrap.initial_cluster import InitialCluster
@@ -40,7 +41,7 @@ def prepare_restore(
     def create_data(member_dir: MemberDir, access: AdminConnectionSettings) -> None:
         log.set_log_level("warn")  # until the member starts, the log goes to the terminal
         config = load_member_config(member_dir.draft_config_file)
-        with _as_sentence():
+        with _as_sentence(), show_progress("Restoring the backups"):
             restore(
                 archives,
                 plan,

@@ -7,6 +7,7 @@ from pathlib import Path
 
 from kvorum.cli.framework.argparser import Invocation
 from kvorum.cli.framework.errors import escape_braces
+from kvorum.cli.framework.progress_bar import show_progress
 from kvorum.cli.utl.data_dir_files import (
     check_exists,
     find_database_in_data_dir,
@@ -27,7 +28,7 @@ def run_defrag(invocation: Invocation) -> int:
     error_template = f"Failed to defragment etcd data[{escape_braces(data_dir)}] ({{}})"
     path = find_database_in_data_dir(Path(data_dir))
     check_exists(path, error_template)
-    with translate_file_errors(error_template):
+    with translate_file_errors(error_template), show_progress("Opening the database"):
         _defragment_database(path, invocation["timeout"])
     return 0
 

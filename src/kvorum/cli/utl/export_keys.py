@@ -11,6 +11,7 @@ from kvorum.cli.framework.argparser import Invocation
 from kvorum.cli.framework.errors import EXIT_BAD_ARGS, CommandError
 from kvorum.cli.framework.go_format import encode_lossless
 from kvorum.cli.framework.key_export import check_export_format, export_key_values
+from kvorum.cli.framework.progress_bar import show_progress
 from kvorum.cli.utl.data_dir_files import resolve_database_path, translate_file_errors
 from kvorum.member.backend.read_view import DatabaseView
 from kvorum.member.mvcc.offline_reader import read_live_records
@@ -26,8 +27,10 @@ def run_export(invocation: Invocation) -> int:
         )
     check_export_format(invocation["as"])
     prefix = encode_lossless(invocation.args[1]) if len(invocation.args) > 1 else b""
-    with translate_file_errors(), _open_export_source(invocation, prefix) as view:
-        pairs = map(mvccpb.KeyValue.FromString, read_live_records(view, prefix).values())
+    with translate_file_errors():
+        with show_progress("Opening the database"), _open_export_source(invocation, prefix) as view:
+            records = read_live_records(view, prefix)
+        pairs = map(mvccpb.KeyValue.FromString, records.values())
         return export_key_values(invocation, prefix, pairs)
 
 

@@ -6,6 +6,7 @@ from pathlib import Path
 
 from kvorum.cli.framework.argparser import Invocation
 from kvorum.cli.framework.errors import CommandError, UsageError
+from kvorum.cli.framework.progress_bar import show_progress
 from kvorum.cli.utl.data_dir_files import resolve_database_path, translate_file_errors
 from kvorum.cli.utl.printer import OutputField, check_output_format, print_fields
 from kvorum.member.backend.read_view import DatabaseView
@@ -23,7 +24,11 @@ def run_hashkv(invocation: Invocation) -> int:
         raise UsageError(f"accepts 1 arg(s), received {len(invocation.args)}")
     check_output_format(invocation["write-out"])
     path = resolve_database_path(Path(invocation.args[0]))
-    with translate_file_errors(), open_database_readonly(path, invocation["timeout"]) as source:
+    with (
+        translate_file_errors(),
+        show_progress("Opening the database"),
+        open_database_readonly(path, invocation["timeout"]) as source,
+    ):
         result = _compute_kv_hash(source.view, invocation["rev"])
     print_fields(
         [

@@ -9,6 +9,7 @@ from pathlib import Path
 from kvorum.bolt.errors import BoltError, BoltLockedError
 from kvorum.cli.framework.argparser import Invocation
 from kvorum.cli.framework.errors import EXIT_BAD_ARGS, CommandError, UsageError
+from kvorum.cli.framework.progress_bar import erase_progress, show_progress
 from kvorum.cli.utl.data_dir_files import (
     ETCD_DB_NAME,
     check_exists,
@@ -59,7 +60,7 @@ def run_migrate(invocation: Invocation) -> int:
     target = _parse_target_version(text) if text else None
     path = find_database_in_data_dir(data_dir)
     check_exists(path)
-    with translate_file_errors():
+    with translate_file_errors(), show_progress("Opening the database"):
         if target is not None:
             _migrate_storage_version(
                 data_dir, target, force=invocation["force"], timeout=invocation["timeout"]
@@ -145,7 +146,7 @@ def _convert_to_etcd(data_dir: Path, timeout: float) -> None:
     snap_dir = get_snap_dir(data_dir)
     kvorum_db = snap_dir / DB_FILE_NAME
     if not kvorum_db.exists():
-        sys.stdout.write(f"{snap_dir / ETCD_DB_NAME} already has etcd's format.\n")
+        _print(f"{snap_dir / ETCD_DB_NAME} already has etcd's format.\n")
         return
     if fault := datadir_manifest.DataDirManifest(snap_dir.parent).data.fault:
         raise CommandError(
@@ -176,11 +177,14 @@ def _convert_to_etcd(data_dir: Path, timeout: float) -> None:
         (snap_dir.parent / datadir_manifest.FILE_NAME).unlink(missing_ok=True)
         fsync_directory(snap_dir.parent)
         durable_rename(kvorum_db, backup_path)
-    sys.stdout.write(
-        f"etcd can start on {data_dir} now. Kvorum's database is kept as {backup_path}\n"
-    )
+    _print(f"etcd can start on {data_dir} now. Kvorum's database is kept as {backup_path}\n")
     if QUOTA in settings:
         settings[QUOTA] = str(parse_quota(settings[QUOTA]))
     if settings:
         flags = " ".join(f"--{name}={value}" for name, value in sorted(settings.items()))
-        sys.stdout.write(f"etcd ignores the cluster's settings, so start it with: {flags}\n")
+        _print(f"etcd ignores the cluster's settings, so start it with: {flags}\n")
+
+
+def _print(text: str) -> None:
+    erase_progress()
+    sys.stdout.write(text)

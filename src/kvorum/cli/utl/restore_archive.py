@@ -16,6 +16,7 @@ from kvorum.cli.framework.backup_archives import (
 )
 from kvorum.cli.framework.errors import EXIT_BAD_ARGS, EXIT_INTERRUPTED, CommandError
 from kvorum.cli.framework.go_format import encode_lossless
+from kvorum.cli.framework.progress_bar import show_progress
 from kvorum.cli.utl.data_dir_files import translate_file_errors
 from kvorum.cli.utl.restore_snapshot import parse_restore_target
 from kvorum.common.gocompat.text_format import format_byte_size
@@ -46,6 +47,7 @@ def run_archive_restore(invocation: Invocation) -> int:
         prefix = encode_lossless(invocation["prefix"])
         with (
             translate_file_errors(),
+            show_progress("Restoring the backups"),
             # With a higher revision, the first start would compact the history anyway.
             archive.open_view(point, prefix, keep_history=not target.revision_bump) as view,
         ):

@@ -9,6 +9,7 @@ from pathlib import Path
 
 from kvorum.cli.framework.argparser import Invocation
 from kvorum.cli.framework.errors import EXIT_BAD_ARGS, CommandError
+from kvorum.cli.framework.progress_bar import show_progress
 from kvorum.cli.utl.data_dir_files import (
     resolve_database_path,
     translate_file_errors,
@@ -41,7 +42,7 @@ def run_snapshot_restore(invocation: Invocation) -> int:
         raise CommandError("--mark-compacted required if --revision-bump > 0", EXIT_BAD_ARGS)
     target = parse_restore_target(invocation)
     backup = Path(invocation.args[0])
-    with translate_file_errors():
+    with translate_file_errors(), show_progress("Opening the database"):
         if not backup.exists():
             # Opening the file raises an error with the right message.
             backup.open("rb").close()

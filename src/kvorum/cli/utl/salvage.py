@@ -12,7 +12,9 @@ import lmdb
 
 from kvorum.cli.framework.argparser import Invocation
 from kvorum.cli.framework.errors import CommandError, UsageError
+from kvorum.cli.framework.progress_bar import show_progress
 from kvorum.cli.utl.data_dir_files import check_exists, get_snap_dir, translate_file_errors
+from kvorum.common.progress import measure_file, report_phase
 from kvorum.common.types import MemberID
 from kvorum.member.backend import DB_FILE_NAME, Backend, Bucket, CorruptDatabaseError
 from kvorum.member.backend.integrity_check import RecordChecksumError, check_file_integrity
@@ -32,7 +34,7 @@ BACKUP_SUFFIX = ".before-salvage"
 
 def run_salvage(invocation: Invocation) -> int:
     path = _find_database(invocation)
-    with translate_file_errors():
+    with translate_file_errors(), show_progress("Checking the database"):
         health = DataHealth(DataDirManifest(path.parent.parent))
         is_corrupt = _has_corrupt_records(path)
         if invocation["from"] and is_corrupt:
@@ -95,6 +97,7 @@ def _repair_records_from(path: Path, source: Path) -> str:
     """Replace the corrupt records that are intact in ``source``, and return a summary."""
     check_exists(source)
     with closing(Backend(path)) as backend:
+        report_phase("Finding the damaged records")
         corrupt = list_corrupt_revisions(backend)
     local_records, source_records = (
         _read_raw_records(path, corrupt),
@@ -145,7 +148,10 @@ def _drop_corrupt_records(path: Path, health: DataHealth) -> str:
         cluster, store = RaftCluster(0, MemberID(0), backend), StoreReader(backend)
         cluster.restore()
         store.load_compaction_markers()
-        shutil.copy(path, f"{path}{BACKUP_SUFFIX}")
+        copy, size = Path(f"{path}{BACKUP_SUFFIX}"), path.stat().st_size
+        report_phase("Copying the database", lambda: measure_file(copy, size))
+        shutil.copy(path, copy)
+        report_phase("Finding the damaged records")
         lost = list_corrupt_revisions(backend)
         # From the log, a new member would get the data as it was, not as clients see it from now.
         health.manifest.update(log_is_complete=False)

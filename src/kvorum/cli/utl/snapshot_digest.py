@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Final, Self
 
 from kvorum.cli.framework.errors import CommandError
+from kvorum.common.progress import report_phase
 
 DIGEST_BYTES: Final = 32
 _SECTOR_BYTES: Final = 512
@@ -30,6 +31,7 @@ class DigestVerifier:
     def __init__(self, path: Path, *, required: bool) -> None:
         self._path = path
         self._length = path.stat().st_size - DIGEST_BYTES
+        self._remaining = self._length
         self._stopped = False
         self._pool = ThreadPoolExecutor(1) if required else None
         self._computed: Future[bytes] | None = None
@@ -38,12 +40,13 @@ class DigestVerifier:
 
     def _compute_sha256(self) -> bytes:
         digest = hashlib.sha256()
-        remaining = self._length
         with self._path.open("rb") as file:
             # Stop early if the other work has failed.
-            while not self._stopped and (chunk := file.read(min(_READ_CHUNK_BYTES, remaining))):
+            while not self._stopped and (
+                chunk := file.read(min(_READ_CHUNK_BYTES, self._remaining))
+            ):
                 digest.update(chunk)
-                remaining -= len(chunk)
+                self._remaining -= len(chunk)
         return digest.digest()
 
     def check(self) -> None:
@@ -51,6 +54,7 @@ class DigestVerifier:
         OSError."""
         if self._computed is None:
             return
+        report_phase("Verifying the checksum", lambda: 1 - self._remaining / max(self._length, 1))
         computed = self._computed.result()
         with self._path.open("rb") as file:
             file.seek(self._length)

@@ -8,6 +8,7 @@ import google_crc32c
 
 from kvorum.cli.framework.argparser import Invocation
 from kvorum.cli.framework.errors import EXIT_BAD_ARGS, CommandError
+from kvorum.cli.framework.progress_bar import show_progress
 from kvorum.cli.utl.data_dir_files import resolve_database_path, translate_file_errors
 from kvorum.cli.utl.printer import OutputField, check_output_format, print_fields
 from kvorum.common.gocompat.text_format import format_byte_size
@@ -26,8 +27,13 @@ def run_snapshot_status(invocation: Invocation) -> int:
         raise CommandError("snapshot status requires exactly one argument", EXIT_BAD_ARGS)
     path = resolve_database_path(Path(invocation.args[0]))
     check_output_format(invocation["write-out"])
-    with translate_file_errors(), open_database_readonly(path, invocation["timeout"]) as source:
-        print_fields(_compute_snapshot_status(source), invocation["write-out"])
+    with (
+        translate_file_errors(),
+        show_progress("Opening the database"),
+        open_database_readonly(path, invocation["timeout"]) as source,
+    ):
+        fields = _compute_snapshot_status(source)
+    print_fields(fields, invocation["write-out"])
     return 0
 
 

@@ -13,6 +13,7 @@ from pathlib import Path
 from kvorum.cli.framework.argparser import Invocation
 from kvorum.cli.framework.errors import EXIT_ERROR, EXIT_UNSUPPORTED, CommandError, UsageError
 from kvorum.cli.framework.go_format import to_go_json
+from kvorum.cli.framework.progress_bar import show_progress
 from kvorum.cli.utl.data_dir_files import (
     check_exists,
     get_snap_dir,
@@ -23,6 +24,7 @@ from kvorum.cli.utl.data_dir_files import (
 from kvorum.cli.utl.verify_database import DatabaseVerifier
 from kvorum.cli.utl.verify_findings import VerifyFindings
 from kvorum.cli.utl.verify_wal import verify_snap_files, verify_wal
+from kvorum.common.progress import report_phase
 from kvorum.common.stdio import escape_lines_for_terminal
 
 
@@ -35,7 +37,7 @@ def run_verify(invocation: Invocation) -> int:
         )
     path = Path(invocation.args[0])
     check_exists(path)
-    with translate_file_errors():
+    with translate_file_errors(), show_progress("Opening the database"):
         results = _verify_path(path, invocation["wal-dir"], invocation["timeout"])
     if invocation["write-out"] == "json":
         sys.stdout.write(to_go_json(_findings_to_dict(results)) + "\n")
@@ -48,6 +50,7 @@ def _verify_path(path: Path, wal_dir: str, timeout: float) -> list[VerifyFinding
     database = DatabaseVerifier(resolve_database_path(path), timeout)
     if not path.is_dir():
         return [database.findings]
+    report_phase("Checking the log")
     log = verify_wal(Path(wal_dir) if wal_dir else get_wal_dir(path), database.applied_index)
     return [database.findings, log, verify_snap_files(get_snap_dir(path))]
 

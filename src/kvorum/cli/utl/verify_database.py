@@ -14,6 +14,7 @@ from kvorum.cli.framework.errors import CommandError
 from kvorum.cli.utl.snapshot_digest import DigestVerifier, has_digest
 from kvorum.cli.utl.verify_findings import VerifyFindings
 from kvorum.common.gocompat.text_format import format_byte_size
+from kvorum.common.progress import report_phase
 from kvorum.common.types import KeyValuePair
 from kvorum.member.backend import BackendError, Bucket, DatabaseLockedError
 from kvorum.member.backend.raw_file_copy import is_lmdb_file
@@ -88,6 +89,10 @@ class DatabaseVerifier:
 
     def _check_bolt(self, path: Path, timeout: float) -> int:
         with retry_while_locked(lambda: BoltFile(path), timeout) as file:
+            report_phase(
+                "Reading the database",
+                lambda: min(file.pages_read * file.page_size / file.db_size, 1.0),
+            )
             for name in file.buckets():
                 self._check_bucket(file, name)
             return file.db_size

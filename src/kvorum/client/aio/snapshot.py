@@ -14,7 +14,7 @@ from kvorum.bolt.reader import BoltFile
 from kvorum.client.aio.transport import Transport
 from kvorum.client.errors import Unavailable, to_client_error
 from kvorum.client.operations.kv import SessionWithOptions
-from kvorum.client.rpc_methods import SNAPSHOT
+from kvorum.client.rpc_methods import SNAPSHOT, STATUS
 from kvorum.common.fsync import durable_rename
 from kvorum.http2.client.calls import StreamCall
 from kvorum.http2.core.grpc_headers import RpcError
@@ -22,6 +22,9 @@ from kvorum.pb import etcdserverpb as pb
 
 _HASH_BYTES: Final = hashlib.sha256().digest_size
 """The file ends with the SHA-256 hash of everything before it."""
+_MAX_PREPARATION_SECONDS: Final = 6 * 3600.0
+"""Seconds that a patient caller waits for the first chunk, which is far more than a slow disk needs
+for the largest database."""
 
 
 async def save_snapshot(
@@ -29,16 +32,26 @@ async def save_snapshot(
     view: SessionWithOptions,
     path: str | os.PathLike[str],
     on_chunk: Callable[[pb.SnapshotResponse], object] | None = None,
+    *,
+    patient: bool = False,
 ) -> int:
     """Save a backup that `etcdutl snapshot restore` can restore, and return its revision. The file
     appears only once it is complete, verified and on disk. Only its owner can read it, because it
-    contains the whole store. ``on_chunk`` is called for each chunk that is received."""
+    contains the whole store. ``on_chunk`` is called for each chunk that is received.
+
+    Kvorum reads its whole database before it sends the first chunk. With ``patient``, the view's
+    timeout only limits the time to reach a member, and not this wait."""
     target = Path(path)
     await asyncio.to_thread(_check_target, target)
     # In the same directory, because a file cannot be renamed across file systems.
     temp_path = target.with_name(f"{target.name}.part")
+    method, timeout = SNAPSHOT, view.timeout
+    if patient:
+        await transport.run(view.call(STATUS, pb.StatusRequest()))
+        # If the member stops, fail at once instead of retrying for hours.
+        method, timeout = SNAPSHOT._replace(retryable=False), _MAX_PREPARATION_SECONDS
     call, first_chunk, _, _ = await transport.run(
-        view.session.open_stream(SNAPSHOT, pb.SnapshotRequest(), view.timeout, half_close=True)
+        view.session.open_stream(method, pb.SnapshotRequest(), timeout, half_close=True)
     )
     try:
         with open(temp_path, "wb", opener=_open_owner_only) as file:  # noqa: ASYNC230 - in threads

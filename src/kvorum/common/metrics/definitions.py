@@ -324,6 +324,11 @@ class ServerMetrics:
             "kvorum_wal_disk_free_bytes",
             "Free disk space for the log, if --wal-dir is on a separate disk.",
         )
+        self.operation_progress = r.gauge_family(
+            "kvorum_operation_progress_ratio",
+            "Estimated progress of a running defragmentation, compaction or hash, from 0 to 1.",
+            "operation",
+        )
         self.major_faults = r.counter(
             "kvorum_event_loop_major_faults_total",
             "Reads from disk that the event loop waited for, because a page was not in memory.",

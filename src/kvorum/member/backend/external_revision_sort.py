@@ -66,6 +66,11 @@ class RevisionSorter:
         self._file.write(b"".join(run))
         self._run_ends.append(self._file.tell())
 
+    @property
+    def count(self) -> int:
+        """The number of revisions."""
+        return self._run_ends[-1] // REVISION_BYTES if self._run_ends else 0
+
     def sort(self, throttle: Throttle) -> None:
         """Sort all revisions. Call this in a thread."""
         if len(self._run_ends) < 2:

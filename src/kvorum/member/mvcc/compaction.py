@@ -85,6 +85,10 @@ class Compaction:
         """The revisions that have not been deleted yet."""
         self._next_start = b""  # the revision at which the next batch starts
 
+    def measure(self) -> float:
+        """Return the fraction of the superseded revisions that have been deleted."""
+        return self.deleted / max(self._superseded.count, 1) if self._superseded else 0.0
+
     # Called by the task that runs the compactions one after another.
 
     async def wait_for_reads(self) -> None:

@@ -25,6 +25,7 @@ from kvorum.member.backend import (
     RevisionSorter,
     ViewClosedError,
 )
+from kvorum.member.backend.tracked_view import TrackedView
 from kvorum.member.mvcc.compaction import Compaction
 from kvorum.member.mvcc.hash import HashRevisionScope, KeyValueHash, hash_records
 from kvorum.member.mvcc.index.file_manager import IndexFileManager
@@ -100,6 +101,7 @@ class Store(StoreReader):
         self.operations = OperationCounters()
         self.compactions: deque[Compaction] = deque()
         """The unfinished compactions, oldest first. The task that runs them also removes them."""
+        self.hashed_views: list[TrackedView] = []  # one for each running `hash_kv`
         self.hashes: list[KeyValueHash] = []
         self.index_manager = IndexFileManager(self)
         self._reset()
@@ -238,8 +240,14 @@ class Store(StoreReader):
         # everything missing from the view was deleted by compactions up to that revision.
         spec = HashRevisionScope(hash_rev, compact_rev, superseded=superseded)
         with self.backend.read_view() as view:
-            compute_hash = partial(hash_records, view, spec)
-            return await self.backend.run_in_thread(compute_hash, "hash_rev"), current
+            tracked = TrackedView(view, view.count(Bucket.KEY))
+            compute_hash = partial(hash_records, tracked, spec)
+            self.hashed_views.append(tracked)
+            try:
+                value = await self.backend.run_in_thread(compute_hash, "hash_rev")
+            finally:
+                self.hashed_views.remove(tracked)
+        return value, current
 
     async def _find_superseded(self, hash_rev: int, compact_rev: int) -> RevisionSorter | None:
         """Return the revisions up to `compact_rev` that do not count for a hash at `hash_rev`.

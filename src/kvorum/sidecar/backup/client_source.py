@@ -292,7 +292,9 @@ class ClientBackupSource:
     async def save_full_backup(self, target: Path) -> int:
         uncompressed = target.with_name(f"{target.name}.plain")
         try:
-            last = await snapshot.save_snapshot(self._transport, self._view, uncompressed)
+            last = await snapshot.save_snapshot(
+                self._transport, self._view, uncompressed, patient=True
+            )
             return await asyncio.to_thread(_compress_snapshot, uncompressed, target, last)
         except Error as error:
             raise BackupError(f"the cluster did not send a snapshot: {error}") from None

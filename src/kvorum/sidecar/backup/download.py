@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Final
 
 from kvorum.common.fsync import durable_rename
 from kvorum.common.log import get_logger
+from kvorum.common.progress import measure_file, report_phase
+from kvorum.member.backend.tracked_view import TrackedView
 from kvorum.member.snap.bolt_backend_reader import BoltView
 from kvorum.pb import backuppb as pb
 from kvorum.sidecar.backup.archive import Archive
@@ -39,21 +41,12 @@ class BackupDownloader:
     """Downloads backups to ``directory``, except those that are already there. It keeps one full
     backup and one batch of changes at a time.
 
-    ``on_downloaded`` is called with the size of each object that has arrived. With
-    ``keep_free_space``, some disk space is left free for a member that uses the same disk.
+    With ``keep_free_space``, some disk space is left free for a member that uses the same disk.
     """
 
-    def __init__(
-        self,
-        archive: Archive,
-        directory: Path,
-        *,
-        on_downloaded: Callable[[int], object] = lambda _: None,
-        keep_free_space: bool = False,
-    ) -> None:
+    def __init__(self, archive: Archive, directory: Path, *, keep_free_space: bool = False) -> None:
         self._archive = archive
         self._directory = directory
-        self._on_downloaded = on_downloaded
         self._keep_free_space = keep_free_space
         self.corrupt: list[BackupObject] = []
         """Objects that were missing or did not match their names."""
@@ -113,16 +106,21 @@ class BackupDownloader:
         self, chain: RestoreChain, scope: ViewScope, stack: ExitStack
     ) -> MergedBackupView:
         def fetch(changes: Sequence[BackupObject]) -> Iterator[IncrementalBackupReader]:
+            done, total = 0, sum(backup.size for backup in changes)
+            if total:
+                report_phase("Reading the changes since the full backup", lambda: done / total)
             for batch in _split_into_batches(changes):
                 self._replace_downloads([chain.full, *batch])
                 for backup in batch:
                     yield IncrementalBackupReader(self.local_path(backup), backup)
+                    done += backup.size
 
         self._replace_downloads([chain.full])
         file = stack.enter_context(CompressedBoltFile(self.local_path(chain.full)))
         index = LiveKeyIndex(self._directory / _INDEX_FILE, self._check_space)
         stack.callback(index.close)
-        return MergedBackupView(BoltView(file), chain, scope, fetch=fetch, index=index)
+        base = TrackedView(BoltView(file), file.db_size, in_bytes=True)
+        return MergedBackupView(base, chain, scope, fetch=fetch, index=index)
 
     def _replace_downloads(self, backups: Sequence[BackupObject]) -> None:
         """Download these objects, and delete the earlier downloads."""
@@ -154,12 +152,17 @@ class BackupDownloader:
     async def _download_and_verify(self, backup: BackupObject) -> None:
         path = self.local_path(backup)
         partial_path = path.with_name(path.name + _PARTIAL_SUFFIX)
+        is_full = backup.kind is BackupObjectKind.FULL
+        if is_full:
+            report_phase(
+                "Downloading the full backup", lambda: measure_file(partial_path, backup.size)
+            )
         await self._archive.download(backup, partial_path)
-        if backup.kind is BackupObjectKind.FULL:
+        if is_full:
+            report_phase("Unpacking the full backup")
             await asyncio.to_thread(self._convert_full_backup, partial_path, backup)
         else:
             partial_path.replace(path)
-        self._on_downloaded(backup.size)
 
     def _convert_full_backup(self, download: Path, backup: BackupObject) -> None:
         converted = download.with_suffix(".new")

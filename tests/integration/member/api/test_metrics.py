@@ -46,6 +46,7 @@ KVORUM_STARTUP_FAMILIES = {
 KVORUM_FAMILIES = KVORUM_STARTUP_FAMILIES | {
     "kvorum_certificate_expiry_timestamp_seconds",
     "kvorum_memory_budget_used_bytes",
+    "kvorum_operation_progress_ratio",
     "kvorum_peer_clock_difference_seconds",
 }
 PROCESS_FAMILIES = {

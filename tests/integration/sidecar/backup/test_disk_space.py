@@ -8,7 +8,7 @@ import shutil
 from itertools import chain
 from pathlib import Path
 from types import SimpleNamespace
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
@@ -53,14 +53,14 @@ def test_long_history_is_restored_on_small_disk(
     timeline, archived = load_timeline(storage), measure_files(storage.directory)
     monkeypatch.setattr(download, "BATCH_BYTES", 100_000)
     limit_disk(monkeypatch, archived // 4)
-    sizes = list[int]()
-    loader = BackupDownloader(
-        storage.archive, storage.work_dir, on_downloaded=sizes.append, keep_free_space=True
-    )
+    spy = Mock(wraps=storage.archive.download)
+    monkeypatch.setattr(storage.archive, "download", spy)
+    loader = BackupDownloader(storage.archive, storage.work_dir, keep_free_space=True)
     with loader.open_merged_view(timeline, ViewScope(1500, 1500)) as view:
         records = [record for _, record in chain.from_iterable(view.chunks(Bucket.KEY, 9))]
     assert sorted(records) == sorted(history.states[-1].values())
-    assert sum(sizes) < 1.2 * archived  # outdated changes are not downloaded again
+    sizes = [call.args[0].size for call in spy.call_args_list]
+    assert 0 < sum(sizes) < 1.2 * archived  # outdated changes are not downloaded again
     limit_disk(monkeypatch, archived // 100)
     with pytest.raises(DiskSpaceError):
         download_and_hash(loader, timeline, 1500, 1500)

@@ -250,7 +250,7 @@ class TestHashes:
         def hash_with_lost_view(view: ReadView, spec: hash.HashRevisionScope) -> KeyValueHash:
             if len(lost_views) < 3:
                 lost_views.append(view)
-                view.force_close()
+                getattr(view, "inner", view).force_close()  # `hash_kv` wraps its view
             return real_hash_records(view, spec)
 
         store = Store(Backend(tmp_path / "kvorum.mdb", loop=asyncio.get_running_loop()))

@@ -9,10 +9,12 @@ from kvorum.common import buildinfo
 from kvorum.common.current_process import count_major_faults
 from kvorum.common.metrics.definitions import MemberMetricGroups
 from kvorum.common.metrics.types import Samples
+from kvorum.common.progress import measure_file
 from kvorum.config.disk_and_cert_status import DiskSpace
 from kvorum.config.feature_gates import FEATURE_GATES
 from kvorum.member.alarm import get_alarm_name
 from kvorum.member.api.http.prometheus_exposition import count_open_fds, get_soft_rlimit
+from kvorum.member.backend.defrag import get_defrag_copy_path
 from kvorum.member.server.server import Server
 from kvorum.version import ETCD_VERSION
 
@@ -93,6 +95,21 @@ def _bind_store_metrics(telemetry: MemberMetricGroups, server: Server) -> None:
     metrics.db_in_use.set_function(backend.size_in_use)
     metrics.read_txns.set_function(lambda: backend.database.view_count)
     telemetry.disk.defragging.set_function(lambda: 1 if backend.is_defragmenting else 0)
+    telemetry.server.operation_progress.set_function(lambda: _sample_operation_progress(server))
+
+
+def _sample_operation_progress(server: Server) -> Samples:
+    store, backend = server.state.store, server.state.backend
+    samples: Samples = {}
+    if backend.is_defragmenting:
+        # The copy is open, so its size is known without reading from disk.
+        copied = measure_file(get_defrag_copy_path(backend.path), backend.size_in_use())
+        samples["defragment",] = copied or 0.0
+    if store.compactions:
+        samples["compact",] = store.compactions[0].measure()
+    if store.hashed_views:
+        samples["hash",] = store.hashed_views[-1].measure()
+    return samples
 
 
 def _bind_disk_metrics(telemetry: MemberMetricGroups, server: Server) -> None:
