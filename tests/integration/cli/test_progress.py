@@ -98,9 +98,7 @@ def test_scans_of_a_database_report_how_far_they_are(tmp_path: Path, is_bolt: bo
 @pytest.mark.slow
 def test_compaction_shows_its_percentage_only_in_a_terminal(kvorum_factory: Factory) -> None:
     with (
-        kvorum_factory.member(
-            compaction_batch_limit=2, compaction_sleep_interval=0.1
-        ) as member,
+        kvorum_factory.member(compaction_batch_limit=2, compaction_sleep_interval=0.1) as member,
         Client(member.endpoint) as client,
     ):
         for _ in range(150):

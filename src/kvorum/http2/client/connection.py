@@ -226,9 +226,12 @@ class ClientCall(Stream):
             self.on_data()
 
     def resume_reading(self) -> None:
-        if self._paused and not self._done:
-            self.renew_window(self.conn.limits.stream_window)
+        was_paused = self._paused
         super().resume_reading()
+        # The buffered messages may have paused the call again. If each resumption granted a new
+        # window, a slow reader would end up with the whole stream in memory.
+        if was_paused and not self._paused and not self._done:
+            self.renew_window(self.conn.limits.stream_window)
 
     def deliver_messages(self) -> None:
         """Deliver the complete messages, and after the last one, the status."""
