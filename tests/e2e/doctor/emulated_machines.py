@@ -81,7 +81,9 @@ class TerminalCommand:
 
     @property
     def output(self) -> str:
-        return self._output.decode(errors="replace").replace("\r\n", "\n").replace("\xa0", " ")
+        """The text on the screen, without progress lines that were erased."""
+        text = self._output.decode(errors="replace").replace("\r\n", "\n").replace("\xa0", " ")
+        return "\n".join(line.rpartition("\r\x1b[K")[2] for line in text.split("\n"))
 
     @property
     def exit_code(self) -> int | None:
