@@ -23,7 +23,8 @@ from bench.cluster import CLUSTER_FLAGS
 from bench.cluster_workloads import DEFAULT_PUT_RATE, create_cluster, list_cluster_workloads
 from bench.cprofile_workload import profile_workload
 from bench.go_workloads import list_go_workloads
-from bench.large_store import compare_large_stores
+from bench.large import command as large
+from bench.large.steps import STEPS, Step
 from bench.loadgen.socket_loop import LoadError
 from bench.noisy_neighbor import (
     DEFAULT_KEY_COUNT,
@@ -41,7 +42,6 @@ from tests.harness.etcd37_build import ensure_etcd37
 REPO_ROOT: Final = Path(__file__).resolve().parent.parent
 RESULTS_DIR: Final = REPO_ROOT / "bench" / "results"
 MIN_OPEN_FILES: Final = 8192
-LARGE_STORE_KEYS: Final = 1_000_000
 
 OverviewFormatter = Callable[[Sequence[WorkloadResult], Sequence[str]], str]
 
@@ -54,12 +54,14 @@ def main(arguments: Sequence[str] | None = None) -> int:
         if options.clients
         else []
     )
-    workloads = [] if options.clients else filter_workloads(options.only, list_workloads(options))
+    steps = filter_workloads(options.only, STEPS.get(options.store_mode, ()))
+    is_standard = not options.clients and not options.store_mode
+    workloads = filter_workloads(options.only, list_workloads(options)) if is_standard else []
+    selected: list[NamedWorkload] = [*client_workloads, *steps, *workloads]
     if options.list:
-        listed: list[NamedWorkload] = [*client_workloads, *workloads]
-        print("\n".join(f"{workload.name:24} {workload.title}" for workload in listed))
+        print("\n".join(f"{workload.name:24} {workload.title}" for workload in selected))
         return 0
-    if not client_workloads and not workloads and not options.million:
+    if not selected:
         print(f"no workload matches {options.only}; --list shows all", file=sys.stderr)
         return 2
     raise_descriptor_limit()
@@ -69,6 +71,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
             return run_profile_command(options, root)
         if options.kubernetes:
             return compare_under_kubernetes(options, root)
+        if steps:
+            return compare_large_stores(options, steps, root)
         if options.clients:
             return compare_clients(options, client_workloads, root)
         return compare_servers(options, workloads, root)
@@ -83,14 +87,12 @@ def build_parser() -> argparse.ArgumentParser:
         prog="python -m bench", description="Benchmark Kvorum against etcd, with fsync enabled."
     )
     add = parser.add_argument
-    add(
-        "--only", action="append", metavar="PATTERN", help="workloads to run, e.g. put*; repeatable"
-    )
+    add("--only", action="append", metavar="PATTERN", help="run only these, e.g. put*; repeatable")
     add("--list", action="store_true", help="list the workloads")
     add(
         "--rounds",
         type=parse_positive_int,
-        help="rounds per workload (3; 2 for --slow-disk; 1 for --million, --neighbor)",
+        help="rounds per workload (3; 2 for --slow-disk; 1 for --large, --cold, --neighbor)",
     )
     add(
         "--seconds",
@@ -98,14 +100,8 @@ def build_parser() -> argparse.ArgumentParser:
         help="seconds per round (2; 4 for --neighbor; 10 for --everyday; 360 for --kubernetes)",
     )
     add("--quick", action="store_true", help="one round of half a second: a smoke test")
-    add("--million", action="store_true", help="benchmark a store with 1,000,000 keys")
-    add("--keep", action="store_true", help="keep the --million store for later runs")
     add("--neighbor", action="store_true", help="measure puts alongside an abusive client")
-    add(
-        "--keys",
-        type=parse_positive_int,
-        help="keys for --million (1,000,000) or --neighbor (200,000)",
-    )
+    add("--keys", type=parse_positive_int, help="keys for --neighbor (200,000)")
     add("--clients", action="store_true", help="compare Kvorum's client with other clients")
     add("--cluster", action="store_true", help="benchmark three-member clusters")
     add("--everyday", action="store_true", help="measure the cost of a member at ordinary rates")
@@ -128,7 +124,9 @@ def build_parser() -> argparse.ArgumentParser:
     add("--kvorum", metavar="PATH", help="the kvorum binary (default: from this environment)")
     add("--data-root", type=Path, metavar="DIR", help="data directory, on a real disk (build/)")
     add("--profile", metavar="WORKLOAD", help="run one workload on Kvorum under cProfile")
+    add("--server", choices=("etcd", "kvorum"), help="one server for --kubernetes, --large, --cold")
     add_kubernetes_options(parser)
+    large.add_options(parser)
     return parser
 
 
@@ -139,7 +137,6 @@ def add_kubernetes_options(parser: argparse.ArgumentParser) -> None:
     add("--load", type=float, nargs="+", default=[1.0], help="factors for the write rates (1)")
     add("--search", action="store_true", help="find the highest passing load, starting at --load")
     add("--no-rereads", action="store_true", help="omit cache checks and the API server restart")
-    add("--server", choices=("etcd", "kvorum"), help="run only this server")
 
 
 def list_workloads(options: argparse.Namespace) -> list[Workload]:
@@ -189,7 +186,7 @@ def settings_from_options(options: argparse.Namespace) -> BenchmarkSettings:
     is a single short round."""
     usual_seconds = 10.0 if options.everyday else 4.0 if options.neighbor else 2.0
     seconds = options.seconds or (0.5 if options.quick else usual_seconds)
-    single_round = options.quick or options.million or options.neighbor
+    single_round = options.quick or options.neighbor
     rounds = options.rounds or (1 if single_round else 2 if options.slow_disk else 3)
     return BenchmarkSettings(rounds, seconds, min(0.5, seconds / 2), options.indexed)
 
@@ -222,6 +219,12 @@ def find_server_programs(options: argparse.Namespace) -> list[ServerExecutable]:
     return [ServerExecutable("etcd", (str(etcd),)), find_kvorum_program(options)]
 
 
+def find_selected_programs(options: argparse.Namespace) -> list[ServerExecutable]:
+    if options.server == "kvorum":
+        return [find_kvorum_program(options)]
+    return [p for p in find_server_programs(options) if options.server in (None, p.label)]
+
+
 def find_kvorum_program(options: argparse.Namespace) -> ServerExecutable:
     """Return the executable specified with --kvorum. The default is the one installed next to this
     Python interpreter."""
@@ -239,18 +242,23 @@ def compare_servers(options: argparse.Namespace, workloads: Sequence[Workload], 
     settings = settings_from_options(options)
     labels = [program.label for program in programs]
     context = collect_run_context(options, programs, root, asdict(settings))
-    if options.million:
-        keys = options.keys or LARGE_STORE_KEYS
-        results = compare_large_stores(
-            programs, root, settings, keys, keep=options.keep, log=print_progress
-        )
-    else:
-        with select_server_factory(options) as make_server:
-            runner = WorkloadRunner(programs, root, settings, print_progress, make_server)
-            results = [runner.run(workload) for workload in workloads]
+    with select_server_factory(options) as make_server:
+        runner = WorkloadRunner(programs, root, settings, print_progress, make_server)
+        results = [runner.run(workload) for workload in workloads]
     print_results(results, labels, select_overview(options))
     write_json_report(options, report.build_json_report(results, labels, context))
-    return 1 if any(result.errors or has_kvorum_lost_data(result) for result in results) else 0
+    return 1 if any(result.errors for result in results) else 0
+
+
+def compare_large_stores(options: argparse.Namespace, steps: Sequence[Step], root: Path) -> int:
+    settings = large.build_settings(options, steps, root)
+    programs = find_selected_programs(options)
+    labels = [program.label for program in programs]
+    context = collect_run_context(options, programs, root, asdict(settings))
+    results = large.run_steps(programs, root, settings, print_progress)
+    print("\n\n".join(report.format_workload_table(result, labels) for result in results))
+    write_json_report(options, report.build_json_report(results, labels, context))
+    return 1 if any(map(large.has_failed, results)) else 0
 
 
 def compare_under_kubernetes(options: argparse.Namespace, root: Path) -> int:
@@ -263,7 +271,7 @@ def compare_under_kubernetes(options: argparse.Namespace, root: Path) -> int:
         search=options.search,
         rereads=not options.no_rereads,
     )
-    programs = [p for p in find_server_programs(options) if options.server in (None, p.label)]
+    programs = find_selected_programs(options)
     labels = [program.label for program in programs]
     context = collect_run_context(options, programs, root, asdict(settings))
     results = kubernetes_profiles.run_profile(programs, root, settings, print_progress)
@@ -351,12 +359,6 @@ def select_overview(options: argparse.Namespace) -> OverviewFormatter:
     if options.everyday:
         return partial(report.format_overview, columns=everyday.OVERVIEW_METRICS)
     return format_latency_table if options.neighbor else report.format_overview
-
-
-def has_kvorum_lost_data(result: WorkloadResult) -> bool:
-    """Return whether Kvorum lost any writes. Data loss in etcd does not fail the run."""
-    lost = result.summarize_metrics("kvorum").get("lost")
-    return lost is not None and lost.high > 0
 
 
 def print_results(

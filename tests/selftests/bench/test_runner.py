@@ -10,6 +10,7 @@ import pytest
 
 from bench import __main__ as command
 from bench import report
+from bench.large.command import has_failed
 from bench.loadgen.http2_connection import StreamFailure
 from bench.loadgen.socket_loop import LoadError
 from bench.round_metrics import METRICS
@@ -31,9 +32,9 @@ def test_data_loss_is_reported_and_fails_only_kvorum() -> None:
     assert report.collect_warnings(outcome, ["etcd", "kvorum"]) == [
         "etcd LOST up to 2 acknowledged puts"
     ]
-    assert not command.has_kvorum_lost_data(outcome)
+    assert not has_failed(outcome)
     outcome.samples["kvorum"].append({"lost": 1.0})
-    assert command.has_kvorum_lost_data(outcome)
+    assert has_failed(outcome)
 
 
 def test_rejections_are_counted_and_other_failures_raise() -> None:

@@ -1,0 +1,1 @@
+"""Benchmarks of stores with gigabytes of data: ``--large`` and ``--cold``."""
