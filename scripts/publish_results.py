@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from scripts.benchmark_results import render_charts, render_headline, render_performance_blocks
+from scripts.large_store_results import render_large_store_blocks, render_large_store_chart
 from scripts.markdown_blocks import fill_blocks, format_table
 
 ROOT: Final = Path(__file__).resolve().parents[1]
@@ -175,7 +176,9 @@ def render_files() -> dict[Path, str]:
     results, reports = load_results(PUBLISHED_DIR), load_results(PUBLISHED_DIR / "bench")
     pages = {
         "README.md": {"headline": render_headline(reports), "tests": render_test_summary(results)},
-        "docs/evaluate/performance.md": render_performance_blocks(reports),
+        "docs/evaluate/performance.md": (
+            render_performance_blocks(reports) | render_large_store_blocks(reports)
+        ),
         "docs/evaluate/how-kvorum-is-tested.md": {
             "conformance": render_comparison(results, "conformance"),
             "kubernetes": render_comparison(results, "kubernetes"),
@@ -183,7 +186,8 @@ def render_files() -> dict[Path, str]:
             "injected-bugs": render_injected_bugs(results),
         },
     }
-    charts = {ROOT / "docs" / "assets" / name: svg for name, svg in render_charts(reports).items()}
+    images = render_charts(reports) | render_large_store_chart(reports)
+    charts = {ROOT / "docs" / "assets" / name: svg for name, svg in images.items()}
     return charts | {ROOT / name: fill_blocks(ROOT / name, pages[name]) for name in pages}
 
 

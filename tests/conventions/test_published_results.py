@@ -15,6 +15,7 @@ from scripts.benchmark_results import (
     group_profile_steps,
     render_failover,
 )
+from scripts.large_store_results import render_large_store_blocks, render_large_store_chart
 from scripts.publish_results import (
     PUBLISHED_DIR,
     copy_results,
@@ -93,6 +94,31 @@ def test_failover_section_needs_a_successful_run() -> None:
     report["workloads"][0]["errors"] = {"kvorum": "no leader"}
     with pytest.raises(ValueError, match="cluster-failover"):
         render_failover({"failover": report})
+
+
+def test_large_store_results_can_be_missing_or_failed() -> None:
+    assert not any(render_large_store_blocks({}).values())
+    assert render_large_store_chart({}) == {}
+    steps = [
+        WorkloadResult("large-backup", "backup", {"kvorum": [{"seconds": 12.0}]}),
+        WorkloadResult("large-restore", "restore", {"kvorum": [{"seconds": 1}]}, {"kvorum": "x"}),
+    ]
+    reports = {
+        "large-2gb": build_json_report(steps, ["kvorum"], {"settings": {"gigabytes": 2}}),
+        "large-8gb": build_json_report(steps[:1], ["kvorum"], {"settings": {"gigabytes": 8}}),
+    }
+    table = render_large_store_blocks(reports)["large-sizes"]
+    assert "| 12<br>12 |" in table
+    assert "| **failed**<br>- |" in table
+    (chart,) = render_large_store_chart(reports).values()
+    assert "backup" in chart
+    assert "restore" not in chart
+
+
+def test_cold_table_shows_an_incident_of_any_round() -> None:
+    samples = {"kvorum": [{"seconds": 1.0, "elections": count} for count in (0.0, 0.0, 2.0)]}
+    report = build_json_report([WorkloadResult("cold-list", "list", samples)], ["kvorum"], {})
+    assert "| list | elections: 2 |" in render_large_store_blocks({"cold": report})["cold"]
 
 
 def test_failed_and_missing_runs_are_shown() -> None:
