@@ -293,11 +293,14 @@ class AsyncCluster(_AdminBase):
     async def snapshot(self, path: StrPath) -> int:
         """Save a backup to the file `path`, and return the backup's revision. The file appears, or
         replaces an older one, only when the backup is complete and verified.
-        `etcdutl snapshot restore` restores it."""
+        `etcdutl snapshot restore` restores it. The client's timeout only limits the time to reach
+        a member, because a large database takes minutes."""
         from kvorum.client.aio.snapshot import save_snapshot
 
         background = self._transport.background
-        return await background.run(lambda: save_snapshot(background.transport, self._view, path))
+        return await background.run(
+            lambda: save_snapshot(background.transport, self._view, path, patient=True)
+        )
 
     async def _fetch_member_statuses(self) -> dict[int, tuple[Endpoint, pb.StatusResponse]]:
         """Return the members that respond, by ID. Raises Unavailable if none does."""
