@@ -20,6 +20,7 @@ from kvorum.member.mvcc.watch.hub import KeyChange, WatchLimits
 from kvorum.member.mvcc.watch.types import WatcherSyncState
 from kvorum.pb import etcdserverpb as pb
 from kvorum.pb import mvccpb
+from tests.harness.cold_files import end_steps_at_random
 from tests.harness.random_seeds import parametrize_seeds
 from tests.unit.member.mvcc.watch_harness import (
     FakeWatchClient,
@@ -285,10 +286,15 @@ def store(
 
 
 @parametrize_seeds(6)
+@pytest.mark.parametrize("cold_share", [0, pytest.param(0.5, marks=pytest.mark.interpreted_only)])
 def test_watch_guarantees_hold_under_random_operations(
-    store: FakeWatchStore | RealStoreAdapter, seed: int
+    store: FakeWatchStore | RealStoreAdapter,
+    seed: int,
+    cold_share: float,
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     rng = random.Random(seed)
+    end_steps_at_random(monkeypatch, rng, cold_share)
     model = WatchModelChecker(WatchHarness(store, SMALL_LIMITS), rng)
     steps = list(OPERATION_WEIGHTS)
     for step in rng.choices(steps, weights=[OPERATION_WEIGHTS[s] for s in steps], k=600):

@@ -20,6 +20,7 @@ from itertools import chain, compress, islice
 from typing import Final
 
 from kvorum.common.key_ranges import KeyRangeSet
+from kvorum.common.step_timer import StepTimer
 from kvorum.common.types import KeyValuePair, RevKey
 from kvorum.member.backend import LMDB_MAX_KEY_BYTES, KeyValueColumns
 from kvorum.member.mvcc.index.disk_index import ORDERED_LEASE_KEY_BYTES, DiskIndex
@@ -273,6 +274,19 @@ class LayeredIndex:
         """Return those of these ascending keys that exist."""
         return _filter_live_keys(keys, [self._find_entry(key) or b"" for key in keys])
 
+    def iter_live_keys_among(self, batches: Iterable[list[bytes]]) -> Iterator[LiveKeys]:
+        """Apply `find_live_keys` to each batch, with empty pages in between while that waits for
+        the disk. Between pages, the index may be flushed, but nothing else may change."""
+        for keys in batches:
+            entries: list[KeyIndex] = []
+            timer = StepTimer()
+            for key in keys:
+                entries.append(self._find_entry(key) or b"")
+                if timer.is_over():
+                    yield [], []
+                    timer = StepTimer()
+            yield _filter_live_keys(keys, entries)
+
     def iter_live_keys(self, key: bytes, end: bytes, emptied: KeyRangeSet) -> Iterator[LiveKeys]:
         """Iterate over the live keys of a range, a page at a time, for a caller that deletes them.
         Between pages, the index may be flushed, but nothing else may change.
@@ -375,8 +389,8 @@ class LayeredIndex:
         """Iterate over the entries of a range as of just before `bound`, in key order.
 
         They include some deleted keys, but not those that are known to be irrelevant. Each batch is
-        based on `KEYS_PER_PAGE` keys, and the first on `first_size` if that is smaller. Between
-        batches, keys can be put, deleted, and compacted up to that revision.
+        based on at most `KEYS_PER_PAGE` keys, and the first on `first_size` if that is smaller.
+        Between batches, keys can be put, deleted, and compacted up to that revision.
         """
         if not end:
             entry = self.live_entry_before(key, bound)
@@ -391,8 +405,13 @@ class LayeredIndex:
             _, entries, position = self._read_page(
                 key, upper, size, include_deleted=needs_deleted, reverse=reverse
             )
-            entries = _entries_as_of(entries, bound, self._find_previous_entry)
-            yield entries[::-1] if reverse else entries
+            entries = entries[::-1] if reverse else entries
+            while True:
+                batch = _entries_as_of(entries, bound, self._find_previous_entry)
+                entries = entries[len(batch) :]
+                yield batch
+                if not entries:
+                    break
             if position is None:
                 return
             # The next batch starts at a key, because keys can be added or removed in between.
@@ -610,9 +629,15 @@ def _merge_sorted_runs(
 def _entries_as_of(
     entries: list[KeyIndex], bound: bytes, find_previous: PreviousEntryLookup
 ) -> list[KeyIndex]:
-    """Apply `entry_as_of` to many keys. A key that had not been written yet counts as deleted, so
-    that the number of entries shows how much work was done."""
+    """Apply `entry_as_of` to as many keys as one step allows. A key that had not been written yet
+    counts as deleted, so that the number of entries shows how much work was done."""
     # Most keys have not been written since.
     if not entries or max(entries) < bound:
         return entries
-    return [entry_as_of(entry, bound, find_previous) or _MISSING_ENTRY for entry in entries]
+    older: list[KeyIndex] = []
+    timer = StepTimer()
+    for entry in entries:
+        older.append(entry_as_of(entry, bound, find_previous) or _MISSING_ENTRY)
+        if entry >= bound and timer.is_over():
+            break
+    return older

@@ -6,6 +6,7 @@ from collections.abc import Callable, Sequence
 from itertools import pairwise
 from typing import TypeAlias
 
+from kvorum.common.step_timer import StepTimer
 from kvorum.common.types import Revision
 from kvorum.member.mvcc.kv_codec import decode_create_rev_and_version
 from kvorum.member.mvcc.revision import main_revision
@@ -33,7 +34,7 @@ class EncodedWatchResponse:
     ``first_rev`` is the revision of the first event.
 
     A response without events is a placeholder for those from ``first_rev`` on, which were too large
-    to be encoded now. If ``is_too_large`` is set, they can never be.
+    or too slow to be encoded now. If ``is_too_large`` is set, they can never be.
     """
 
     def __init__(self, header: bytes, events: list[bytes], first_rev: int) -> None:
@@ -66,7 +67,8 @@ class EventBatch:
 
     An event is encoded when it is first needed, and at most twice: with and without the previous
     value. Responses are cached by the watcher's flags and the changes that they contain.
-    ``encoded_bytes`` counts the bytes that were encoded.
+    ``encoded_bytes`` counts the bytes that were encoded. ``slow_revs`` has the revisions in the
+    middle of which the time for reading previous values from the disk ran out.
     """
 
     def __init__(
@@ -84,11 +86,23 @@ class EventBatch:
         self._limits = limits
         self._max_response_bytes = limits.response_bytes
         self.encoded_bytes = 0
+        self.slow_revs: set[int] = set()
+        self._timer = StepTimer()
         self._events: dict[int, bytes] = {}  # by position in the batch << 1 | PREV_KV
         self._cache: dict[object, list[EncodedWatchResponse]] = {}
         self.last_rev = last_rev
         self.header = encode_header(last_rev)
         assert not changes or self.revision_at(-1) <= last_rev, (self.revision_at(-1), last_rev)
+
+    def is_exhausted(self, flags: int) -> bool:
+        """Whether more watchers with these flags have to wait for a later step."""
+        if self.encoded_bytes > self._limits.step_bytes:
+            return True
+        return bool(flags & PREV_KV) and self.is_late()
+
+    def is_late(self) -> bool:
+        """Whether reading previous values from the disk has used up the time for a step."""
+        return self._timer.is_over()
 
     def revision_at(self, i: int) -> int:
         """Return the main revision of the change at position ``i`` in the batch."""
@@ -135,6 +149,11 @@ class EventBatch:
         events: list[bytes] = []
         size = baseline = 0
         for index, position in enumerate(positions):
+            if index and self.is_late():
+                rev = self.revision_at(position)
+                if rev == self.revision_at(positions[0]):
+                    self.slow_revs.add(rev)
+                return self._build_partial_responses(rev, events, positions)
             if size > 3 * limits.slice_bytes:  # a slice of updates usually doubles in size
                 rev = self.revision_at(position)
                 if rev != self.revision_at(positions[index - 1]):

@@ -4,7 +4,7 @@ It is notified of changes once for each batch of applied entries. A watcher that
 everything so far is *synced*, and gets its part of the batch immediately. If a watcher starts in
 the past, or if its client does not read fast enough, it only stores the next revision that it
 needs, and reads history from the store until it has caught up. Slow clients therefore cannot fill
-the memory. The hub has no clock and no sockets: callers pass in the time, and responses go to a
+the memory. The hub has no timers and no sockets: callers pass in the time, and responses go to a
 sink as bytes.
 
 Clients can rely on etcd's guarantees: a watch receives its events in revision order, each of them
@@ -24,6 +24,7 @@ from kvorum.common import failpoint
 from kvorum.common.errors import CorruptRecord, ResponseExceedsMemoryBudget
 from kvorum.common.metrics.definitions import MvccMetrics
 from kvorum.common.metrics.types import MetricRegistry
+from kvorum.common.step_timer import StepTimer
 from kvorum.common.types import Revision
 from kvorum.member.backend import CorruptRecordError
 from kvorum.member.mvcc.store_reader import BulkDelete, KeyChange
@@ -128,6 +129,7 @@ class WatchHub:
         self._unsynced = UnsyncedWatchers()
         self.postponed = PostponedWatchers(self._store)
         self._large: LargeRevision | None = None
+        self._slow_revs: set[int] = set()  # see `EventBatch`; each will be a `LargeRevision`
         self._ready: deque[WatchStream] = deque()
         self._closing: deque[WatchStream] = deque()
         self._progress = ProgressScheduler(self.limits.progress_interval, self._rng)
@@ -183,7 +185,7 @@ class WatchHub:
             # Use a copy, here and in `_broadcast_responses`, because a send may close streams and
             # remove their watchers.
             for bucket in tuple(watched.buckets):
-                if batch.encoded_bytes > self.limits.step_bytes:
+                if batch.is_exhausted(bucket.flags):
                     postponed += bucket.watchers
                     continue
                 try:
@@ -469,6 +471,8 @@ class WatchHub:
         if not self._unsynced.size:
             self._lost_records.clear()  # a later watcher may find them repaired
         self._sync_scheduled = bool(self._unsynced.size or self._ready or self._closing)
+        if not self._sync_scheduled:
+            self._slow_revs.clear()
         return self._sync_scheduled
 
     def give_up_on(self, revisions: Sequence[bytes]) -> None:
@@ -481,6 +485,7 @@ class WatchHub:
         slices_left = min(1 + 2 * self._new_slices, float(self.limits.step_slices))
         self._new_slices = 0.0
         self._step_bytes_left = self.limits.step_bytes
+        timer = StepTimer()
         while self._unsynced.size and slices_left >= 1 and self._step_bytes_left > 0:
             # These come first, because their history may have gaps.
             compacted = self.postponed.find_compacted(self._unsynced, self.limits.slice_watchers)
@@ -488,6 +493,8 @@ class WatchHub:
                 self._cancel_compacted(compacted)
                 return
             slices_left -= self._catch_up_unsynced()
+            if timer.is_over():
+                return
 
     def _unblock_watchers(self) -> None:
         """Let blocked watchers of the ready streams continue, a few of each stream at a time."""
@@ -549,8 +556,9 @@ class WatchHub:
             affected = unsynced.find_in_range(first, lost, limit=limits.slice_watchers)
             self._cancel_if_lost(error, affected, lost)
             return 1.0
-        if last < first:
+        if last < first or first in self._slow_revs:
             if self._large is None:
+                self._slow_revs.discard(first)
                 waiting = unsynced.find_in_range(first, first, limit=unsynced.size)
                 self._large = LargeRevision(first, waiting, limits)
             else:
@@ -568,14 +576,15 @@ class WatchHub:
         matches = sum(len(watched.pending) for watched in matched)
         try:
             for watcher in watchers:
-                if self._step_bytes_left <= 0 or batch.encoded_bytes > limits.step_bytes:
-                    break
                 # A send to another watcher may have closed this watcher's stream.
                 if watcher.state is WatcherSyncState.UNSYNCED:
                     try:
                         self._catch_up_watcher(watcher, batch)
                     except CorruptRecordError as error:  # a previous value
                         self._cancel_if_lost(error, [watcher], last)
+                if self._step_bytes_left <= 0 or batch.is_exhausted(watcher.flags):
+                    break
+            self._slow_revs |= batch.slow_revs
             # Encoding takes time even if the sinks were full and nothing was sent.
             self._step_bytes_left -= batch.encoded_bytes
         finally:
@@ -620,8 +629,14 @@ class WatchHub:
             for watched in matched:
                 for bucket in watched.buckets:
                     if bucket in large.responses and not large.responses[bucket].is_too_large:
+                        if len(changes) > 1 and batch.is_late():
+                            large.shorten_slice(changes)
+                            return
                         for part in batch.get_responses(bucket.flags, watched.pending):
                             parts.append((bucket, part))
+            if batch.slow_revs:
+                large.shorten_slice(changes)
+                return
         except CorruptRecordError as error:
             waiting = unsynced.find_in_range(rev, rev, limit=unsynced.size)
             affected = [w for w in waiting if bucket is None or w.bucket is bucket]

@@ -1,10 +1,11 @@
-"""Encodes the events of a revision that is too large to be read from history in one step."""
+"""Encodes the events of a revision that cannot be read from history in one step."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
 from typing import Final
 
+from kvorum.common.step_timer import StepTimer
 from kvorum.common.types import Revision
 from kvorum.member.mvcc.store_reader import KeyChange
 from kvorum.member.mvcc.watch.event_batch import EncodedWatchResponse
@@ -44,13 +45,18 @@ class LargeRevision:
     def read_slice(self, history: Iterator[KeyChange]) -> list[KeyChange]:
         """Return the next changes of ``history``, which are none at the end."""
         changes: list[KeyChange] = []
-        budget = self._limits.slice_bytes
+        budget, timer = self._limits.slice_bytes, StepTimer()
         for change in history:
             changes.append(change)
             budget -= len(change[2])
-            if budget <= 0 or len(changes) >= self._slice_changes:
+            if budget <= 0 or len(changes) >= self._slice_changes or timer.is_over():
                 break
         return changes
+
+    def shorten_slice(self, changes: list[KeyChange]) -> None:
+        """Read fewer of these changes next time, because their previous values took too long."""
+        assert len(changes) > 1, "a single change is never too slow"
+        self._slice_changes = len(changes) // 2
 
     def advance(self, changes: list[KeyChange], matches: int) -> None:
         """Continue after these changes, which have matched this many times. There are none at the

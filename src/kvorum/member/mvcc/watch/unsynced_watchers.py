@@ -6,6 +6,7 @@ from collections.abc import Iterator, Sequence
 
 from sortedcontainers import SortedList
 
+from kvorum.common.step_timer import StepTimer
 from kvorum.common.types import Revision
 from kvorum.member.mvcc.store_reader import KeyChange
 from kvorum.member.mvcc.watch.types import Watcher, WatchLimits
@@ -114,20 +115,26 @@ def read_history_slice(
     """Read the first changes of ``history``, up to the limits, but only complete revisions.
 
     Returns them with the last revision that they cover, which is ``last`` if everything was read.
-    It stops before a revision that is too large for one step, even if that is the first.
+    It stops before a revision that is too large for one step, or too slow to read from the disk,
+    even if that is the first.
     """
     changes: list[KeyChange] = []
-    budget, final_rev = limits.slice_bytes, b""
+    budget, final_rev, timer = limits.slice_bytes, b"", StepTimer()
     for change in history:
         # Clients receive all events of a revision in one response, so revisions must not be split.
         if final_rev and change[0][:8] != final_rev:
             return changes, Revision(int.from_bytes(final_rev, "big"))
         changes.append(change)
         budget -= len(change[2])
-        if budget <= 0 or len(changes) >= limits.slice_changes:
+        is_late = len(changes) > 1 and timer.is_over()
+        if is_late or budget <= 0 or len(changes) >= limits.slice_changes:
             final_rev = change[0][:8]
             steps = limits.step_slices
-            if budget <= -steps * limits.slice_bytes or len(changes) > steps * limits.slice_changes:
+            if (
+                is_late
+                or budget <= -steps * limits.slice_bytes
+                or len(changes) > steps * limits.slice_changes
+            ):
                 earlier = [other for other in changes if other[0] < final_rev]
                 return earlier, Revision(int.from_bytes(final_rev, "big") - 1)
     return changes, last

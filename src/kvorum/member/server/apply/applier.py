@@ -27,7 +27,7 @@ from kvorum.member.server.apply.v2request import apply_v2_request
 from kvorum.member.server.consensus.applied_feed import REJECTED_PREFIX, AppliedBatch
 from kvorum.member.server.consensus.proposer import OVER_QUOTA, Proposal, Proposer
 from kvorum.member.server.kv.request_types import KvRequest
-from kvorum.member.server.kv.txn import DeferredResponse, WriteSteps
+from kvorum.member.server.kv.txn import OPS_PER_STEP, DeferredResponse, WriteSteps
 
 AuthorizeCallback = Callable[[str, Any, Principal], None]
 """Called with a request's kind, the request, and the principal who made it. Raises an `EtcdError`
@@ -120,9 +120,11 @@ class Applier:
                 entry.local = None
             self.index = entry.index
             self.term = entry.term
-            # A simple put is always fast. Others may copy megabytes, or scan all keys.
+            # A simple put only looks up its key. Others may copy megabytes, or scan all keys.
             if proposal is None or (
-                isinstance(proposal.request, KvRequest) and proposal.request.is_simple_put()
+                entry.index % OPS_PER_STEP
+                and isinstance(proposal.request, KvRequest)
+                and proposal.request.is_simple_put()
             ):
                 continue
             if perf_counter() >= deadline:

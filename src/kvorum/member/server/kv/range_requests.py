@@ -8,7 +8,7 @@ unless they are sorted by value.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Generator
+from collections.abc import Callable, Generator, Sequence
 from functools import partial
 from heapq import merge
 from itertools import islice
@@ -90,11 +90,11 @@ class EvictableChunk:
     def drop_data(self) -> None:
         self.data = b""
 
-    def reload(self) -> bytes:
-        """Read the records from the store again, and return them encoded. Raises
-        `CorruptRecordError`."""
+    def reload(self) -> Generator[CorruptRecordError | None, None, bytes]:
+        """Read the records from the store again, in steps, and return them encoded."""
         revs = [self._revs[i : i + REV_KEY_LEN] for i in range(0, len(self._revs), REV_KEY_LEN)]
-        data = self._encode(self._store.reader.get_revisions(revs, _NO_LIMIT))
+        records = yield from _read_records_up_to(self._store, revs, _NO_LIMIT, cached=False)
+        data = self._encode(records)
         assert len(data) == self._size, (len(data), self._size)
         return data
 
@@ -121,6 +121,22 @@ def retry_after_repair(read: Callable[[], Any]) -> Generator[CorruptRecordError,
         except CorruptRecordError as error:
             corruption = error
         yield corruption
+
+
+def _read_records_up_to(
+    store: StoreReader, revs: Sequence[bytes], max_bytes: int, *, cached: bool
+) -> Generator[CorruptRecordError | None, None, list[bytes]]:
+    """Return the first records, until they reach ``max_bytes``. This takes a single step unless it
+    has to wait for the disk."""
+    records: list[bytes] = []
+    while len(records) < len(revs) and max_bytes > 0:
+        if records:
+            yield None
+        read = partial(store.reader.get_revisions, revs[len(records) :], max_bytes, cached=cached)
+        batch: list[bytes] = yield from retry_after_repair(read)
+        records += batch
+        max_bytes -= sum(map(len, batch))
+    return records
 
 
 def has_default_order(request: pb.RangeRequest) -> bool:
@@ -171,9 +187,8 @@ def read_first_kvs(
         if len(revs) > limit:
             break
         yield None
-    read = snapshot.store.reader.get_revisions
-    kvs: list[bytes] = yield from retry_after_repair(
-        partial(read, revs[:limit], STREAM_CHUNK_BYTES, cached=True)
+    kvs = yield from _read_records_up_to(
+        snapshot.store, revs[:limit], STREAM_CHUNK_BYTES, cached=True
     )
     return list(map(strip_value, kvs)) if request.keys_only else kvs, len(revs) > len(kvs)
 

@@ -76,8 +76,9 @@ WriteSteps = Iterator[ReadStep | bytes | DeferredResponse]
 from a compiled generator takes a fifth as long as a small transaction. A `CorruptRecordError` can
 only be yielded or raised before the first change. The request is started again after the repair."""
 
-OPS_PER_STEP: Final = 256
-"""How many operations on single keys are executed without a pause."""
+OPS_PER_STEP: Final = 16
+"""How many operations on single keys are executed without a pause. Each may have to read a page or
+two of the index from the disk."""
 DEFERRED_OP_MEMORY_BYTES: Final = 1024
 """The bytes that a `DeferredTxnOpResponse` needs before its steps start."""
 _RANGE_FIELD: Final = 1

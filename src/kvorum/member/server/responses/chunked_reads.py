@@ -37,7 +37,6 @@ from kvorum.member.server.kv.range_requests import (
     EvictableChunk,
     ReadSteps,
     ResponseParts,
-    retry_after_repair,
 )
 from kvorum.member.server.kv.response_header import ResponseHeaderEncoder
 from kvorum.member.server.kv.txn import DeferredResponse
@@ -60,6 +59,7 @@ COMPACTION_WAIT_SECONDS: Final = 30.0
 """How long a compaction waits for a client to read its response. Then the call fails."""
 
 ReadStepsFactory = Callable[[StoreSnapshot], ReadSteps]
+_SendSteps = Generator[bool | CorruptRecordError | None, None, None]
 
 lg = get_logger(__name__)
 
@@ -125,7 +125,7 @@ class _ChunkedRead:
         """When a compaction stops waiting for the client."""
         self.read_steps: ReadSteps | None = None
         """The steps that read the response."""
-        self.send_steps: Generator[bool | CorruptRecordError, None, None] | None = None
+        self.send_steps: _SendSteps | None = None
         """The steps that send it afterwards. They yield True to wait for
         ``ServerCall.on_writable``."""
         self.size = 0
@@ -464,9 +464,7 @@ def _fail_unexpectedly(response: _ChunkedRead, error: Exception) -> None:
     response.fail(*status_for_exception(error))
 
 
-def _send_response_in_steps(
-    response: _ChunkedRead, parts: ResponseParts
-) -> Generator[bool | CorruptRecordError, None, None]:
+def _send_response_in_steps(response: _ChunkedRead, parts: ResponseParts) -> _SendSteps:
     """Send a response whose size is known: see `_ChunkedRead.send_steps`."""
     call, size = response.call, sum(map(len, parts))
     unloaded_bytes = sum(len(part) for part in parts if isinstance(part, EvictableChunk))
@@ -516,7 +514,7 @@ def _write_response_parts(
     write: Callable[[bytes], None],
     *,
     paced_by: ServerCall | None,
-) -> Generator[bool | CorruptRecordError, None, None]:
+) -> _SendSteps:
     """Pass the parts to ``write``, and free them. If they go straight to a call, records are read
     only when it is writable."""
     parts.reverse()
@@ -527,7 +525,7 @@ def _write_response_parts(
             while paced_by is not None and not paced_by.can_write(len(part)):
                 yield True
             freed = part.overhead_bytes
-            data: bytes = yield from retry_after_repair(part.reload)
+            data: bytes = yield from part.reload()
         else:
             freed, data = len(part), part
         if paced_by is not None:
