@@ -11,6 +11,7 @@ import asyncio
 import concurrent.futures
 import errno
 import fcntl
+import itertools
 import os
 import pathlib
 import random
@@ -25,8 +26,17 @@ from unittest.mock import patch
 
 import lmdb
 
-from kvorum.common import supervision, thread_pool
-from kvorum.member.backend import defrag, disk_thread, integrity_check, lmdb_pages, raw_file_copy
+from kvorum.common import step_timer, supervision, thread_pool
+from kvorum.member.backend import (
+    defrag,
+    deleted_file,
+    disk_thread,
+    integrity_check,
+    lmdb_pages,
+    page_cache,
+    raw_file_copy,
+    readahead,
+)
 from kvorum.member.mvcc import store, store_reader
 from kvorum.member.mvcc.index import disk_index, file_manager, layered_index
 from kvorum.member.server import event_dispatcher
@@ -129,6 +139,11 @@ def _list_overrides(system: FakeStdlibModules, *, checks_index: bool) -> list[tu
         (store_reader, "BYTES_PER_STEP", BYTES_PER_STEP),
         (applier, "perf_counter", system.time.perf_counter_after_step),
         (chunked_reads, "perf_counter", system.time.perf_counter_after_step),
+        (applier, "OPS_PER_STEP", KEYS_PER_STEP),
+        # Every read seems to wait for the disk, but there are no pages to prefetch.
+        (step_timer, "perf_counter", itertools.count(step=0.002).__next__),
+        (step_timer, "count_major_faults", itertools.count().__next__),
+        (readahead, "CAN_PREFETCH", False),
         (index_flush, "FLUSH_THRESHOLD_CHANGES", INDEX_FLUSH_CHANGES),
         (index_flush, "can_spawn_python", lambda: False),
         (scrubber, "can_spawn_python", lambda: False),
@@ -201,7 +216,10 @@ def _build_fakes(
         (raw_file_copy.is_lmdb_file, sim_image.is_database_image),
         (integrity_check._check_pages, lambda path: None),
         (lmdb_pages.count_rows, lambda path: 0),
-        (lmdb_pages.check_page_headers, lambda path, limits: None),
+        (lmdb_pages.check_page_headers, lambda path, starts: None),
+        (integrity_check.check_overflow_pages, lambda fd, first, last: None),
+        (page_cache.disable_readahead, lambda fd: None),
+        (deleted_file.shrink_deleted_file, lambda fd: None),
         (lmdb_pages.read_inline_value, lambda path, table, key: None),
         (raw_file_copy.read_value_from_file, sim_image.read_image_value),
         (raw_file_copy.read_lmdb_file_size, lambda path: 0),

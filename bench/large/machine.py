@@ -89,6 +89,10 @@ class Cgroups:
         script = "".join(f"echo $$ > {file} && " for file in files) + 'exec "$@"'
         return ["sh", "-c", script, "sh", *command]
 
+    def add_process(self, pid: int) -> None:
+        for group in self._groups.values():
+            (group / "cgroup.procs").write_text(str(pid))
+
     def count_oom_kills(self) -> int:
         return self._sum_counters("memory", "oom_control", "oom_kill")
 

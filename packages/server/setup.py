@@ -26,7 +26,7 @@ ROOT = Path(__file__).resolve().parent
 PACKAGE_DIR = ROOT / "src" / "kvorum"
 
 COMPILED_MODULES = {
-    "common": "fair_queue key_ranges sorting",
+    "common": "fair_queue key_ranges sorting step_timer",
     "common/metrics": "definitions types",
     "http2/client": "connection",
     "http2/core": (
@@ -45,8 +45,8 @@ COMPILED_MODULES = {
     "member/api/rpc": "kv kv_observer range_stream unary watch",
     "member/auth": "range_perms",
     "member/backend": (
-        "backend derived_index_file disk_thread large_record_cache read_view reader record_cache"
-        " record_compression row_checksums write_buffer"
+        "backend derived_index_file disk_thread large_record_cache read_view readahead reader"
+        " record_cache record_compression row_checksums write_buffer"
     ),
     "member/lease": "expiry_queue lessor",
     "member/mvcc": "kv_codec revision store store_reader",

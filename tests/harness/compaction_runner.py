@@ -21,6 +21,13 @@ async def run_compaction(job: Compaction, **settings: Any) -> None:
 def run_compaction_sync(job: Compaction, batch_limit: int = COMPACTION_BATCH_LIMIT) -> None:
     """Compact synchronously, without computing the hash. Use this for backends that have no event
     loop."""
+    find_superseded_sync(job)
+    while not job.delete_batch(batch_limit):
+        pass
+
+
+def find_superseded_sync(job: Compaction) -> None:
+    """Run the equivalent of `Compaction.find_superseded` in the calling thread."""
     store = job._store
     store.index_manager.flush_blocking()
     if not job.abandoned:
@@ -30,8 +37,6 @@ def run_compaction_sync(job: Compaction, batch_limit: int = COMPACTION_BATCH_LIM
             start = store.index_manager._find_superseded_batch(revisions, start, job.rev, job.rev)
         revisions.sort(iter)
         job.set_superseded(revisions)
-    while not job.delete_batch(batch_limit):
-        pass
 
 
 def prune_index_sync(store: Store, rev: int) -> None:

@@ -85,6 +85,8 @@ class MemberDatabaseReader:
         if self._reader is not None and self._loop.time() >= self._needed_until:
             self._reader.end_transactions()
             self._refreshed_at = -inf
+            if not self._reader.is_database_current():
+                self._reader.database.close()  # its space is not freed while it is open
 
     def get_used_bytes(self) -> int:
         return self._require_reader().database.sizes().in_use

@@ -385,8 +385,8 @@ def test_scrub_detects_stale_free_list(tmp_path: Path) -> None:
         for size in range(10):
             store.put(b"key", bytes(size % 3 * 3 * PAGE_BYTES), LeaseID(0))
             backend.commit_now()
-            with closing(lmdb_pages._PageReader(path)) as file:
-                offset = file.free_list[1] * PAGE_BYTES
+            with lmdb_pages.open_pages(path) as file:
+                offset = file.free_list.root * PAGE_BYTES
             versions.append(path.read_bytes()[offset + 8 : offset + PAGE_BYTES])
     assert scrub() == []
     with path.open("r+b") as database_file:

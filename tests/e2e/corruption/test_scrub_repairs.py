@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import random
 from collections.abc import Callable
-from contextlib import closing
 from pathlib import Path
 from textwrap import indent
 
@@ -91,8 +90,8 @@ def zero_last_page(member: MemberProcess) -> None:
 
 def revert_free_list(member: MemberProcess) -> None:
     def find_page_content() -> int:
-        with closing(lmdb_pages._PageReader(member.database_path())) as file:
-            return file.free_list[1] * PAGE_BYTES + 8  # after the page's number
+        with lmdb_pages.open_pages(member.database_path()) as file:
+            return file.free_list.root * PAGE_BYTES + 8  # after the page's number
 
     with pause_members(member):
         older = member.database_path().read_bytes()[find_page_content() :][: PAGE_BYTES - 8]

@@ -494,7 +494,7 @@ class Backend(BackendReader):
         finally:
             if job.installed and not self._closed:
                 assert job.copy is not None
-                self._switch_database(job.copy)
+                self._switch_database(job.copy, is_synced=job.is_rename_synced)
             self._committer.resume()
 
     async def replace(self, path: Path, on_replaced: Callable[[], None] | None) -> None:
@@ -531,7 +531,7 @@ class Backend(BackendReader):
                     buffer.revs.clear()
                     buffer.packed.clear()
                 self.pending_ops = self.uncommitted_bytes = 0
-                self._switch_database(replacement)
+                self._switch_database(replacement, is_synced=True)
                 # This must happen before `on_replaced`, which reads everything again and opens the
                 # index that came with the new database.
                 self.index_file.install_received_file()
@@ -541,8 +541,9 @@ class Backend(BackendReader):
                 self._committer.resume()
             self.observer.after_commit()
 
-    def _switch_database(self, database: Database) -> None:
-        """Switch to another database, whose file has already been renamed to `path`."""
+    def _switch_database(self, database: Database, *, is_synced: bool) -> None:
+        """Switch to another database, whose file has already been renamed to `path`. Unless that
+        ``is_synced``, a power failure may bring the old file back."""
         database.path = self.path
         database.on_corruption = self._report_to_observer
         self.end_read()
@@ -553,7 +554,7 @@ class Backend(BackendReader):
             assert not buffer.frozen, "a commit is under way"
             buffer.source = database
         self.begin_read(self.database)
-        old.close_when_unused()
+        old.close_when_unused(is_deleted=is_synced)
 
     def refuse_commits(self, cause: BaseException) -> None:
         """Refuse all further commits.
@@ -587,7 +588,7 @@ class Backend(BackendReader):
         # committed to it.
         if self._defrag is not None and self._defrag.installed:
             assert self._defrag.copy is not None
-            self._switch_database(self._defrag.copy)
+            self._switch_database(self._defrag.copy, is_synced=False)
         try:
             self.commit_now()
         finally:

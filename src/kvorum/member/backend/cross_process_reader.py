@@ -7,8 +7,9 @@ slow makes the file grow, and if it is killed, this lasts until the other proces
 
 from __future__ import annotations
 
+import os
 from collections.abc import Iterable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
@@ -25,6 +26,7 @@ from kvorum.member.backend.database import (
 from kvorum.member.backend.derived_index_file import IndexFileTransaction
 from kvorum.member.backend.errors import BackendError, CorruptIndexFileError, DatabaseOpenError
 from kvorum.member.backend.mmap_control import release_mapped_pages
+from kvorum.member.backend.page_cache import disable_readahead
 from kvorum.member.backend.read_view import ReadView
 
 
@@ -38,8 +40,10 @@ def open_readonly_view(
     If `lock` is false, LMDB does not create a lock file, and nobody may write to the file in the
     meantime. Raises DatabaseOpenError.
     """
-    database = ReadOnlyDatabase(path, map_size, lock=lock)
-    with database.env, ReadView(database) as view:
+    with (
+        closing(ReadOnlyDatabase(path, map_size, lock=lock)) as database,
+        ReadView(database) as view,
+    ):
         yield view
 
 
@@ -59,18 +63,22 @@ class ReadOnlyDatabase:
             path, map_size, (*Bucket, bucket_checksums.TABLE_NAME), lock=lock
         )
         self.totals_db = self.dbs[bucket_checksums.TABLE_NAME]
-        self.inode = path.stat().st_ino
+        self.fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
+        disable_readahead(self.fd)
+        self.inode = os.fstat(self.fd).st_ino
 
     def is_current(self) -> bool:
-        """Whether this is still the file at ``path``."""
-        return _get_inode(self.path) == self.inode
+        """Whether this is open, and still the file at ``path``."""
+        return self.fd >= 0 and _get_inode(self.path) == self.inode
 
     def close(self) -> None:
         """Close the file as soon as nobody is reading it."""
         if self._view_count:
             self._closing = True
-        else:
+        elif self.fd >= 0:
             self.env.close()
+            os.close(self.fd)
+            self.fd = -1
 
     def sizes(self) -> DatabaseSizes:
         """Return the size of the file."""

@@ -12,7 +12,7 @@ import os
 import threading
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from itertools import islice
 from pathlib import Path
 from typing import Any, Final, NamedTuple, Protocol, TypeVar, cast
@@ -24,6 +24,7 @@ from kvorum.common.supervision import keep_running, start_thread
 from kvorum.common.types import KeyValuePair
 from kvorum.member.backend import bucket_checksums, lmdb_pages
 from kvorum.member.backend.bucket import Bucket, encode_lmdb_item, encode_lmdb_key
+from kvorum.member.backend.deleted_file import shrink_deleted_file
 from kvorum.member.backend.errors import (
     BackendError,
     CorruptDatabaseError,
@@ -32,6 +33,7 @@ from kvorum.member.backend.errors import (
 )
 from kvorum.member.backend.mmap_control import release_mapped_pages
 from kvorum.member.backend.packed_records import PackedRecords
+from kvorum.member.backend.page_cache import CAN_PREFETCH, disable_readahead
 from kvorum.member.backend.record_compression import compress_record
 from kvorum.member.backend.row_checksums import append_checksums
 
@@ -120,12 +122,14 @@ class Database:
         thread."""
         self._views: set[ForceClosableReadView] = set()
         self._retired = False  # accepts no more readers or writes, and closes when it has no views
+        self._is_deleted = False  # its name is gone, even after a power failure
         self._views_lock = threading.Lock()  # protects `_views` and `_retired`
         self.closed = threading.Event()
         self._write_lock = threading.Lock()  # protects `_last_txn_id`
         # Lock the file before LMDB opens it, so as not to disturb another member that has it open.
-        self._lock_fd = lock_file(path)
-        self.file_stat = os.fstat(self._lock_fd)
+        self.fd = lock_file(path)
+        self.file_stat = os.fstat(self.fd)
+        disable_readahead(self.fd)
         try:
             self.env = open_environment(path, map_size, len(Bucket) + 1, sync=synced)
             try:
@@ -140,10 +144,10 @@ class Database:
                 close_environment(self.env)
                 raise
         except (lmdb.Error, CorruptDatabaseError) as error:
-            os.close(self._lock_fd)
+            os.close(self.fd)
             raise _convert_open_error(path, error) from error
         except BaseException:
-            os.close(self._lock_fd)
+            os.close(self.fd)
             raise
 
     def _open_tables(self) -> None:
@@ -169,7 +173,7 @@ class Database:
         would kill the process with SIGBUS. If only free pages are missing, nothing is lost. Finding
         that out reads the whole file, so every write makes sure that the file is long enough.
         """
-        if os.fstat(self._lock_fd).st_size < self._compute_sizes(0).total:
+        if os.fstat(self.fd).st_size < self._compute_sizes(0).total:
             try:
                 lmdb_pages.check_page_headers(self.path, {})
             except CorruptDatabaseError as error:
@@ -242,8 +246,8 @@ class Database:
         """Extend the file to the length that LMDB expects, because it may not have written free
         pages at the end."""
         size = (self.env.info()["last_pgno"] + 1) * self._page_size
-        if os.fstat(self._lock_fd).st_size < size:
-            os.ftruncate(self._lock_fd, size)
+        if os.fstat(self.fd).st_size < size:
+            os.ftruncate(self.fd, size)
 
     def append(self, batches: Iterable[tuple[Bucket, list[KeyValuePair]]]) -> None:
         """Write new items in one transaction and sync it. Raises the same errors as `write`.
@@ -308,7 +312,7 @@ class Database:
 
         Pages return to memory when they are read again.
         """
-        release_mapped_pages(os.fstat(self._lock_fd).st_ino)
+        release_mapped_pages(os.fstat(self.fd).st_ino)
 
     def grow_map(self) -> None:
         """Double the size of the map. All open transactions of this environment are lost."""
@@ -362,11 +366,12 @@ class Database:
         for view in list(self._views):
             view.force_close()
 
-    def close_when_unused(self) -> None:
+    def close_when_unused(self, *, is_deleted: bool = False) -> None:
         """Refuse new views, and close the database when the last one is closed.
 
-        Another database has replaced this one.
+        Another database has replaced this one. ``is_deleted`` means that this is on disk.
         """
+        self._is_deleted = is_deleted
         # Because of the lock, each view is either counted here or refused by `register_view`.
         with self._views_lock:
             self._retired = True
@@ -385,10 +390,14 @@ class Database:
         self.force_close_views()
         with self._views_lock:
             # Both the owner and the last view may reach this point.
-            if not self.closed.is_set():
-                close_environment(self.env)
-                os.close(self._lock_fd)
-                self.closed.set()
+            if self.closed.is_set():
+                return
+            close_environment(self.env)
+            self.closed.set()
+        if self._is_deleted:
+            with suppress(OSError):  # closing the file frees its space, too
+                shrink_deleted_file(self.fd)
+        os.close(self.fd)
 
 
 def count_pages_in_use(txn: lmdb.Transaction[bytes], dbs: Iterable[lmdb._Database]) -> int:
@@ -453,6 +462,7 @@ def open_environment(path: Path, map_size: int, max_dbs: int, **options: Any) ->
                     mode=FILE_MODE,
                     max_dbs=max_dbs,
                     max_readers=MAX_READERS,
+                    readahead=not CAN_PREFETCH,
                     **options,
                 )
                 break

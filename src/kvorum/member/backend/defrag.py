@@ -1,12 +1,13 @@
 """Defragmentation: replaces the database with a compact copy while it is in use.
 
 1. A thread creates a compact copy of everything that is committed. Commits continue as usual, and
-   are also added to a backlog. LMDB's own copy is fast, but only omits free pages. If many pages
-   are partly empty, a worker process repacks the rows instead.
+   are also added to a backlog. LMDB's own copy only omits free pages, and can be neither paced nor
+   given readahead. So if the database is large, or many pages are partly empty, a worker process
+   repacks the rows instead.
 2. The copy is opened, and the backlog is written to it in several rounds, until little is left.
 3. Commits are paused, while writes collect in memory. The rest of the backlog is written to the
    copy. The copy is renamed to replace the database, and the directory is synced.
-4. Reads and commits continue with the copy. The old file exists until its last view is closed.
+4. Reads and commits continue with the copy. The old file is freed after its last view is closed.
 
 The file at the database's path is complete at all times. First it is the old one. After the rename
 it is the copy, which contains every commit that was ever acknowledged. If a crash leaves files
@@ -52,7 +53,9 @@ SYNC_INTERVAL_SECONDS: Final = 0.01
 """The time between two syncs of the copy while it is being written, in seconds."""
 MIN_REPACK_FRACTION: Final = 0.05
 MIN_REPACK_BYTES: Final = 128 << 10
-"""Repacking is slower than LMDB's copy, so it must free this much of the bytes in use."""
+"""Repacking needs a process, so it must free this much of the bytes in use."""
+LARGE_DATABASE_BYTES: Final = 64 << 20
+"""A database with this many bytes in use is always repacked."""
 _CHANGE_OVERHEAD_BYTES: Final = 64
 """The number of bytes counted for each change in addition to its value."""
 
@@ -77,10 +80,14 @@ def remove_defrag_leftovers(path: Path) -> None:
         leftover.unlink(missing_ok=True)
 
 
+def _can_repack() -> bool:
+    return can_spawn_python() and lmdb_pages.LAYOUT_SUPPORTED and os.path.exists("/dev/fd")
+
+
 def estimate_repack_gain(database: Database) -> int:
-    """Estimate how many of the bytes in use a defragmentation would free. Return 0 if it would not
-    repack the rows. This reads from the disk, so call it in a thread."""
-    if not (can_spawn_python() and lmdb_pages.LAYOUT_SUPPORTED and os.path.exists("/dev/fd")):
+    """Estimate how many of the bytes in use a defragmentation would free. Return 0 if they are too
+    few to repack the rows for. This reads from the disk, so call it in a thread."""
+    if not _can_repack():
         return 0
     try:
         # A view also keeps the pages of later commits from being overwritten.
@@ -102,6 +109,7 @@ class DefragJob:
     def __init__(self, database: Database) -> None:
         self.copy: Database | None = None
         self.installed = False
+        self.is_rename_synced = False
         self.backlog_bytes = 0
         self._database = database
         self._path = get_defrag_copy_path(database.path)
@@ -159,10 +167,12 @@ class DefragJob:
                 if failpoint.active:
                     failpoint.hit("defragBeforeCopy")
                     _raise_if_failpoint_set("defragdbFail")
-                with fsync_in_background(fd):
-                    if estimate_repack_gain(self._database):
-                        self._repack(fd)
-                    else:
+                is_large = self._database.sizes.in_use >= LARGE_DATABASE_BYTES
+                if (is_large and _can_repack()) or estimate_repack_gain(self._database):
+                    self._repack(fd)
+                    sync_file(fd)
+                else:
+                    with fsync_in_background(fd):
                         self._database.env.copyfd(fd, compact=True)
             finally:
                 os.close(fd)
@@ -233,6 +243,7 @@ class DefragJob:
         # also be renamed.
         get_lock_path(self._path).rename(get_lock_path(path))
         fsync_directory(path.parent)
+        self.is_rename_synced = True
 
     def discard_copy(self) -> None:
         """Close the copy and delete its files."""

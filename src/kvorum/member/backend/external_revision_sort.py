@@ -104,6 +104,15 @@ class SortedRevisionReader:
         self._offset = 0
         self._buffer: list[RevKey] = []
 
+    def take(self, count: int) -> list[RevKey]:
+        """Return the next ``count`` revisions, or fewer at the end."""
+        revs: list[RevKey] = []
+        while len(revs) < count and self.peek() is not None:
+            taken = self._buffer[: count - len(revs)]
+            del self._buffer[: len(taken)]
+            revs += taken
+        return revs
+
     def take_below(self, bound: bytes) -> list[RevKey]:
         """Return the next revisions below ``bound``, in ascending order."""
         revs: list[RevKey] = []

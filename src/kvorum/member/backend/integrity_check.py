@@ -23,14 +23,17 @@ from kvorum.member.backend import bucket_checksums, lmdb_pages
 from kvorum.member.backend.bucket import Bucket
 from kvorum.member.backend.database import ENV_OPEN_LOCK
 from kvorum.member.backend.errors import CorruptDatabaseError, CorruptRecordError
+from kvorum.member.backend.page_cache import CAN_PREFETCH, disable_readahead
 from kvorum.member.backend.read_view import take_size_limited_chunk
+from kvorum.member.backend.readahead import Readahead
 from kvorum.member.backend.row_checksums import all_checksums_match, checksum_matches
 
 SMALL_FILE_ROWS: Final = 10_000
 """A file with at most this many rows is checked in this process, in up to 50 ms."""
 CRASH_EXIT_CODES: Final = (-signal.SIGABRT, -signal.SIGBUS, -signal.SIGSEGV, -signal.SIGFPE)
 """The exit codes of a process that LMDB has crashed. Other signals say nothing about the file."""
-_CHUNK_ROWS: Final = 64
+_CHUNK_ROWS: Final = 1000
+_RECORDS_TABLE: Final = Bucket.KEY.encode()
 _MAX_TABLES: Final = 64
 
 
@@ -68,7 +71,8 @@ def check_file_integrity(path: Path, *, check_records: bool) -> None:
     if is_small_file(path) or not can_spawn_python():
         _check_pages(path)
         if check_records:
-            _check_rows(path, check_records=True)
+            with _open_for_pages(path) as fd:
+                _check_rows(path, fd, check_records=True)
         return
     try:
         with blame_crash_on_file(), Worker(raises=(CorruptDatabaseError,)) as worker:
@@ -78,12 +82,16 @@ def check_file_integrity(path: Path, *, check_records: bool) -> None:
 
 
 def _check_large_file(path: Path, *, check_records: bool) -> None:
-    _check_rows(path, check_records=check_records)
-    try:
-        with lmdb.open(os.fsencode(path), subdir=False, readonly=True, lock=False) as env:
-            check_free_list(env)
-    except lmdb.Error as error:
-        raise CorruptDatabaseError(str(error)) from error
+    with _open_for_pages(path) as fd:
+        _check_rows(path, fd, check_records=check_records)
+        check_free_list(fd)
+
+
+@contextmanager
+def _open_for_pages(path: Path) -> Iterator[int]:
+    with path.open("rb", buffering=0) as file:
+        disable_readahead(file.fileno())
+        yield file.fileno()
 
 
 def _check_pages(path: Path) -> None:
@@ -98,14 +106,19 @@ def _check_pages(path: Path) -> None:
         raise CorruptDatabaseError("it has invalid or outdated pages")
 
 
-def _check_rows(path: Path, *, check_records: bool) -> None:
+def _check_rows(path: Path, fd: int, *, check_records: bool) -> None:
     try:
         with ENV_OPEN_LOCK:
             env = lmdb.open(
-                os.fsencode(path), subdir=False, readonly=True, lock=False, max_dbs=_MAX_TABLES
+                os.fsencode(path),
+                subdir=False,
+                readonly=True,
+                lock=False,
+                max_dbs=_MAX_TABLES,
+                readahead=not CAN_PREFETCH,
             )
         try:
-            _check_tables(env, check_records=check_records)
+            _check_tables(env, fd, check_records=check_records)
         finally:
             with ENV_OPEN_LOCK:
                 env.close()
@@ -113,16 +126,17 @@ def _check_rows(path: Path, *, check_records: bool) -> None:
         raise CorruptDatabaseError(str(error)) from error
 
 
-def _check_tables(env: lmdb.Environment, *, check_records: bool) -> None:
+def _check_tables(env: lmdb.Environment, fd: int, *, check_records: bool) -> None:
     corrupt_keys: list[bytes] = []
     with env.begin() as txn:
         for name, _ in txn.cursor():
+            readahead = Readahead(fd, name)
             for keys, values in _iter_checked_chunks(txn, env.open_db(name, txn, create=False)):
-                if (
-                    check_records
-                    and name == Bucket.KEY.encode()
-                    and not all_checksums_match(keys, values)
-                ):
+                readahead.advance(keys[-1])
+                if name != _RECORDS_TABLE:
+                    continue
+                check_overflow_pages(fd, keys[0], keys[-1])
+                if check_records and not all_checksums_match(keys, values):
                     corrupt_keys += [
                         k for k, v in zip(keys, values, strict=True) if not checksum_matches(k, v)
                     ]
@@ -150,11 +164,25 @@ def _iter_checked_chunks(
         raise CorruptDatabaseError("it has missing or outdated rows")
 
 
-def check_free_list(env: lmdb.Environment) -> None:
-    """Raise BadPageError unless the free pages and those in use add up. The list has no
-    name, but LMDB counts it when it creates a compact copy. This reads the whole file."""
+def check_overflow_pages(fd: int, first: bytes, last: bytes) -> None:
+    """Raise BadPageError unless the pages of the records from ``first`` to ``last`` are valid. If
+    the file is in use, the caller must hold a read transaction."""
+    if lmdb_pages.LAYOUT_SUPPORTED:
+        with _blame_pages():
+            lmdb_pages.PageReader(fd).check_overflow_pages(_RECORDS_TABLE, first, last)
+
+
+def check_free_list(fd: int) -> None:
+    """Raise BadPageError unless the free pages and those in use add up. The pages of the records
+    are left to `check_overflow_pages`, so that a scan of them is the only one."""
+    if lmdb_pages.LAYOUT_SUPPORTED:
+        with _blame_pages():
+            lmdb_pages.PageReader(fd).check_page_count(_RECORDS_TABLE)
+
+
+@contextmanager
+def _blame_pages() -> Iterator[None]:
     try:
-        with open(os.devnull, "wb") as devnull:
-            env.copyfd(devnull.fileno(), compact=True)
-    except (lmdb.IncompatibleError, lmdb.CorruptedError, lmdb.PageNotFoundError) as error:
-        raise BadPageError("its list of free pages is outdated") from error
+        yield
+    except CorruptDatabaseError as error:
+        raise BadPageError(str(error)) from error

@@ -7,26 +7,31 @@ This is the layout in LMDB's ``mdb.c`` on 64-bit machines, in the machine's own 
     meta    after the header of pages 0 and 1: magic, version (u32), address, map size (u64), two
             trees (the free list, which starts with the page size, and the list of tables), last
             page, transaction (u64)
-    tree    32 bytes, then the number of rows and the root page (u64)
-    node    child page u48 (in a branch), key size u16, key, value (in a leaf)
+    tree    6 bytes, depth u16, numbers of branch, leaf and overflow pages and of rows, root (u64)
+    node    in a branch: child page u48, key size u16, key
+            in a leaf: value size u32, flags u16, key size u16, key, value or first overflow page
+    overflow  number u64, u16, flags u16, number of pages u32; then the value
 """
 
 from __future__ import annotations
 
 import os
 import struct
-from collections.abc import Iterator
-from contextlib import closing
+from bisect import bisect_right
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from random import Random
 from typing import Final, NamedTuple
 
 from kvorum.member.backend.errors import CorruptDatabaseError
+from kvorum.member.backend.page_cache import Extent, disable_readahead, prefetch
 
 PAGE_HEADER: Final = struct.Struct("=QHHI")
 META_STRUCT: Final = struct.Struct("=IIQQI92sQQ")
 LMDB_MAGIC: Final = 0xBEEFC0DE
 META_PAGE_FLAG: Final = 0x08
+OVERFLOW_NODE_FLAG: Final = 0x01
 LAYOUT_SUPPORTED: Final = struct.calcsize("P") == 8
 """Whether this machine's files have the layout above."""
 PAGE_BYTES: Final = min(os.sysconf("SC_PAGE_SIZE"), 32 << 10)
@@ -38,7 +43,8 @@ _BRANCH_PAGE_FLAG: Final = 0x01
 _LEAF_PAGE_FLAG: Final = 0x02
 _TREE_PAGE_HEADER: Final = struct.Struct("=Q2xHHH")
 _NODE_HEADER: Final = struct.Struct("=IHH")
-_TREE_STRUCT: Final = struct.Struct("=32xQQ")
+_TREE_STRUCT: Final = struct.Struct("=6xHQQQQQ")
+_UINT64: Final = struct.Struct("=Q")
 _NO_PAGE: Final = (1 << 64) - 1
 _MAX_DEPTH: Final = 32
 """LMDB's own limit. A deeper tree contains a cycle."""
@@ -86,40 +92,61 @@ def _read_meta_page(fd: int, offset: int) -> MetaPage | None:
     return meta if is_valid and meta.page_size else None
 
 
+class Tree(NamedTuple):
+    """A table, as its parent describes it."""
+
+    depth: int
+    branch_pages: int
+    leaf_pages: int
+    overflow_pages: int
+    rows: int
+    root: int
+
+
+_EMPTY_TREE: Final = Tree(0, 0, 0, 0, 0, _NO_PAGE)
+
+
+@contextmanager
+def open_pages(path: Path) -> Iterator[PageReader]:
+    """Open a file. Raises CorruptDatabaseError, OSError."""
+    fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
+    try:
+        disable_readahead(fd)
+        yield PageReader(fd)
+    finally:
+        os.close(fd)
+
+
 def count_rows(path: Path) -> int:
     """Return the number of rows in all tables of a file. Raises CorruptDatabaseError, OSError."""
-    with closing(_PageReader(path)) as reader:
-        return sum(rows for _, rows, _ in reader.iter_tables())
+    with open_pages(path) as reader:
+        return sum(tree.rows for _, tree in reader.iter_tables())
 
 
-def check_page_headers(path: Path, limits: dict[bytes, int]) -> None:
+def check_page_headers(path: Path, starts: dict[bytes, bytes]) -> None:
     """Raise CorruptDatabaseError unless the pages of all tables have valid headers. For the tables
-    in ``limits``, only the pages with that many rows at the end are read. Raises OSError."""
-    with closing(_PageReader(path)) as reader:
-        for name, rows, root in (*reader.iter_tables(), (b"", *reader.free_list)):
-            remaining = limits.get(name, rows)
-            for _, count in reader.iter_leaves(root):
-                remaining -= count
-                if remaining < 0:
-                    break
+    in ``starts``, only the pages from that key on are read. Raises OSError."""
+    with open_pages(path) as reader:
+        for name, tree in (*reader.iter_tables(), (b"", reader.free_list)):
+            for _ in reader.iter_pages(tree.root, starts.get(name, b"")):
+                pass
 
 
 def read_inline_value(path: Path, table: bytes, key: bytes) -> bytes | None:
     """Return a value that fits into its page, as it is stored, or None if the key is missing. This
     reads the whole table. Raises CorruptDatabaseError, OSError."""
-    with closing(_PageReader(path)) as reader:
-        for page, count in reader.iter_leaves(reader.find_root(table)):
-            for size, node_key, start in _parse_nodes(page, count):
-                if node_key == key:
-                    return page[start : start + size]
+    with open_pages(path) as reader:
+        for page, size, node_key, start in reader.iter_nodes(reader.find_table(table).root):
+            if node_key == key:
+                return page[start : start + size]
     return None
 
 
 def estimate_unused_leaf_bytes(path: Path, table: bytes) -> int:
     """Estimate how much smaller a table would be if its leaves were full. If the file is in use,
     the caller must hold a read transaction. Raises CorruptDatabaseError, OSError."""
-    with closing(_PageReader(path)) as reader:
-        leaves, weight = reader.sample_leaves(reader.find_root(table))
+    with open_pages(path) as reader:
+        leaves, weight = reader.sample_leaves(reader.find_table(table).root)
     return int(weight * sum(map(_count_unused_bytes, leaves)))
 
 
@@ -139,38 +166,119 @@ class _Page(NamedTuple):
     nodes: int
     free_bytes: int
 
-    def list_children(self) -> list[int]:
-        return [child for child, _, _ in _parse_nodes(self.data, self.nodes)]
+    def list_children(self, start: bytes = b"") -> list[int]:
+        """Return the pages below a branch that have the keys from ``start`` on."""
+        nodes = _parse_nodes(self.data, self.nodes)
+        # The first node has no key.
+        first = bisect_right([key for _, key, _ in nodes[1:]], start) if start else 0
+        return [child for child, _, _ in nodes[first:]]
 
 
-class _PageReader:
-    """An open file whose pages nobody overwrites. All methods raise CorruptDatabaseError."""
+class PageReader:
+    """Reads the newest commit of the file ``fd``. If the file is in use, the caller must hold a
+    read transaction, so that no page is overwritten. Raises CorruptDatabaseError, OSError."""
 
-    def __init__(self, path: Path) -> None:
-        self._fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
-        meta = read_newest_meta_page(self._fd)
+    def __init__(self, fd: int) -> None:
+        self._fd = fd
+        meta = read_newest_meta_page(fd)
+        # A read that overlaps with a commit can return parts of two meta pages.
+        while (again := read_newest_meta_page(fd)) != meta:
+            meta = again
         if meta is None:
-            self.close()
             raise CorruptDatabaseError("it does not start like an LMDB file")
         self._meta = meta
         trees = bytes(4) + meta.trees
-        self.free_list = _TREE_STRUCT.unpack_from(trees)
-        self._tables_root = _TREE_STRUCT.unpack_from(trees, _TREE_STRUCT.size)[1]
+        self.free_list = Tree._make(_TREE_STRUCT.unpack_from(trees))
+        self._tables = Tree._make(_TREE_STRUCT.unpack_from(trees, _TREE_STRUCT.size))
 
-    def close(self) -> None:
-        os.close(self._fd)
+    def iter_tables(self) -> Iterator[tuple[bytes, Tree]]:
+        """Yield each table with its name."""
+        for page, _, name, start in self.iter_nodes(self._tables.root):
+            if start + _TREE_STRUCT.size > len(page):
+                raise CorruptDatabaseError("the list of tables is damaged")
+            yield name, Tree._make(_TREE_STRUCT.unpack_from(page, start))
 
-    def iter_tables(self) -> Iterator[tuple[bytes, int, int]]:
-        """Yield the name, the number of rows and the root page of each table."""
-        for page, count in self.iter_leaves(self._tables_root):
-            for _, key, end in _parse_nodes(page, count):
-                if end + _TREE_STRUCT.size > len(page):
-                    raise CorruptDatabaseError("the list of tables is damaged")
-                rows, root = _TREE_STRUCT.unpack_from(page, end)
-                yield key, rows, root
+    def find_table(self, table: bytes) -> Tree:
+        return next((tree for name, tree in self.iter_tables() if name == table), _EMPTY_TREE)
 
-    def find_root(self, table: bytes) -> int:
-        return next((root for name, _, root in self.iter_tables() if name == table), _NO_PAGE)
+    def get_extent(self, number: int, size: int = 0) -> Extent:
+        """Return where a page is, or the overflow pages of a value with ``size`` bytes."""
+        page_size = self._meta.page_size
+        end = number + (PAGE_HEADER.size + size - 1) // page_size + 1
+        if end > self._meta.last_page + 1:
+            raise CorruptDatabaseError(f"page {number} is missing")
+        return number * page_size, end * page_size
+
+    def iter_leaf_numbers(self, table: bytes, start: bytes) -> Iterator[int]:
+        """Yield the leaves that have the keys from ``start`` on, without reading them."""
+        tree = self.find_table(table)
+        return self._descend(tree.root, start, 1, tree.depth) if tree.rows else iter(())
+
+    def _descend(self, number: int, start: bytes, depth: int, leaf_depth: int) -> Iterator[int]:
+        if depth >= leaf_depth:
+            yield number
+            return
+        for child in self._read_page(number, depth).list_children(start):
+            yield from self._descend(child, start, depth + 1, leaf_depth)
+
+    def iter_rows(self, leaves: Iterable[int]) -> Iterator[tuple[bytes, int, Extent | None]]:
+        """Yield the key, the size in bytes, and the overflow pages of each row in these leaves."""
+        for number in leaves:
+            leaf = self._read_page(number, 0)
+            for field, key, start in _parse_nodes(leaf.data, leaf.nodes):
+                size = len(key) + (field & 0xFFFFFFFF)
+                yield key, size, self._find_overflow(leaf.data, field, start)
+
+    def _find_overflow(self, page: bytes, field: int, start: int) -> Extent | None:
+        """Return the overflow pages of a result of `_parse_nodes`, if it has any."""
+        if not field >> 32 & OVERFLOW_NODE_FLAG:
+            return None
+        return self.get_extent(_unpack_number(page, start), field & 0xFFFFFFFF)
+
+    def check_overflow_pages(self, table: bytes, first: bytes, last: bytes) -> None:
+        """Check that the values of the rows from ``first`` to ``last`` claim as many pages as they
+        need. LMDB only uses that number when it frees them, so no read would find it wrong. This
+        is for tables in which no transaction replaces its own value with a smaller one."""
+        if not self.find_table(table).overflow_pages:
+            return
+        for key, _, extent in self.iter_rows(self.iter_leaf_numbers(table, first)):
+            if key > last:
+                return
+            if key >= first and extent is not None:
+                needed = (extent[1] - extent[0]) // self._meta.page_size
+                if self._count_overflow_pages(extent) != needed:
+                    raise CorruptDatabaseError("a large value has an invalid number of pages")
+
+    def _count_overflow_pages(self, extent: Extent) -> int:
+        header = os.pread(self._fd, PAGE_HEADER.size, extent[0]).ljust(PAGE_HEADER.size, b"\0")
+        count: int = PAGE_HEADER.unpack(header)[3]
+        return count
+
+    def check_page_count(self, checked_table: bytes) -> None:
+        """Check that each page is either free or in use. This reads all tables except
+        ``checked_table``, for which it relies on LMDB's own count."""
+        count = 2 + self._count_pages(self._tables) + self._count_pages(self.free_list)
+        for name, tree in self.iter_tables():
+            counted = tree.branch_pages + tree.leaf_pages + tree.overflow_pages
+            count += counted if name == checked_table else self._count_pages(tree)
+        # Each row of the free list starts with the number of pages in it.
+        for page, field, _, start in self.iter_nodes(self.free_list.root):
+            extent = self._find_overflow(page, field, start)
+            if extent is not None:
+                page, start = os.pread(self._fd, _UINT64.size, extent[0] + PAGE_HEADER.size), 0
+            count += _unpack_number(page, start)
+        if count != self._meta.last_page + 1:
+            raise CorruptDatabaseError("its list of free pages is outdated")
+
+    def _count_pages(self, tree: Tree) -> int:
+        count = 0
+        for page in self.iter_pages(tree.root):
+            count += 1
+            if page.is_leaf and tree.overflow_pages:
+                for field, _, start in _parse_nodes(page.data, page.nodes):
+                    extent = self._find_overflow(page.data, field, start)
+                    count += 0 if extent is None else self._count_overflow_pages(extent)
+        return count
 
     def sample_leaves(self, root: int) -> tuple[list[_Page], float]:
         """Return a sample of a tree's leaves, and the number of leaves that each one stands for."""
@@ -186,16 +294,24 @@ class _PageReader:
             numbers = [child for page in pages for child in page.list_children()]
         raise CorruptDatabaseError("a table contains a cycle")
 
-    def iter_leaves(self, page_number: int, depth: int = 0) -> Iterator[tuple[bytes, int]]:
-        """Yield the leaves below a page with their numbers of rows, from last to first."""
-        if page_number == _NO_PAGE and not depth:
+    def iter_pages(self, number: int, start: bytes = b"", depth: int = 0) -> Iterator[_Page]:
+        """Yield a page, and those below it that have the keys from ``start`` on."""
+        if number == _NO_PAGE and not depth:
             return
-        page = self._read_page(page_number, depth)
-        if page.is_leaf:
-            yield page.data, page.nodes
-        else:
-            for child in reversed(page.list_children()):
-                yield from self.iter_leaves(child, depth + 1)
+        page = self._read_page(number, depth)
+        yield page
+        if not page.is_leaf:
+            children = page.list_children(start)
+            prefetch(self._fd, [self.get_extent(child) for child in children])
+            for child in children:
+                yield from self.iter_pages(child, start, depth + 1)
+
+    def iter_nodes(self, root: int) -> Iterator[tuple[bytes, int, bytes, int]]:
+        """Yield the leaf and the result of `_parse_nodes` for each row of a tree."""
+        for page in self.iter_pages(root):
+            if page.is_leaf:
+                for field, key, start in _parse_nodes(page.data, page.nodes):
+                    yield page.data, field, key, start
 
     def _read_page(self, page_number: int, depth: int) -> _Page:
         size = self._meta.page_size
@@ -214,9 +330,16 @@ class _PageReader:
         return _Page(page, flags == _LEAF_PAGE_FLAG, count, nodes_start - end)
 
 
+def _unpack_number(data: bytes, offset: int) -> int:
+    if offset + _UINT64.size > len(data):
+        raise CorruptDatabaseError("a page has an invalid offset")
+    number: int = _UINT64.unpack_from(data, offset)[0]
+    return number
+
+
 def _parse_nodes(page: bytes, count: int) -> list[tuple[int, bytes, int]]:
-    """Return the child page or the size of the value, the key, and the offset after the key, for
-    each node of a page."""
+    """Return the child page (in a leaf: the size of the value, with the flags above bit 32), the
+    key, and the offset after the key, for each node of a page."""
     nodes = []
     for offset in struct.unpack_from(f"={count}H", page, _TREE_PAGE_HEADER.size):
         start = offset + _NODE_HEADER.size

@@ -61,6 +61,14 @@ def release_mapped_pages(inode: int) -> None:
             madvise(ctypes.c_void_p(start), ctypes.c_size_t(length), mmap.MADV_DONTNEED)
 
 
+def find_map_address(inode: int) -> int:
+    """Return the address at which the file with this inode number is mapped, or 0 if unknown."""
+    with suppress(OSError):
+        for start, _ in _iter_file_mappings(inode):
+            return start
+    return 0
+
+
 def _iter_file_mappings(inode: int) -> Iterator[tuple[int, int]]:
     """Iterate over the address and length of each mapping of the file in this process."""
     with open(PROC_MAPS_PATH) as lines:

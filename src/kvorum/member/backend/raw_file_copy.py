@@ -30,6 +30,7 @@ from kvorum.member.backend.lmdb_pages import (
     MetaPage,
     read_newest_meta_page,
 )
+from kvorum.member.backend.page_cache import CAN_PREFETCH, ScanCache, disable_readahead
 from kvorum.member.backend.row_checksums import make_corrupt_row_error, verify_and_strip_checksums
 
 RAW_COPY_FORMAT: Final = f"lmdb-3-{sys.byteorder}-{8 * struct.calcsize('P')}-{mmap.PAGESIZE}"
@@ -80,6 +81,8 @@ class RawFileCopy(Generic[ViewT]):
                 raise BackendError(f"{path} is not a valid LMDB file")
             self.size = meta.file_size
             self._meta_pages = _build_meta_pages(meta)
+            disable_readahead(self._fd)
+            self._cache = ScanCache(self._fd)
         except BaseException:
             self.close()
             raise
@@ -97,6 +100,9 @@ class RawFileCopy(Generic[ViewT]):
             self._offset = len(self._meta_pages)
             return self._meta_pages
         size = min(size, self.size - offset)
+        if CAN_PREFETCH:
+            self._cache.start_window()
+            self._cache.load([(offset, offset + size)])
         data = os.pread(self._fd, size, offset)
         self.view.txn_id()  # raises if the view was closed and pages may be overwritten
         self._offset = offset + size

@@ -26,6 +26,7 @@ from kvorum.member.backend.errors import (
     CorruptRecordError,
     ViewClosedError,
 )
+from kvorum.member.backend.readahead import Readahead, pause_background_scan, pin_newest_commit
 from kvorum.member.backend.record_compression import decompress_record, decompress_rows
 from kvorum.member.backend.row_checksums import (
     OnCorruptRow,
@@ -127,10 +128,6 @@ def _report_read_error(source: ReadViewSource, error: lmdb.Error) -> BackendErro
     return source.report_corruption(error_type(f"cannot read the database: {error}"))
 
 
-def _take_chunk(items: Iterator[KeyValuePair], size: int) -> list[KeyValuePair]:
-    return list(islice(items, size))
-
-
 def take_size_limited_chunk(items: Iterator[KeyValuePair], size: int) -> list[KeyValuePair]:
     """Return up to `size` items, or fewer if their values are long."""
     chunk: list[KeyValuePair] = []
@@ -157,6 +154,7 @@ class ReadViewSource(Protocol):
     """The source of a view: a `Database`, or the database of another process."""
 
     path: Path
+    fd: int
     env: lmdb.Environment
     dbs: dict[Bucket, lmdb._Database]
     totals_db: lmdb._Database
@@ -180,9 +178,12 @@ class ReadView:
     LMDB's cursors crash the process if their transaction ends in the middle of a read. Therefore a
     lock is held while each chunk is read. `close` does not wait for the lock. If a reader holds it,
     that reader ends the transaction after its chunk.
+
+    If ``is_background`` is set, scans pause so that they leave most of the disk's time to clients.
     """
 
     def __init__(self, database: ReadViewSource) -> None:
+        self.is_background = False
         self._database = database
         self._lock = Lock()
         self._closing = False  # the holder of the lock must end the transaction
@@ -192,6 +193,7 @@ class ReadView:
         database.register_view(self)
         try:
             self._txn = database.env.begin()
+            self._pages = pin_newest_commit(database.fd)
         except BaseException:
             database.unregister_view(self)
             raise
@@ -249,22 +251,20 @@ class ReadView:
         assert size > 0, "the bucket would seem to be empty"
         bucket = Bucket(bucket)
         items: Iterator[KeyValuePair] | None = None
-        count = 0
+        readahead = Readahead(self._database.fd, bucket.encode(), self._pages)
+        count, position = 0, lo
         while True:
             with self._lock_transaction() as txn:
                 # The scan must start while the lock is held, like the reading of each chunk.
                 if items is None:
-                    db = self._database.dbs[bucket]
                     items = iter_committed_range(txn, self._database, bucket, lo=lo, hi=hi)
-                    # LMDB stores values larger than about half a page on separate pages. If there
-                    # are no such pages, all values are short, and there is no need to measure them.
-                    take = (
-                        take_size_limited_chunk if txn.stat(db)["overflow_pages"] else _take_chunk
-                    )
-                chunk = take(items, size)
+                readahead.advance(position)
+                chunk = take_size_limited_chunk(items, size)
             if not chunk:
                 break
-            count += len(chunk)
+            count, position = count + len(chunk), chunk[-1][0]
+            if self.is_background and readahead.wait_seconds:
+                pause_background_scan(readahead.wait_seconds)
             yield chunk
         # A corrupt page header hides rows without failing a checksum, and a backup would omit them.
         if not lo and hi is None and count != self.count(bucket):

@@ -8,17 +8,21 @@ file (``cross_process_reader.py``).
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from itertools import islice
 from pathlib import Path
 from typing import Final
 
 import lmdb
 
+from kvorum.common.step_timer import StepTimer
 from kvorum.common.types import KeyValuePair
 from kvorum.member.backend import bucket_checksums
 from kvorum.member.backend.bucket import Bucket
 from kvorum.member.backend.errors import BackendError, CorruptDatabaseError, CorruptRecordError
+from kvorum.member.backend.page_cache import CAN_PREFETCH
 from kvorum.member.backend.read_view import ReadViewSource
+from kvorum.member.backend.readahead import OverflowPrefetcher, Readahead
 from kvorum.member.backend.record_cache import RecordCache
 from kvorum.member.backend.record_compression import decompress_record, decompress_rows
 from kvorum.member.backend.row_checksums import CHECKSUM_BYTES, checksum_matches
@@ -43,17 +47,52 @@ class BackendReader:
         }
         self._key_buffer = self._buffers[Bucket.KEY]
         self.record_cache = RecordCache()
+        self._prefetcher: OverflowPrefetcher | None = None
         self.begin_read(database)
 
     def begin_read(self, database: ReadViewSource) -> None:
         """Open the LMDB transaction for all reads until the next call."""
         self._txn = database.env.begin(db=database.dbs[Bucket.KEY])
         # Look up the method only once for all reads with this transaction.
-        self._get = self._txn.get
+        self._txn_get = self._txn.get
+        self._may_need_prefetcher = CAN_PREFETCH
 
     def end_read(self) -> None:
         """Close the transaction. Nothing can be read until `begin_read`."""
         self._txn.abort()
+        if self._prefetcher is not None:
+            self._prefetcher.close()
+            self._prefetcher = None
+
+    def _get_prefetcher(self) -> OverflowPrefetcher | None:
+        """Return None if all records fit into their leaves. Raises lmdb.Error."""
+        if self._may_need_prefetcher:
+            self._may_need_prefetcher = False
+            source = self._key_buffer.source
+            table = source.dbs[Bucket.KEY]
+            if self._txn.stat(table)["overflow_pages"]:
+                # Readers that have used up LMDB's slots must not make the file look corrupt.
+                with suppress(lmdb.ReadersFullError):
+                    self._prefetcher = OverflowPrefetcher(source.env, table, source.fd)
+        return self._prefetcher
+
+    def _prefetch(self, rev: bytes) -> None:
+        """Prepare to read the first committed record from ``rev`` on."""
+        try:
+            prefetcher = self._get_prefetcher()
+            if prefetcher is not None:
+                prefetcher.prefetch(rev)
+        except lmdb.Error:
+            return  # the read itself reports it
+
+    def _get(self, rev: bytes) -> bytes | None:
+        """Return a committed record as it is stored. Raises lmdb.Error."""
+        self._prefetch(rev)
+        return self._txn_get(rev)
+
+    def start_readahead(self) -> Readahead:
+        """Return the readahead for a caller that is about to read many consecutive records."""
+        return Readahead(self._key_buffer.source.fd, Bucket.KEY.encode())
 
     def get(self, bucket: str, key: bytes) -> bytes | None:
         """Return the value of a key, or None if it does not exist."""
@@ -74,16 +113,17 @@ class BackendReader:
 
     def get_stored_size(self, rev: bytes) -> int | None:
         """Return the size of a record after compression, or None if it does not exist. This is for
-        statistics, and does not verify the checksum."""
+        statistics: it does not verify the checksum, and may see a later commit."""
         for layer in (self._key_buffer.overlay, self._key_buffer.frozen):
             if rev in layer:
                 value = layer[rev]
                 return None if value is None else len(value)
         try:
-            stored = self._get(rev)
+            prefetcher = self._get_prefetcher()
+            size = prefetcher.get_size(rev) if prefetcher else len(self._txn_get(rev) or b"")
         except lmdb.Error as error:
             raise self.report_corruption(error) from error
-        return None if stored is None else len(stored) - CHECKSUM_BYTES
+        return size - CHECKSUM_BYTES if size else None
 
     def _read_committed_record(self, rev: bytes) -> bytes | None:
         """Return the record of a revision that is in neither layer."""
@@ -113,7 +153,8 @@ class BackendReader:
         self, revs: Sequence[bytes], max_bytes: int, *, cached: bool = False
     ) -> list[bytes]:
         """Return the records of the first revisions, in the given order. It stops after the record
-        with which they reach ``max_bytes``, so at least one is read.
+        with which they reach ``max_bytes``, or once the disk has used up the time for a step. At
+        least one is read.
 
         Pass ``cached`` if they are likely to be read again. A read that goes through a large store
         would only evict the records that are needed. Raises CorruptDatabaseError if a revision does
@@ -125,12 +166,15 @@ class BackendReader:
         loaded_revs: list[bytes] = []
         loaded: list[bytes] = []
         corrupt_revs: list[bytes] = []
+        timer = StepTimer()
         for rev in revs:
             record = cache.get_listed(rev) if cached else None
             if record is None:
                 record = self._load_record(rev, corrupt_revs)
                 loaded_revs.append(rev)
                 loaded.append(record)
+                if timer.is_over():
+                    max_bytes = 0
             records.append(record)
             max_bytes -= len(record)
             if max_bytes <= 0:
@@ -201,28 +245,22 @@ class BackendReader:
         except (CorruptDatabaseError, lmdb.Error) as error:
             raise self.report_corruption(error) from error
 
-    def list_committed_revisions(self, start: bytes, count: int) -> list[bytes]:
-        """Return the first ``count`` committed revisions from ``start`` on, in the order in which
-        they are stored. This does not read the records."""
+    def iter_committed_revisions(self, start: bytes) -> Iterator[bytes]:
+        """Iterate over the committed revisions from ``start`` on, in the order in which they are
+        stored. This does not read the records. Finish the iteration as in `scan`."""
         try:
             cursor = self._open_key_cursor()
-            if not cursor.set_range(start):
-                return []
-            return list(islice(cursor.iternext(keys=True, values=False), count))
+            if cursor.set_range(start):
+                yield from cursor.iternext(keys=True, values=False)
         except lmdb.Error as error:
             raise self.report_corruption(error) from error
 
+    def list_committed_revisions(self, start: bytes, count: int) -> list[bytes]:
+        """Return the first ``count`` results of `iter_committed_revisions`."""
+        return list(islice(self.iter_committed_revisions(start), count))
+
     def _open_key_cursor(self) -> lmdb.Cursor[bytes]:
         return self._txn.cursor(self._key_buffer.source.dbs[Bucket.KEY])
-
-    def get_nth_revision(self, start: bytes, count: int) -> bytes | None:
-        """Return the last of ``count`` committed revisions, starting at ``start``, or None if there
-        are fewer.
-
-        This does not read the records.
-        """
-        revs = self.list_committed_revisions(start, count)
-        return revs[-1] if len(revs) == count else None
 
     def range(self, bucket: str, lo: bytes, hi: bytes | None, limit: int = 0) -> list[KeyValuePair]:
         """Return the pairs with lo <= key < hi (None: no upper limit), at most `limit` (0: all)."""
@@ -250,4 +288,10 @@ class BackendReader:
         commit ends the LMDB transaction that this reads from.
         """
         rows = self._buffers[bucket].scan(self._txn, lo, hi)
-        return decompress_rows(rows) if bucket == Bucket.KEY else rows
+        return decompress_rows(self._prefetch_rows(rows, lo)) if bucket == Bucket.KEY else rows
+
+    def _prefetch_rows(self, rows: Iterator[KeyValuePair], lo: bytes) -> Iterator[KeyValuePair]:
+        self._prefetch(lo)
+        for row in rows:
+            yield row
+            self._prefetch(row[0] + b"\0")

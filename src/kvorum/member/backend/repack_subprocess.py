@@ -7,6 +7,7 @@ Rows are copied as they are stored, so a corrupt one still fails its checksum in
 from __future__ import annotations
 
 from collections.abc import Generator, Iterator
+from contextlib import closing
 from pathlib import Path
 from typing import Final
 
@@ -16,14 +17,17 @@ from kvorum.member.backend.cross_process_reader import ReadOnlyDatabase
 from kvorum.member.backend.database import MIN_MAP_BYTES
 from kvorum.member.backend.errors import DefragError
 from kvorum.member.backend.read_view import take_size_limited_chunk
+from kvorum.member.backend.readahead import Readahead, pin_newest_commit
 
 ROWS_PER_TXN: Final = 10_000
 """Limits memory use, and how long this process can outlive the member."""
+SYNC_BYTES: Final = 4 << 20
+"""The copy is synced after this many bytes. A sync of the log waits behind as many."""
 
 
 def repack(path: Path, *, inode: int, map_size: int, copy_fd: int) -> Iterator[None]:
-    """Copy one snapshot of the database to the empty file ``copy_fd``, which the member syncs.
-    Raises DefragError.
+    """Copy one snapshot of the database to the empty file ``copy_fd``. The member syncs its
+    end. Raises DefragError, OSError.
 
     This yields after each transaction, so that its worker ends if the member has exited. The
     snapshot would keep a restarted member from reusing free pages.
@@ -36,28 +40,35 @@ def repack(path: Path, *, inode: int, map_size: int, copy_fd: int) -> Iterator[N
     copy = lmdb.open(
         f"/dev/fd/{copy_fd}", subdir=False, lock=False, sync=False, max_dbs=len(source.dbs)
     )
-    with source.env, copy, source.env.begin() as snapshot:
+    with closing(source), copy, source.env.begin() as snapshot:
+        pages = pin_newest_commit(source.fd)
         # This leaves ample room, without requiring as much address space as the source. The
         # minimum is for a small file from a machine with smaller pages.
         copy.set_mapsize(max(MIN_MAP_BYTES, 2 * path.stat().st_size))
         for name, table in source.dbs.items():
-            count = yield from _copy_table(snapshot.cursor(table), copy, name)
+            readahead = Readahead(source.fd, name.encode(), pages)
+            count = yield from _copy_table(snapshot.cursor(table), readahead, copy, name)
             # A corrupt page header can hide rows from the cursor.
             if count != snapshot.stat(table)["entries"]:
                 raise DefragError(f"the table {name} has missing or outdated rows")
 
 
 def _copy_table(
-    cursor: lmdb.Cursor[bytes], copy: lmdb.Environment, name: str
+    cursor: lmdb.Cursor[bytes], readahead: Readahead, copy: lmdb.Environment, name: str
 ) -> Generator[None, None, int]:
     """Write all rows to a new table, and return their number."""
     table, rows, count = copy.open_db(name.encode()), iter(cursor), 0
+    synced_pages, page_size = copy.info()["last_pgno"], copy.stat()["psize"]
     while chunk := take_size_limited_chunk(rows, ROWS_PER_TXN):
         yield
+        readahead.advance(chunk[-1][0])
         with copy.begin(write=True) as txn:
             _, added = txn.cursor(table).putmulti(chunk, append=True)
         # LMDB silently skips a key that is not above the previous one.
         if added != len(chunk):
             raise DefragError(f"the table {name} has rows out of order")
         count += added
+        if (copy.info()["last_pgno"] - synced_pages) * page_size >= SYNC_BYTES:
+            copy.sync(True)
+            synced_pages = copy.info()["last_pgno"]
     return count

@@ -15,7 +15,8 @@ the first deletion. If the two markers differ at startup, the whole compaction i
 
 As in etcd, a batch covers a thousand consecutive records, and deletes those that need not be kept.
 Unlike in etcd, it does not read the records, and skips the commit of a batch without deletions.
-In a large database, most batches would have none, so each starts at the next record to delete.
+In a large or cold database, even listing the kept records would read most of the file from the
+disk. There, a batch is simply the next thousand records to delete.
 """
 
 from __future__ import annotations
@@ -25,6 +26,7 @@ from contextlib import AbstractContextManager, nullcontext, suppress
 from typing import TYPE_CHECKING, Any, Final
 
 from kvorum.common import errors, failpoint
+from kvorum.common.step_timer import StepTimer
 from kvorum.common.types import Revision
 from kvorum.member.backend import (
     Bucket,
@@ -84,6 +86,7 @@ class Compaction:
         self._remaining: SortedRevisionReader | None = None
         """The revisions that have not been deleted yet."""
         self._next_start = b""  # the revision at which the next batch starts
+        self._is_cold = False  # whether listing the records had to wait for the disk
 
     def measure(self) -> float:
         """Return the fraction of the superseded revisions that have been deleted."""
@@ -190,16 +193,17 @@ class Compaction:
         self.failpoint_delay += failpoint.evaluate("compactAfterAcquiredBatchTxLock").delay
         self._store.intact_rev = Revision(self.rev)
         backend = self._store.backend
-        end = rev_lower_bound(self.rev + 1)
-        if backend.size_in_use() > LARGE_DATABASE_BYTES:
-            self._next_start = self._remaining.peek() or end
-        # As in etcd, kept records also count, which makes the batches smaller and the pauses more
-        # frequent.
-        last = backend.get_nth_revision(self._next_start, batch_limit)
-        has_more = last is not None and last < end
-        # The next batch starts right after the last record of this one.
-        self._next_start = last + b"\0" if last is not None and has_more else end
-        batch = self._remaining.take_below(self._next_start)
+        if self._is_cold or backend.size_in_use() > LARGE_DATABASE_BYTES:
+            batch = self._remaining.take(batch_limit)
+            has_more = bool(batch)
+            self._next_start = batch[-1] + b"\0" if batch else self._next_start
+        else:
+            # As in etcd, kept records also count, which makes the batches smaller and the pauses
+            # more frequent.
+            last, end = self._find_end_of_batch(batch_limit), rev_lower_bound(self.rev + 1)
+            has_more = last is not None and last < end
+            self._next_start = last + b"\0" if last is not None and has_more else end
+            batch = self._remaining.take_below(self._next_start)
         if batch:
             backend.delete_revisions(batch)
             self.deleted += len(batch)
@@ -213,3 +217,14 @@ class Compaction:
         self.failpoint_delay += failpoint.evaluate("compactAfterSetFinishedCompact").delay
         self.done = True
         return True
+
+    def _find_end_of_batch(self, batch_limit: int) -> bytes | None:
+        """Return the last revision of the next batch, or None if it reaches the end of the table.
+        A batch is shorter if its revisions have to be read from the disk."""
+        timer = StepTimer()
+        revs = self._store.backend.iter_committed_revisions(self._next_start)
+        for count, rev in enumerate(revs, 1):
+            self._is_cold = timer.is_over()
+            if count == batch_limit or self._is_cold:
+                return rev
+        return None

@@ -98,7 +98,9 @@ class CrossProcessStoreReader:
         """Add the records that the index lacks."""
         store = self.store
         records = store.reader.scan(Bucket.KEY, self._last_rev + b"\0" if self._last_rev else b"")
+        readahead = store.reader.start_readahead()
         while chunk := take_size_limited_chunk(records, _RECORDS_PER_CHUNK):
+            readahead.advance(chunk[-1][0])
             index.replay_records(chunk)
             self._last_rev = chunk[-1][0]
 

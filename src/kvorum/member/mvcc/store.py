@@ -1,8 +1,7 @@
 """The store: all revisions of all keys, which are written and read through the index.
 
 Each transaction that changes something gets the next main revision. Sub revisions number its
-changes in the order of execution. Neither reads nor writes ever block: values that are not in
-memory are read from LMDB's memory map.
+changes in the order of execution.
 """
 
 from __future__ import annotations
@@ -201,17 +200,20 @@ class Store(StoreReader):
         """Save the hash of a compaction. If there are too many, drop the oldest one."""
         self.hashes = sorted([*self.hashes, value], key=lambda h: h.rev)[-MAX_HASHES:]
 
-    async def hash_kv(self, rev: int = 0, *, repair: bool = True) -> tuple[KeyValueHash, Revision]:
+    async def hash_kv(
+        self, rev: int = 0, *, repair: bool = True, background: bool = False
+    ) -> tuple[KeyValueHash, Revision]:
         """Return the hash of all revisions up to `rev` (0: now), and the store's revision.
 
         If the hash of a compaction at `rev` is saved, this returns it. Its ``compact_rev`` is
         the revision of the previous compaction. Raises errors.Compacted if `rev` is lower than the
         compaction revision, errors.FutureRev if it is higher than the newest revision, and
         errors.CorruptRecord. Without `repair`, a corrupt record raises CorruptRecordError at once.
+        `background` is for routine checks: see `ReadView`.
         """
         while True:
             try:
-                return await self._hash_kv(rev)
+                return await self._hash_kv(rev, background)
             except ViewClosedError:
                 continue  # the file had to grow; its size doubles each time, so this ends
             except CorruptRecordError as error:
@@ -219,7 +221,7 @@ class Store(StoreReader):
                     raise
                 await self.backend.observer.wait_for_repair(error)
 
-    async def _hash_kv(self, rev: int) -> tuple[KeyValueHash, Revision]:
+    async def _hash_kv(self, rev: int, background: bool) -> tuple[KeyValueHash, Revision]:
         # As in etcd, a saved hash is returned even if its revision has since been compacted.
         for saved in self.hashes:
             if saved.rev == rev > 0:  # a hash for a compaction at 0 is not the one for "now"
@@ -240,6 +242,7 @@ class Store(StoreReader):
         # everything missing from the view was deleted by compactions up to that revision.
         spec = HashRevisionScope(hash_rev, compact_rev, superseded=superseded)
         with self.backend.read_view() as view:
+            view.is_background = background
             tracked = TrackedView(view, view.count(Bucket.KEY))
             compute_hash = partial(hash_records, tracked, spec)
             self.hashed_views.append(tracked)
@@ -329,7 +332,7 @@ class WriteTxn:
         """Delete the keys of a lease, in key order and in steps. Return their number."""
         index = self.store.index
         batches = sort_in_batches(index.iter_lease_keys(lease), KEYS_PER_PAGE)
-        deleted = yield from self._delete_in_steps(map(index.find_live_keys, batches))
+        deleted = yield from self._delete_in_steps(index.iter_live_keys_among(batches))
         self._deletes += deleted  # as in etcd, each key counts as an operation
         return deleted
 

@@ -1,6 +1,7 @@
 """The read-only part of the store, which can run in any process: see `BackendReader`.
 
-Reads never block: values that are not in memory are read from LMDB's memory map.
+Values that are not in memory are read from LMDB's memory map, which waits for the disk if they are
+not in the page cache. So long reads take steps: see `StepTimer`.
 """
 
 from __future__ import annotations

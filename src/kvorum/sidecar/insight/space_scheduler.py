@@ -7,6 +7,7 @@ from collections.abc import Callable
 from time import thread_time
 from typing import Final
 
+from kvorum.common.current_process import count_major_faults
 from kvorum.common.supervision import BackgroundTasks, keep_running, log_failure
 from kvorum.sidecar.insight.cpu_budget import CpuBudget
 from kvorum.sidecar.insight.space_tracker import SpaceUsageTracker
@@ -14,8 +15,8 @@ from kvorum.sidecar.insight.space_tracker import SpaceUsageTracker
 SCAN_STEP_SECONDS: Final = 0.01
 """Seconds after which a scan lets requests run."""
 RESCAN_STEP_DELAY_SECONDS: Final = 0.1
-"""Delay between the steps of a requested scan if there is an earlier result to show. The scan then
-takes a tenth of a core."""
+"""Delay between the steps of a requested scan if there is an earlier result to show, or if it has
+to read from the disk. The scan then takes a tenth of the time."""
 SCAN_WAIT_SECONDS: Final = 0.25
 """Seconds that requests wait for a scan, from its start. With a million keys, it takes longer."""
 REQUESTED_SCAN_SECONDS: Final = 30.0
@@ -85,11 +86,13 @@ class SpaceScheduler:
         await asyncio.wait((self._requested_scan,), timeout=max(0, self._wait_until - loop.time()))
 
     async def _run_requested_scan(self) -> None:
-        tracker, loop = self._tracker, asyncio.get_running_loop()
+        tracker, loop, is_cold = self._tracker, asyncio.get_running_loop(), False
         while tracker.is_scanning and loop.time() < self._requested_until:
             is_urgent = tracker.scanned_at is None or loop.time() < self._wait_until
-            await asyncio.sleep(0 if is_urgent else RESCAN_STEP_DELAY_SECONDS)
+            await asyncio.sleep(0 if is_urgent and not is_cold else RESCAN_STEP_DELAY_SECONDS)
+            faults = count_major_faults()
             await self._run_step()
+            is_cold = count_major_faults() > faults  # clients need the disk's operations more
 
     def close(self) -> None:
         """Stop a requested scan."""

@@ -6,10 +6,9 @@ import os
 import random
 import shutil
 from collections.abc import Callable
-from contextlib import closing
 from pathlib import Path
 
-from kvorum.member.backend.lmdb_pages import _PageReader
+from kvorum.member.backend.lmdb_pages import open_pages
 from tests.e2e.corruption.matrix.pairwise_cases import TARGET_FILES
 from tests.harness.wal_corruption import copy_sparse_directory
 from tests.harness.wal_frames import read_wal_frames
@@ -71,19 +70,20 @@ def _list_page_offsets(path: Path, table: bytes | None) -> list[int]:
     """
     if path.suffix != ".mdb":
         return list(range(0, _get_used_size(path), PAGE_BYTES))
-    with closing(_PageReader(path)) as pages:
+    with open_pages(path) as pages:
 
         def list_leaf_offsets(root: int) -> list[int]:
             return [
-                int.from_bytes(page[:8], "little") * PAGE_BYTES
-                for page, _ in pages.iter_leaves(root)
+                int.from_bytes(page.data[:8], "little") * PAGE_BYTES
+                for page in pages.iter_pages(root)
+                if page.is_leaf
             ]
 
-        roots = [root for name, _, root in pages.iter_tables() if table in (None, name)]
+        roots = [tree.root for name, tree in pages.iter_tables() if table in (None, name)]
         offsets = [offset for root in roots for offset in list_leaf_offsets(root)]
         if table is None:
-            offsets += [0, PAGE_BYTES, *list_leaf_offsets(pages.free_list[1])]
-        return offsets if table and offsets else offsets + list_leaf_offsets(pages._tables_root)
+            offsets += [0, PAGE_BYTES, *list_leaf_offsets(pages.free_list.root)]
+        return offsets if table and offsets else offsets + list_leaf_offsets(pages._tables.root)
 
 
 def _flip_random_bit(page: bytes, rng: random.Random) -> bytes:

@@ -374,6 +374,23 @@ async def test_slow_index_flush_does_not_deadlock_apply(
         await asyncio.gather(*(client.call(PUT, key=b"%d" % number) for number in range(500)))
 
 
+@async_test
+async def test_few_large_values_are_enough_to_write_the_index(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Otherwise, a start would have to read gigabytes of them."""
+    monkeypatch.setattr(index_flush, "FLUSH_THRESHOLD_BYTES", 50_000)
+    for _ in range(2):  # what a start has read counts, too
+        async with run_embedded_member(tmp_path) as (member, client):
+            store = member.server.state.store
+            assert store.index.disk is None
+            await client.call(PUT, key=b"key", value=bytes(30_000))
+            await store.backend.commit()
+            if store.rev == 3:
+                await poll_until(lambda store=store: store.index.disk is not None)
+                assert store.index_manager.unflushed_bytes == 0
+
+
 @pytest.mark.interpreted_only
 @async_test
 async def test_write_after_large_delete_does_not_wait_for_commit(

@@ -86,7 +86,7 @@ def test_file_replaced_before_locking_is_reopened(
 
     monkeypatch.setattr(fcntl, "flock", replace_then_flock)
     backend = Backend(db_path)
-    assert os.fstat(backend.database._lock_fd).st_ino == inode
+    assert os.fstat(backend.database.fd).st_ino == inode
     backend.close()
 
 

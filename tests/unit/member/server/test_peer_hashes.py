@@ -41,7 +41,7 @@ class FakeHashKVStore:
         self.result = result
         self.gate: asyncio.Event | None = None
 
-    async def hash_kv(self, rev: int = 0) -> tuple[KeyValueHash, Revision]:
+    async def hash_kv(self, rev: int = 0, *, background: bool) -> tuple[KeyValueHash, Revision]:
         self.requested_revisions.append(rev)
         if self.gate is not None:
             await self.gate.wait()

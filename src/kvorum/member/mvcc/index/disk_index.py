@@ -35,6 +35,7 @@ from functools import partial
 from heapq import merge
 from itertools import chain
 from operator import itemgetter
+from pathlib import Path
 from struct import Struct
 from typing import Final, NamedTuple
 
@@ -45,6 +46,7 @@ from kvorum.member.backend import (
     IndexFileTransaction,
     KeyValueColumns,
     Throttle,
+    lmdb_pages,
     split_into_chunks,
 )
 from kvorum.member.backend.bucket import (
@@ -56,7 +58,7 @@ from kvorum.member.backend.bucket import (
 from kvorum.member.mvcc.index.database_index_pairing import NO_DATABASE_ID
 from kvorum.member.mvcc.index.key_index import KeyIndex, entry_revision, is_deleted_entry
 from kvorum.member.mvcc.index.memtable import LeaseKeyPage, Memtable, encode_lease_id
-from kvorum.member.mvcc.revision import is_tombstone, rev_lower_bound
+from kvorum.member.mvcc.revision import REV_KEY_LEN, is_tombstone, rev_lower_bound
 
 LIVE_TABLE: Final = "live"
 DEAD_TABLE: Final = "dead"
@@ -264,6 +266,13 @@ class DiskIndex:
     def iter_long_keys(self) -> Iterator[KeyValuePair]:
         """Iterate over the keys that are too long for the file, with their entries."""
         return map(_decode_row, chain.from_iterable(self._tables[LONG_KEY_TABLE].iter_chunks()))
+
+
+def peek_last_revision(path: Path) -> bytes:
+    """Return the last revision in a closed index file that has not been checked yet, or b"" if it
+    has none. This does not use LMDB, which could crash. Raises CorruptDatabaseError, OSError."""
+    value = lmdb_pages.read_inline_value(path, META_TABLE.encode(), _CHECKPOINT_KEY) or b""
+    return value[_checkpoint_struct.size :][:REV_KEY_LEN]
 
 
 def _decode_checkpoint(value: bytes, database_id: bytes) -> IndexCheckpoint:

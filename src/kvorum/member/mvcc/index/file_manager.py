@@ -64,6 +64,9 @@ if TYPE_CHECKING:
 FLUSH_THRESHOLD_CHANGES: Final = 30_000
 """The number of changes in memory at which the index is written. A restart must read as many
 records, which takes about 0.1 s."""
+FLUSH_THRESHOLD_BYTES: Final = 128 << 20
+"""The index is also written when the records that it lacks reach this size. After a reboot, reading
+them takes a second on a typical cloud volume."""
 MAX_UNFLUSHED_CHANGES: Final = 4 * FLUSH_THRESHOLD_CHANGES
 """The maximum number of changes that can wait for a running write. Beyond that, no more are
 accepted. Writing them takes about two seconds, and no client should wait much longer than that."""
@@ -96,6 +99,16 @@ class IndexFileManager:
         """The ID of the database, which is written to the index with the next write."""
         # Whether both files have the ID, and the former one is no longer valid.
         self._id_committed = False
+        self._flushed_put_bytes = 0  # the store's `put_bytes` when the last write started
+
+    @property
+    def unflushed_bytes(self) -> int:
+        """The size of the records that a restart would have to read, without tombstones."""
+        return self._store.operations.put_bytes - self._flushed_put_bytes
+
+    def _begin_flush(self) -> list[IndexLayer]:
+        self._flushed_put_bytes = self._store.operations.put_bytes
+        return self._store.index.begin_flush()
 
     def enable_subprocess(self) -> None:
         """Use a subprocess for future writes to the file.
@@ -217,9 +230,13 @@ class IndexFileManager:
         missing."""
         store, count = self._store, 0
         records = store.iter_records_after(last, store.rev, max(finished_rev, scheduled_rev))
+        readahead = self._backend.start_readahead()
+        self._flushed_put_bytes = store.operations.put_bytes
         with _gc_disabled():
             while chunk := take_size_limited_chunk(records, _RECORDS_PER_CHUNK):
+                readahead.advance(chunk[-1][0])
                 count += len(chunk)
+                self._flushed_put_bytes -= sum([len(record) for _, record in chunk])
                 store.index.replay_records(chunk, verify=bool(last))
                 if store.index.unflushed_changes >= REBUILD_FLUSH_CHANGES:
                     rev, record = chunk[-1]
@@ -250,7 +267,7 @@ class IndexFileManager:
 
     def _flush_blocking(self, checkpoint: IndexCheckpoint) -> None:
         index = self._store.index
-        layers = index.begin_flush()
+        layers = self._begin_flush()
         while layers:
             memtable = layers.pop(0).to_memtable()
             covered = self._checkpoint_after(memtable) if layers else checkpoint
@@ -267,13 +284,12 @@ class IndexFileManager:
 
     async def _flush(self, on_started: Callable[[], None]) -> None:
         async with self._file.lock:
-            index = self._store.index
             while self._store.in_write_txn:
                 await self._backend.commit()  # which waits for the end of the transaction
-            if not index.unflushed_changes:
+            if not self._store.index.unflushed_changes:
                 return
             checkpoint = self._current_checkpoint()
-            layers = index.begin_flush()
+            layers = self._begin_flush()
             on_started()
             await self._backend.commit()
             try:

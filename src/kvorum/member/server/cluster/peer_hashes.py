@@ -53,7 +53,8 @@ class HashKVHandler:
         if cluster_id and cluster_id != f"{self._cluster.id:x}":
             return text_response(412, CLUSTER_ID_MISMATCH_TEXT)
         try:
-            revision = _get_int64_field(_parse_json_object(request.body), "revision")
+            fields = _parse_json_object(request.body)
+            revision = _get_int64_field(fields, "revision")
         except ValueError:
             return text_response(400, "error unmarshalling request")
         if self._semaphore.locked():
@@ -61,7 +62,9 @@ class HashKVHandler:
         try:
             # The hash is computed in a thread, while the event loop continues.
             async with self._semaphore:
-                kv_hash, current_rev = await self._store.hash_kv(revision)
+                kv_hash, current_rev = await self._store.hash_kv(
+                    revision, background=fields.get("background") is True
+                )
         except EtcdError as error:
             lg.warn("failed to get hashKV", requested_revision=revision, error=str(error))
             # The requesting member recognizes the error by this message, see `_ERROR_RESPONSES`.
@@ -132,9 +135,12 @@ class ClusterIDMismatchError(Exception):
 
 class PeerHashClient:
     """Requests hashes from the other members. ``timeout`` applies to each URL of a member, in
-    seconds."""
+    seconds. With ``background``, Kvorum members spare their disks, which takes longer."""
 
-    def __init__(self, cluster: RaftCluster, http: HttpClient, timeout: float) -> None:
+    def __init__(
+        self, cluster: RaftCluster, http: HttpClient, timeout: float, *, background: bool = False
+    ) -> None:
+        self._extra_fields = {"background": True} if background else {}  # etcd ignores them
         self._cluster = cluster
         self._http = http
         self.timeout = timeout
@@ -172,7 +178,7 @@ class PeerHashClient:
 
     async def _send_request(self, url: str, revision: int) -> HttpClientResponse:
         # etcd sends the revision in the body of a GET request.
-        body = {"revision": revision} if revision else {}
+        body = ({"revision": revision} if revision else {}) | self._extra_fields
         return await self._http.request(
             "GET",
             url,

@@ -10,7 +10,7 @@ from typing import Final
 
 from kvorum.common.interpreter import can_spawn_python
 from kvorum.member.backend import ViewClosedError
-from kvorum.member.mvcc.index.file_manager import FLUSH_THRESHOLD_CHANGES
+from kvorum.member.mvcc.index.file_manager import FLUSH_THRESHOLD_BYTES, FLUSH_THRESHOLD_CHANGES
 from kvorum.member.mvcc.store import Store
 from kvorum.member.server.task_manager import TaskCoroutine
 
@@ -44,9 +44,13 @@ class IndexFlusher:
         with suppress(ViewClosedError):  # a leader's database has a different index
             await self.store.index_manager.commit_database_id()
 
+    def _is_flush_due(self) -> bool:
+        changes, size = self.store.index.unflushed_changes, self.store.index_manager.unflushed_bytes
+        return changes >= FLUSH_THRESHOLD_CHANGES or (changes > 0 and size >= FLUSH_THRESHOLD_BYTES)
+
     def flush_if_due(self) -> None:
         """Start writing if there are enough changes and no write is in progress."""
-        if self.store.index.unflushed_changes >= FLUSH_THRESHOLD_CHANGES:
+        if self._is_flush_due():
             self._flush_due.set()
             if self._task is None:
                 self._task = self.spawn(self._run_flush_loop())
@@ -65,7 +69,7 @@ class IndexFlusher:
         """Wait until there are enough changes to write. Return false if that takes too long."""
         # So many changes may have arrived during a write that no more entries are applied until
         # they are written. In that case, nothing would call `flush_if_due` again.
-        if self.store.index.unflushed_changes >= FLUSH_THRESHOLD_CHANGES:
+        if self._is_flush_due():
             return True
         self._flush_due.clear()
         try:

@@ -14,20 +14,19 @@ import lmdb
 
 from kvorum.member.backend import (
     INDEX_FILE_NAME,
+    BackendError,
     CorruptDatabaseError,
     CorruptIndexFileError,
     CorruptRecordError,
 )
 from kvorum.member.backend.cross_process_reader import ReadOnlyDatabase, ReadOnlyIndexFile
-from kvorum.member.backend.integrity_check import check_free_list
+from kvorum.member.backend.integrity_check import check_free_list, check_overflow_pages
+from kvorum.member.backend.readahead import pause_background_scan
 from kvorum.member.mvcc.cross_process_store_reader import CrossProcessStoreReader
 from kvorum.member.mvcc.index.disk_index import INDEX_TABLES
 from kvorum.member.mvcc.index.layered_index import IndexMismatchError
 from kvorum.member.mvcc.integrity_checks import check_store_integrity, iter_corrupt_revisions
 
-DUTY_CYCLE: Final = 0.2
-"""The share of a core that a routine scrub uses at most. Its priority is not lowered, because it
-would then hardly run on a busy machine."""
 FINDINGS: Final = (
     CorruptDatabaseError,
     CorruptIndexFileError,
@@ -37,42 +36,61 @@ FINDINGS: Final = (
 """What `scrub_database` raises if something other than a record looks wrong."""
 
 
+class _ScrubbedDatabase(ReadOnlyDatabase):
+    """Collects the revisions of the corrupt records that are read."""
+
+    def __init__(self, path: Path) -> None:
+        super().__init__(path)
+        self.corrupt: set[bytes] = set()
+
+    def report_corruption(self, error: BackendError) -> BackendError:
+        if isinstance(error, CorruptRecordError):
+            self.corrupt.update(error.revisions)
+        return error
+
+
 def scrub_database(path: Path, *, is_urgent: bool) -> list[bytes]:
     """Return the revisions of corrupt records. Raises one of the `FINDINGS`. An urgent scrub, of a
     database that is known to be corrupt, makes no pauses."""
-    corrupt: list[bytes] = []
-    try:
-        _check_files(path, corrupt, is_urgent=is_urgent)
-    except CorruptRecordError as error:
-        corrupt += error.revisions
-    return corrupt
-
-
-def _check_files(path: Path, corrupt: list[bytes], *, is_urgent: bool) -> None:
+    database = _ScrubbedDatabase(path)
     readonly = CrossProcessStoreReader(
-        ReadOnlyDatabase(path), ReadOnlyIndexFile(path.with_name(INDEX_FILE_NAME), INDEX_TABLES)
+        database, ReadOnlyIndexFile(path.with_name(INDEX_FILE_NAME), INDEX_TABLES)
     )
+    try:
+        _check_files(readonly, is_urgent=is_urgent)
+    except (CorruptRecordError, *FINDINGS):
+        # Corrupt records may be the cause. The member scrubs again after it has repaired them.
+        _find_corrupt_records(readonly, database.corrupt)
+        if not database.corrupt:
+            raise
+    finally:
+        readonly.end_transactions()
+        database.close()
+    return sorted(database.corrupt)
 
-    def throttle(step_started_at: float) -> None:
+
+def _check_files(readonly: CrossProcessStoreReader, *, is_urgent: bool) -> None:
+    fd, started_at = readonly.database.fd, time.monotonic()
+    readonly.refresh()
+    for revs in check_store_integrity(readonly.store):
+        if revs:
+            check_overflow_pages(fd, revs[0], revs[-1])
         # LMDB cannot reuse pages while a transaction is open, so each step gets a new one.
         readonly.end_transactions()
         if not is_urgent:
-            time.sleep((time.process_time() - step_started_at) * (1 / DUTY_CYCLE - 1))
+            # A lower priority would not spare the disk, and would starve it on a busy machine.
+            pause_background_scan(time.monotonic() - started_at)
+        started_at = time.monotonic()
+        readonly.refresh()
+    check_free_list(fd)
 
+
+def _find_corrupt_records(readonly: CrossProcessStoreReader, corrupt: set[bytes]) -> None:
+    """Check only the records, because reading the index needs the newest of them."""
     reader = readonly.store.reader
-    started_at = time.process_time()
+    readonly.end_transactions()
     reader.begin_read(readonly.database)
     for revisions in iter_corrupt_revisions(reader):
-        corrupt += revisions
-        throttle(started_at)
-        started_at = time.process_time()
+        corrupt.update(revisions)
+        reader.end_read()
         reader.begin_read(readonly.database)
-    # Reading the index needs the newest records. The member scrubs again after the repair.
-    if not corrupt:
-        readonly.refresh()
-        for _ in check_store_integrity(readonly.store):
-            throttle(started_at)
-            started_at = time.process_time()
-            readonly.refresh()
-    readonly.end_transactions()
-    check_free_list(readonly.database.env)

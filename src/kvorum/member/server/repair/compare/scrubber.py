@@ -232,14 +232,7 @@ class Scrubber:
         values: dict[MemberID, Hashable] = {}
         if others:
             is_empty = not await self.store.has_keys_at(self.store.rev)
-            local_hash, _ = await self.store.hash_kv(repair=False)
-            timeout = HASH_TIMEOUT_SECONDS + self.store.backend.size() / HASH_BYTES_PER_SECOND
-            hashes = PeerHashClient(self.cluster, self.peers.http, timeout)
-            # At the revision of a compaction, members would return the hash that they stored then.
-            revision = 0 if local_hash.rev == local_hash.compact_rev else local_hash.rev
-            peer_hashes = await asyncio.gather(
-                *(self._fetch_peer_hash(member.id, hashes, revision) for member in others)
-            )
+            local_hash, peer_hashes = await self._collect_hashes([member.id for member in others])
             await wait_for_read_index(self.reads)
             values = {
                 peer_hash.member: self._make_comparison_key(local_hash, peer_hash)
@@ -266,6 +259,25 @@ class Scrubber:
             are_equal,
             cloned_members=self.divergence.comparator.cloned_members,
         )
+
+    async def _collect_hashes(
+        self, others: list[MemberID]
+    ) -> tuple[KeyValueHash, list[PeerHashResult | None]]:
+        """Start all hashes at once. Each can take minutes, and they are only comparable if no
+        compaction comes between their starts."""
+        store = self.store
+        timeout = HASH_TIMEOUT_SECONDS + store.backend.size() / HASH_BYTES_PER_SECOND
+        hashes = PeerHashClient(self.cluster, self.peers.http, timeout, background=True)
+        # At the revision of a compaction, members would return the hash that they stored then.
+        revision = 0 if store.rev == store.compact_rev else store.rev
+        fetches = asyncio.gather(*(self._fetch_peer_hash(id, hashes, revision) for id in others))
+        try:
+            local_hash, _ = await store.hash_kv(repair=False, background=True)
+        except BaseException:
+            fetches.cancel()
+            await asyncio.gather(fetches, return_exceptions=True)
+            raise
+        return local_hash, await fetches
 
     async def _fetch_peer_hash(
         self, id: MemberID, hashes: PeerHashClient, revision: int

@@ -42,7 +42,7 @@ from kvorum.member.backend.integrity_check import (
 )
 from kvorum.member.backend.raw_file_copy import read_lmdb_file_size
 from kvorum.member.membership import RaftCluster
-from kvorum.member.mvcc.index.file_manager import FLUSH_THRESHOLD_CHANGES
+from kvorum.member.mvcc.index.disk_index import peek_last_revision
 from kvorum.member.mvcc.index.layered_index import IndexMismatchError
 from kvorum.member.mvcc.integrity_checks import check_store_integrity
 from kvorum.member.mvcc.store import Store
@@ -122,8 +122,10 @@ def _check_database(database: Path, *, is_suspect: bool) -> None:
                 raise
     elif lmdb_pages.LAYOUT_SUPPORTED:
         # The start reads the records that are not in the index yet.
-        limits = {Bucket.KEY.encode(): 2 * FLUSH_THRESHOLD_CHANGES} if index.exists() else {}
-        lmdb_pages.check_page_headers(database, limits)
+        start = b""
+        with suppress(CorruptDatabaseError, FileNotFoundError):
+            start = peek_last_revision(index)
+        lmdb_pages.check_page_headers(database, {Bucket.KEY.encode(): start})
     if index.exists() and not _is_index_readable(index, is_thorough):
         lg.warn("the index will be rebuilt", path=str(index))
         index.unlink()
