@@ -34,8 +34,6 @@ def run_snapshot_save(invocation: Invocation) -> int:
         nonlocal version
         version = chunk.version or version
         bar.advance(len(chunk.blob), chunk.remaining_bytes)
-        if not chunk.remaining_bytes:
-            bar.set_phase("Verifying the snapshot")
 
     async def save_snapshot(connections: ClusterConnections) -> None:
         bar.set_phase("Waiting for the member to prepare the snapshot")

@@ -15,13 +15,16 @@ from kvorum.client.aio.transport import Transport
 from kvorum.client.errors import Unavailable, to_client_error
 from kvorum.client.operations.kv import SessionWithOptions
 from kvorum.client.rpc_methods import SNAPSHOT, STATUS
-from kvorum.common.fsync import durable_rename
+from kvorum.common.fsync import durable_rename, sync_data
 from kvorum.http2.client.calls import StreamCall
 from kvorum.http2.core.grpc_headers import RpcError
 from kvorum.pb import etcdserverpb as pb
 
 _HASH_BYTES: Final = hashlib.sha256().digest_size
 """The file ends with the SHA-256 hash of everything before it."""
+_SYNC_BYTES: Final = 4 << 20
+"""The file is synced after this many bytes. If it shares its disk with a member, one large sync
+would hold up the member's log for seconds."""
 _MAX_PREPARATION_SECONDS: Final = 6 * 3600.0
 """Seconds that a patient caller waits for the first chunk, which is far more than a slow disk needs
 for the largest database."""
@@ -56,7 +59,7 @@ async def save_snapshot(
     try:
         with open(temp_path, "wb", opener=_open_owner_only) as file:  # noqa: ASYNC230 - in threads
             await _receive_chunks(call, first_chunk, file, on_chunk)
-        revision = await asyncio.to_thread(_verify_snapshot, temp_path)
+        revision = await asyncio.to_thread(_read_revision, temp_path)
         await asyncio.to_thread(durable_rename, temp_path, target)
     except RpcError as error:
         raise to_client_error(error) from None
@@ -83,29 +86,34 @@ async def _receive_chunks(
     file: IO[bytes],
     on_chunk: Callable[[pb.SnapshotResponse], object] | None,
 ) -> None:
+    """Write the stream to the file. Raises Unavailable if it was corrupted in transit."""
+    digest, pending = hashlib.sha256(), bytearray()
+
+    def write(data: bytearray) -> None:
+        digest.update(data)
+        file.write(data)
+        file.flush()
+        sync_data(file.fileno())
+
     while True:
         if on_chunk is not None:
             on_chunk(chunk)
-        await asyncio.to_thread(file.write, chunk.blob)
+        pending += chunk.blob
         raw = await call.recv()
+        if raw is None or len(pending) >= _SYNC_BYTES:
+            data, pending = pending[:-_HASH_BYTES], pending[-_HASH_BYTES:]
+            await asyncio.to_thread(write, data)
         if raw is None:
             break
         chunk = pb.SnapshotResponse.FromString(raw)
     if chunk.remaining_bytes:
         raise Unavailable(f"the backup is incomplete: {chunk.remaining_bytes} bytes are missing")
-    await asyncio.to_thread(file.flush)
+    if pending != digest.digest():
+        raise Unavailable("the backup was damaged in transit: its hash does not match")
+    await asyncio.to_thread(write, pending)
 
 
-def _verify_snapshot(path: Path) -> int:
-    """Return the revision of a backup. Raises Unavailable if it was corrupted in transit."""
-    remaining = path.stat().st_size - _HASH_BYTES
-    digest = hashlib.sha256()
-    with open(path, "rb") as file:
-        while remaining > 0 and (data := file.read(min(remaining, 1 << 20))):
-            digest.update(data)
-            remaining -= len(data)
-        if remaining or file.read() != digest.digest():
-            raise Unavailable("the backup was damaged in transit: its hash does not match")
+def _read_revision(path: Path) -> int:
     # In this bucket, each key starts with its revision, so the last key has the newest one.
     with BoltFile(path) as database:
         last_key = database.last_key(b"key") if b"key" in database.buckets() else b""
