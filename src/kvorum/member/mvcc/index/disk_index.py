@@ -35,7 +35,6 @@ from functools import partial
 from heapq import merge
 from itertools import chain
 from operator import itemgetter
-from pathlib import Path
 from struct import Struct
 from typing import Final, NamedTuple
 
@@ -46,7 +45,6 @@ from kvorum.member.backend import (
     IndexFileTransaction,
     KeyValueColumns,
     Throttle,
-    lmdb_pages,
     split_into_chunks,
 )
 from kvorum.member.backend.bucket import (
@@ -268,10 +266,10 @@ class DiskIndex:
         return map(_decode_row, chain.from_iterable(self._tables[LONG_KEY_TABLE].iter_chunks()))
 
 
-def peek_last_revision(path: Path) -> bytes:
-    """Return the last revision in a closed index file that has not been checked yet, or b"" if it
-    has none. This does not use LMDB, which could crash. Raises CorruptDatabaseError, OSError."""
-    value = lmdb_pages.read_inline_value(path, META_TABLE.encode(), _CHECKPOINT_KEY) or b""
+def peek_last_revision(read_row: Callable[[bytes, bytes], bytes | None]) -> bytes:
+    """Return the last revision in a file that has not been checked yet, or b"" if it has none.
+    ``read_row`` is called with a table and a key, and returns the value as it is stored."""
+    value = read_row(META_TABLE.encode(), _CHECKPOINT_KEY) or b""
     return value[_checkpoint_struct.size :][:REV_KEY_LEN]
 
 

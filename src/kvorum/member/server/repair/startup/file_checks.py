@@ -16,6 +16,7 @@ import fcntl
 import os
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -124,7 +125,7 @@ def _check_database(database: Path, *, is_suspect: bool) -> None:
         # The start reads the records that are not in the index yet.
         start = b""
         with suppress(CorruptDatabaseError, FileNotFoundError):
-            start = peek_last_revision(index)
+            start = peek_last_revision(partial(lmdb_pages.read_inline_value, index))
         lmdb_pages.check_page_headers(database, {Bucket.KEY.encode(): start})
     if index.exists() and not _is_index_readable(index, is_thorough):
         lg.warn("the index will be rebuilt", path=str(index))
