@@ -59,7 +59,8 @@ async def test_damage_in_the_hash_leads_to_another_check(tmp_path: Path) -> None
     """Otherwise, the hash would find damaged records one by one, and start over for each."""
     async with run_embedded_member(tmp_path) as (member, _):
         scrubber = member.server.repair.scrubber
-        scrubber.cluster = Mock()  # a member without peers computes no hash
+        # A member without peers computes no hash.
+        scrubber.cluster = Mock(remote_members=lambda: [Mock()], members={})
         hash_errors = [CorruptRecordError([bytes(17)]), errors.Compacted]
         with (
             patch.object(Worker, "call", return_value=[]) as check,

@@ -72,6 +72,8 @@ class FakeHealthCheckedServer:
             index={"a": 1},
             rev=5,
             compact_rev=-1,
+            compactions=[],
+            hashed_views=[],
             operations=OperationCounters(),
         )
 

@@ -30,5 +30,6 @@ def source(tmp_path: Path) -> Iterator[Mock]:
 
 @pytest.mark.interpreted_only
 def test_view_get_reports_corruption(source: Mock) -> None:
+    source.fd = -1
     with ReadView(source) as view, pytest.raises(CorruptDatabaseError):
         view.get(Bucket.KEY, b"marker")
