@@ -15,7 +15,7 @@ from kvorum.client.aio.transport import Transport
 from kvorum.client.errors import Unavailable, to_client_error
 from kvorum.client.operations.kv import SessionWithOptions
 from kvorum.client.rpc_methods import SNAPSHOT, STATUS
-from kvorum.common.fsync import durable_rename, sync_data
+from kvorum.common.fsync import durable_rename, sync_file
 from kvorum.http2.client.calls import StreamCall
 from kvorum.http2.core.grpc_headers import RpcError
 from kvorum.pb import etcdserverpb as pb
@@ -93,7 +93,7 @@ async def _receive_chunks(
         digest.update(data)
         file.write(data)
         file.flush()
-        sync_data(file.fileno())
+        sync_file(file.fileno())
 
     while True:
         if on_chunk is not None:
