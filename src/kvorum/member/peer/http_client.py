@@ -112,6 +112,11 @@ class HttpClient:
         pool = self._pools.get(_parse_url_cached(url))
         return 0 if pool is None else pool.count_idle_connections()
 
+    def count_dials(self, url: str) -> int:
+        """Return how many connections are being opened, including their TLS handshakes."""
+        pool = self._pools.get(_parse_url_cached(url))
+        return 0 if pool is None else pool.count_dials()
+
     async def close(self) -> None:
         """Close all connections. Requests that wait for a response fail."""
         self._closed = True
@@ -189,6 +194,9 @@ class _ConnectionPool:
             _, timer = self._idle.popitem()
             timer.cancel()
         return len(self._idle)
+
+    def count_dials(self) -> int:
+        return len(self._dials)
 
     def _pop_idle_connection(self) -> HttpConnection | None:
         if not self.count_idle_connections():

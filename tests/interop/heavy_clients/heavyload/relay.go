@@ -8,9 +8,15 @@ import (
 	"time"
 )
 
+// Shorter delays use sleepPrecisely. It needs a thread for each connection, and on a busy machine,
+// hundreds of them would add seconds to every round trip.
+const minTimerDelay = 20 * time.Millisecond
+
 // relay forwards TCP connections until it is killed. It adds latency without limiting throughput.
 func relay(delay time.Duration, address, target string) {
-	runtime.GOMAXPROCS(32) // a goroutine in sleepUntil occupies one, which would delay the others
+	if delay < minTimerDelay {
+		runtime.GOMAXPROCS(32) // a goroutine in sleepPrecisely occupies one, which would delay the others
+	}
 	listener := must(net.Listen("tcp", address))
 	for {
 		near := must(listener.Accept())
@@ -45,13 +51,17 @@ func forward(source, target net.Conn, delay time.Duration) {
 	}()
 	defer target.Close()
 	for next := range inFlight {
-		sleepUntil(next.due)
+		if delay < minTimerDelay {
+			sleepPrecisely(next.due)
+		} else {
+			time.Sleep(time.Until(next.due))
+		}
 		target.Write(next.data) // if this fails, so does the read in the other direction
 	}
 }
 
-// sleepUntil is more precise than time.Sleep, which takes at least a millisecond in an idle program.
-func sleepUntil(due time.Time) {
+// sleepPrecisely replaces time.Sleep, which takes at least a millisecond in an idle program.
+func sleepPrecisely(due time.Time) {
 	for wait := time.Until(due); wait > 0; wait = time.Until(due) {
 		timeout := syscall.NsecToTimeval(int64(wait))
 		syscall.Select(0, nil, nil, nil, &timeout) // a signal can end it early

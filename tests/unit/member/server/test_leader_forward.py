@@ -15,7 +15,11 @@ from kvorum.common import errors
 from kvorum.member.membership import ClusterMember
 from kvorum.member.peer.http_client import HttpClient
 from kvorum.member.server.cluster import leader_forward
-from kvorum.member.server.cluster.leader_forward import CONNECT_INTERVAL_SECONDS, ConnectionPacer
+from kvorum.member.server.cluster.leader_forward import (
+    CONNECT_BURST,
+    CONNECT_INTERVAL_SECONDS,
+    ConnectionPacer,
+)
 from kvorum.net.dialer import Dialer
 from kvorum.net.urls import URL
 from tests.harness.async_runner import poll_until
@@ -123,6 +127,31 @@ async def test_handshakes_start_one_at_a_time_but_reuse_does_not_wait() -> None:
         assert follower.dialer.dials == REQUESTS
         await follower.dialer.disconnect()
         assert await follower.measure_largest_burst() == 1
+
+
+@run_in_new_loop
+async def test_handshakes_wait_for_a_busy_leader() -> None:
+    """Hundreds of handshakes at once would delay the leader's heartbeats, and every request."""
+    dials, results = 0, asyncio.Queue[OSError]()
+
+    class BusyLeaderDialer(Dialer):
+        async def connect(self, url: URL, protocol_factory: Callable[[], P]) -> P:
+            nonlocal dials
+            dials += 1
+            raise await results.get()
+
+    http = HttpClient(BusyLeaderDialer())
+    pacer = ConnectionPacer(http, TLS_URL, asyncio.get_running_loop())
+    attempt = partial(http.request, "POST", path="/", timeout=None)
+    requests = [pacer.run(attempt, "client") for _ in range(2 * CONNECT_BURST)]
+    finished = asyncio.gather(*requests, return_exceptions=True)
+    await poll_until(lambda: dials >= CONNECT_BURST)
+    await asyncio.sleep(10 * CONNECT_INTERVAL_SECONDS)
+    assert dials <= CONNECT_BURST + 1  # a request starts to dial one iteration after its turn
+    for _ in requests:
+        results.put_nowait(ConnectionResetError())
+    await finished
+    assert dials == len(requests)
 
 
 @run_in_new_loop

@@ -31,7 +31,8 @@ quarter of the file descriptors. Further requests wait."""
 CONNECT_INTERVAL_SECONDS: Final = 0.002
 """Average seconds between two new connections. Thousands at once would delay the heartbeats."""
 CONNECT_BURST: Final = 32
-"""Number of connections without TLS that can be opened without waiting for that interval."""
+"""Number of connections without TLS that can be opened without waiting for that interval, and of
+TLS handshakes that can be in progress."""
 
 T = TypeVar("T")
 
@@ -55,7 +56,8 @@ class ConnectionPacer:
     round trip require. Clients that have to wait take turns.
 
     A request needs an idle connection, or a token for a new one. A token is added every
-    `CONNECT_INTERVAL_SECONDS`.
+    `CONNECT_INTERVAL_SECONDS`. A TLS handshake costs the leader milliseconds, so new ones also wait
+    for earlier ones. A busy leader then gets its requests over fewer connections.
     """
 
     def __init__(self, http: HttpClient, url: str, loop: asyncio.AbstractEventLoop) -> None:
@@ -66,9 +68,10 @@ class ConnectionPacer:
         self._http = http
         # The turns that were given an idle connection, but have not taken it yet.
         self._reserved: set[asyncio.Future[None]] = set()
+        self._is_tls = parse_url(url).is_tls
         # Handshakes make an iteration of the event loop longer. If tokens accumulated meanwhile,
         # the next iteration would start even more handshakes, until heartbeats time out.
-        self._max_tokens = 1 if parse_url(url).is_tls else CONNECT_BURST
+        self._max_tokens = 1 if self._is_tls else CONNECT_BURST
         self._tokens = float(self._max_tokens)
         self._refilled_at = loop.time()
         self._timer: asyncio.TimerHandle | None = None
@@ -97,8 +100,7 @@ class ConnectionPacer:
         self._tokens, self._refilled_at = min(self._tokens + refill, self._max_tokens), now
         while self._waiting and self._free_slots:
             reuse = self._http.count_idle_connections(self._url) > len(self._reserved)
-            # Rounded, because the refill for one interval can be slightly less than 1.
-            if not reuse and round(self._tokens) < 1:
+            if not reuse and not self._can_dial():
                 if self._timer is None:
                     self._timer = self._loop.call_later(CONNECT_INTERVAL_SECONDS, self._on_timer)
                 return
@@ -110,6 +112,12 @@ class ConnectionPacer:
                     self._tokens -= 1
                 self._free_slots -= 1
                 turn.set_result(None)
+
+    def _can_dial(self) -> bool:
+        if self._is_tls and self._http.count_dials(self._url) >= CONNECT_BURST:
+            return False
+        # Rounded, because the refill for one interval can be slightly less than 1.
+        return round(self._tokens) >= 1
 
     def _on_timer(self) -> None:
         self._timer = None
