@@ -144,7 +144,7 @@ class SimClientCall:
         self._process = process
         self._on_end = on_end
         self._on_message = on_message
-        self._read_time = read_time
+        self.read_time = read_time
         self._last_client_arrival = 0.0
         self._last_member_arrival = 0.0
         self._broken = False
@@ -165,7 +165,7 @@ class SimClientCall:
         connection breaks."""
         scheduler = self._net.scheduler
         arrival = max(self._last_client_arrival, scheduler.now + self._net.sample_latency())
-        self._last_client_arrival = arrival + self._read_time
+        self._last_client_arrival = arrival + self.read_time
         scheduler.call_later(arrival - scheduler.now, self._arrive_at_client, callback)
 
     def _arrive_at_client(self, callback: Callable[[], None]) -> None:

@@ -96,6 +96,11 @@ class WatchClient:
         """Stop reconnecting, and start requesting progress notifications at a fixed interval. If
         the interval were random, the run might end before the next request was sent."""
         self._stays_connected = True
+        # A slow disk divides history into many responses. If the client stayed slow, it would need
+        # longer to read them than the cluster is given to recover.
+        self._read_time = 0.0
+        if self._call is not None:
+            self._call.read_time = 0.0
         self._poll_progress()
 
     def _poll_progress(self) -> None:
