@@ -16,6 +16,9 @@ from typing import Final
 from kvorum.common.fsync import sync_data
 
 STEP_BYTES: Final = 16 << 20
+MIN_PAUSE_SECONDS: Final = 0.1
+"""The pause after a step. File systems discard blocks in the background, so a step can keep the
+disk busy for longer than it has taken."""
 MAX_WAIT_SECONDS: Final = 60
 """How long to wait for other processes to close the file, such as the sidecar or a backup."""
 
@@ -30,7 +33,7 @@ def shrink_deleted_file(fd: int) -> None:
         started_at = time.monotonic()
         os.ftruncate(fd, size)
         sync_data(fd)  # otherwise, a journal would collect the steps, and free them together
-        time.sleep(time.monotonic() - started_at)
+        time.sleep(max(time.monotonic() - started_at, MIN_PAUSE_SECONDS))
 
 
 def _wait_for_other_users(fd: int) -> bool:
