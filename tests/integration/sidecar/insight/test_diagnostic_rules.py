@@ -431,6 +431,14 @@ def test_polling_large_values_at_low_rate_is_flood() -> None:
     assert not get_findings("flood", traffic=make_traffic(0.2, 8e6), baseline_traffic=quiet)
 
 
+@pytest.mark.parametrize(("calls", "is_flood"), [(0.1, False), (8, True)])
+def test_snapshots_are_flood_only_in_a_loop(calls: float, is_flood: bool) -> None:
+    traffic = make_traffic(calls, 80e6)
+    traffic.senders[0].method = "Snapshot"
+    findings = get_findings("flood", traffic=traffic, baseline_traffic=make_traffic(1, 1e3))
+    assert bool(findings) == is_flood
+
+
 def test_usual_traffic_is_flood_if_member_is_overloaded() -> None:
     members = (N1, make_report("n2", cpu=1.0), N3)
     assert get_findings(

@@ -36,11 +36,10 @@ def check_flooding_clients(cluster: ClusterState) -> Iterator[pb.Finding]:
         has_many_calls = sender.calls >= max(
             FLOOD_CALLS_PER_SECOND, FLOOD_TRAFFIC_FRACTION * total.calls
         )
-        min_bytes = (
-            READ_LOOP_THRESHOLDS[1]
-            if sender.calls >= READ_LOOP_THRESHOLDS[0]
-            else FLOOD_BYTES_PER_SECOND
-        )
+        is_loop = sender.calls >= READ_LOOP_THRESHOLDS[0]
+        if sender.method == "Snapshot" and not is_loop:
+            continue  # a backup of a large store takes minutes
+        min_bytes = READ_LOOP_THRESHOLDS[1] if is_loop else FLOOD_BYTES_PER_SECOND
         has_many_bytes = sender.bytes >= max(min_bytes, FLOOD_TRAFFIC_FRACTION * total.bytes)
         if (has_many_calls or has_many_bytes) and (
             _has_traffic_spike(cluster, sender) or _is_any_member_cpu_bound(cluster)
