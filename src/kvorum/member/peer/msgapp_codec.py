@@ -204,9 +204,6 @@ class MsgAppDecoder(FrameDecoder):
         assert entries is not None
         size = len(buf)
         unpack = UINT64.unpack_from
-        decode = codec.decode_expected_entry
-        term = self._term
-        index = self._index + len(entries)
         while self._remaining_entries:
             if size - pos < _UINT64_BYTES:
                 self._needed_bytes = _UINT64_BYTES
@@ -217,8 +214,7 @@ class MsgAppDecoder(FrameDecoder):
             if end > size:
                 self._needed_bytes = end - pos
                 return pos, False
-            index += 1
-            entries.append(decode(buf, start, end, term, index))
+            entries.append(codec.decode_entry(buf, start, end))
             self._remaining_bytes -= length
             self._remaining_entries -= 1
             pos = end

@@ -3,24 +3,21 @@
 The encoders write the same bytes as etcd 3.5: numbers are always included, even if they are 0; data
 and context only if they are not empty. The decoders accept the output of etcd 3.5 to 3.7. Unknown
 enumeration values are errors, because such a message could not be handled correctly.
+
+Entries and messages are handled here, because protobuf would take three to six times as long. Rare
+values are left to it.
 """
 
 from __future__ import annotations
 
-from collections import defaultdict
-from collections.abc import Sequence
 from enum import IntEnum
-from typing import Final, TypeVar
+from typing import Final, TypeVar, cast
+
+from google.protobuf import message as protobuf
 
 from kvorum.common.types import Index, MemberID, Term
 from kvorum.member.raft.errors import DecodeError
-from kvorum.member.raft.protobuf_wire import (
-    encode_bytes_field,
-    encode_uint_field,
-    iter_fields,
-    read_repeated_uints,
-    read_varint,
-)
+from kvorum.member.raft.protobuf_wire import encode_bytes_field, iter_fields, read_varint
 from kvorum.member.raft.types import (
     AnyConfChange,
     ConfChange,
@@ -37,9 +34,11 @@ from kvorum.member.raft.types import (
     Snapshot,
     SnapshotMetadata,
 )
+from kvorum.pb import raftpb
 from kvorum.pb.varint import MAX_VARINT_BYTES, encode_varint, encode_varint_prefix
 
 _E = TypeVar("_E", bound=IntEnum)
+_M = TypeVar("_M", bound=protobuf.Message)
 
 _ENTRY_TYPES: Final = tuple(EntryType)
 _MSG_TYPES: Final = tuple(MsgType)
@@ -48,9 +47,16 @@ _TRANSITIONS: Final = tuple(ConfChangeTransition)
 
 
 def _decode_enum(members: tuple[_E, ...], value: int) -> _E:
-    if value >= len(members):
+    if not 0 <= value < len(members):
         raise DecodeError(f"{type(members[0]).__name__} has no value {value}")
     return members[value]
+
+
+def _parse(message_type: type[_M], buf: bytes) -> _M:
+    try:
+        return message_type.FromString(buf)
+    except protobuf.DecodeError:
+        raise DecodeError(f"invalid {message_type.__name__}") from None
 
 
 # --- entries: the hot path
@@ -111,34 +117,6 @@ def decode_entry(buf: bytes, start: int = 0, end: int | None = None) -> Entry:
     return _parse_entry(buf, start, len(buf) if end is None else end)
 
 
-def decode_expected_entry(buf: bytes, start: int, end: int, term: int, index: int) -> Entry:
-    """Decode the entry in ``buf[start:end]``, which is probably a normal entry of ``term`` and
-    ``index``.
-
-    The first fields are only compared with the expected ones, which is faster than parsing them.
-    Any other entry is parsed as in ``decode_entry``. Raises DecodeError.
-    """
-    if index < 1 << 14:
-        header = b"\x08\x00\x10%b\x18%b\x22" % (encode_varint(term), encode_varint(index))
-    else:
-        prefix, suffix = _entry_headers[0, term, index >> 14]
-        header = prefix + encode_varint_prefix(index) + suffix + b"\x22"
-    if start < end and buf[start] == 0x10:  # etcd 3.7 omits the type if it is 0
-        header = header[2:]
-    pos = start + len(header)
-    if pos + 1 < end and buf.startswith(header, start):
-        length = buf[pos]
-        pos += 1
-        if length >= 0x80:
-            high = buf[pos]
-            # If the length takes three bytes or more, it becomes -1, so the entry is parsed below.
-            length = length & 0x7F | high << 7 if high < 0x80 else -1
-            pos += 1
-        if pos + length == end:
-            return Entry(term, index, EntryType.NORMAL, buf[pos:end])  # type: ignore[arg-type]
-    return _parse_entry(buf, start, end)
-
-
 def _parse_entry(buf: bytes, pos: int, end: int) -> Entry:
     kind = term = index = 0
     data = b""
@@ -187,73 +165,44 @@ def encode_hard_state(state: HardState) -> bytes:
 
 def decode_hard_state(buf: bytes) -> HardState:
     """Decode a hard state. Raises DecodeError."""
-    values = {number: value for number, value, _, _ in iter_fields(buf, 0, len(buf))}
-    return HardState(Term(values.get(1, 0)), MemberID(values.get(2, 0)), Index(values.get(3, 0)))
+    state = _parse(raftpb.HardState, buf)
+    return HardState(Term(state.term), MemberID(state.vote), Index(state.commit))
 
 
-def encode_conf_state(state: ConfState) -> bytes:
-    out = [
-        encode_uint_field(number, member)
-        for number, members in enumerate(_get_member_lists(state), 1)
-        for member in members
-    ]
-    out.append(encode_uint_field(5, state.auto_leave))
-    return b"".join(out)
+def conf_state_to_proto(state: ConfState) -> raftpb.ConfState:
+    return raftpb.ConfState(
+        voters=state.voters,
+        learners=state.learners,
+        voters_outgoing=state.voters_outgoing,
+        learners_next=state.learners_next,
+        auto_leave=state.auto_leave,
+    )
 
 
-def _get_member_lists(state: ConfState) -> tuple[Sequence[MemberID], ...]:
-    return state.voters, state.learners, state.voters_outgoing, state.learners_next
-
-
-def decode_conf_state(buf: bytes) -> ConfState:
-    """Decode the configuration in a snapshot. Raises DecodeError."""
-    members: dict[int, list[MemberID]] = {1: [], 2: [], 3: [], 4: []}
-    auto_leave = False
-    for number, value, start, end in iter_fields(buf, 0, len(buf)):
-        if number == 5:
-            auto_leave = bool(value)
-        elif number in members:
-            # These fields are repeated, and each occurrence adds members.
-            members[number] += map(MemberID, read_repeated_uints(buf, value, start, end))
-    voters, learners, outgoing, learners_next = map(tuple, members.values())
-    return ConfState(voters, learners, outgoing, learners_next, auto_leave)
+def conf_state_from_proto(state: raftpb.ConfState) -> ConfState:
+    return ConfState(
+        tuple(map(MemberID, state.voters)),
+        tuple(map(MemberID, state.learners)),
+        tuple(map(MemberID, state.voters_outgoing)),
+        tuple(map(MemberID, state.learners_next)),
+        state.auto_leave,
+    )
 
 
 def encode_snapshot(snapshot: Snapshot) -> bytes:
-    meta = encode_snapshot_metadata(snapshot.metadata)
-    data = encode_bytes_field(1, snapshot.data) if snapshot.data else b""
-    return data + encode_bytes_field(2, meta)
-
-
-def _parse_fields_by_number(buf: bytes) -> dict[int, tuple[int, bytes]]:
-    """Return the value and content of each field; by default, 0 and b"".
-
-    If a field is repeated, the last occurrence wins.
-    """
-    values = {n: (value, buf[start:end]) for n, value, start, end in iter_fields(buf, 0, len(buf))}
-    return defaultdict(lambda: (0, b""), values)
+    meta = snapshot.metadata
+    metadata = raftpb.SnapshotMetadata(
+        conf_state=conf_state_to_proto(meta.conf_state), index=meta.index, term=meta.term
+    )
+    return raftpb.Snapshot(data=snapshot.data or None, metadata=metadata).SerializeToString()
 
 
 def decode_snapshot(buf: bytes) -> Snapshot:
     """Decode a snapshot. Raises DecodeError."""
-    values = _parse_fields_by_number(buf)
-    return Snapshot(values[1][1], decode_snapshot_metadata(values[2][1]))
-
-
-def encode_snapshot_metadata(meta: SnapshotMetadata) -> bytes:
-    return (
-        encode_bytes_field(1, encode_conf_state(meta.conf_state))
-        + encode_uint_field(2, meta.index)
-        + encode_uint_field(3, meta.term)
-    )
-
-
-def decode_snapshot_metadata(buf: bytes) -> SnapshotMetadata:
-    """Decode the metadata of a snapshot. Raises DecodeError."""
-    values = _parse_fields_by_number(buf)
-    return SnapshotMetadata(
-        decode_conf_state(values[1][1]), Index(values[2][0]), Term(values[3][0])
-    )
+    snapshot = _parse(raftpb.Snapshot, buf)
+    meta = snapshot.metadata
+    conf_state = conf_state_from_proto(meta.conf_state)
+    return Snapshot(snapshot.data, SnapshotMetadata(conf_state, Index(meta.index), Term(meta.term)))
 
 
 # --- configuration changes
@@ -267,21 +216,16 @@ def encode_conf_change(cc: AnyConfChange | None) -> tuple[EntryType, bytes]:
     """
     if cc is None:
         return EntryType.CONF_CHANGE_V2, b""
-    context = cc.context
+    context = cc.context or None
     if isinstance(cc, ConfChange):
-        data = (
-            encode_uint_field(1, cc.id)
-            + encode_uint_field(2, cc.type)
-            + encode_uint_field(3, cc.node_id)
-        )
-        return EntryType.CONF_CHANGE, data + encode_bytes_field(4, context) if context else data
-    data = encode_uint_field(1, cc.transition) + b"".join(
-        encode_bytes_field(
-            2, encode_uint_field(1, change.type) + encode_uint_field(2, change.node_id)
-        )
-        for change in cc.changes
-    )
-    return EntryType.CONF_CHANGE_V2, data + encode_bytes_field(3, context) if context else data
+        kind = cast("raftpb.ConfChangeType.ValueType", cc.type)
+        change = raftpb.ConfChange(id=cc.id, type=kind, node_id=cc.node_id, context=context)
+        return EntryType.CONF_CHANGE, change.SerializeToString()
+    transition = cast("raftpb.ConfChangeTransition.ValueType", cc.transition)
+    message = raftpb.ConfChangeV2(transition=transition, context=context)
+    for single in cc.changes:
+        message.changes.add(type=single.type, node_id=single.node_id)
+    return EntryType.CONF_CHANGE_V2, message.SerializeToString()
 
 
 def decode_entry_conf_change(entry: Entry) -> AnyConfChange:
@@ -295,28 +239,19 @@ def decode_entry_conf_change(entry: Entry) -> AnyConfChange:
 
 def decode_conf_change(buf: bytes) -> ConfChange:
     """Decode a configuration change in the older format. Raises DecodeError."""
-    values = _parse_fields_by_number(buf)
-    kind = _decode_enum(_CHANGE_TYPES, values[2][0])
-    return ConfChange(kind, MemberID(values[3][0]), values[4][1], values[1][0])
+    change = _parse(raftpb.ConfChange, buf)
+    kind = _decode_enum(_CHANGE_TYPES, change.type)
+    return ConfChange(kind, MemberID(change.node_id), change.context, change.id)
 
 
 def decode_conf_change_v2(buf: bytes) -> ConfChangeV2:
     """Decode a configuration change. Raises DecodeError."""
-    transition, context = 0, b""
-    changes = []
-    for number, value, start, end in iter_fields(buf, 0, len(buf)):
-        if number == 1:
-            transition = value
-        elif number == 2:
-            changes.append(_decode_conf_change_single(buf[start:end]))
-        elif number == 3:
-            context = buf[start:end]
-    return ConfChangeV2(_decode_enum(_TRANSITIONS, transition), tuple(changes), context)
-
-
-def _decode_conf_change_single(buf: bytes) -> ConfChangeSingle:
-    values = _parse_fields_by_number(buf)
-    return ConfChangeSingle(_decode_enum(_CHANGE_TYPES, values[1][0]), MemberID(values[2][0]))
+    message = _parse(raftpb.ConfChangeV2, buf)
+    changes = tuple(
+        ConfChangeSingle(_decode_enum(_CHANGE_TYPES, single.type), MemberID(single.node_id))
+        for single in message.changes
+    )
+    return ConfChangeV2(_decode_enum(_TRANSITIONS, message.transition), changes, message.context)
 
 
 # --- messages
@@ -412,10 +347,7 @@ def decode_message(buf: bytes, start: int = 0, end: int | None = None) -> Messag
             pos = field_start + length
             if pos > end:
                 raise DecodeError("truncated message")
-            # The next entry is expected to follow the previous one. The first one should follow
-            # ``m.index``, which comes earlier in the message.
-            last = entries[-1] if entries else m
-            entries.append(decode_expected_entry(buf, field_start, pos, last.term, last.index + 1))
+            entries.append(_parse_entry(buf, field_start, pos))
         else:
             number, value, field_start, pos = next(iter_fields(buf, pos, end))
             _set_rare_field(m, number, value, buf[field_start:pos])

@@ -67,28 +67,6 @@ def iter_fields(buf: bytes, pos: int, end: int) -> Iterator[WireField]:
         yield tag >> 3, 0, start, pos
 
 
-def encode_uint_field(number: int, value: int) -> bytes:
-    """Encode a varint field with its tag. Like etcd 3.5, this also writes zeros."""
-    return encode_varint(number << 3) + encode_varint(value)
-
-
 def encode_bytes_field(number: int, value: bytes) -> bytes:
     """Encode a field of bytes with its tag and length, even if it is empty."""
     return encode_varint(number << 3 | _WIRE_BYTES) + encode_varint(len(value)) + value
-
-
-def read_repeated_uints(buf: bytes, value: int, pos: int, end: int) -> list[int]:
-    """Return the values that one field adds to a repeated integer.
-
-    Protobuf allows either one field per value, or a single field with all values ("packed").
-    ``value``, ``pos`` and ``end`` come from ``iter_fields``: the field's value, and the start and
-    end of its content.
-    """
-    # A field without content has a single value.
-    if pos == end:
-        return [value]
-    values = []
-    while pos < end:
-        value, pos = read_varint(buf, pos, end)
-        values.append(value)
-    return values

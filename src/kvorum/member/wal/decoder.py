@@ -10,11 +10,10 @@ from typing import BinaryIO, Final, NamedTuple
 from google_crc32c import extend
 
 from kvorum.member.wal.errors import CorruptLogError, CRCMismatchError, UnexpectedEOFError
-from kvorum.member.wal.frame_layout_cache import INVALID_LENGTH, DecodedFrameLengthCache
 from kvorum.member.wal.record import (
     FRAME_HEADER_SIZE,
     RecordType,
-    encode_crc_varint,
+    decode_length_word,
     infer_record_length,
     is_torn_write,
     parse_record,
@@ -24,16 +23,6 @@ READ_BUFFER_BYTES: Final = 1 << 20
 """The number of bytes to read from a segment at a time."""
 _END_MARKER: Final = bytes(FRAME_HEADER_SIZE)
 """The length word after the last record. It is zero, like the rest of the preallocated file."""
-_RECORD_TYPES_BY_PREFIX: Final = {
-    b"\x08%c\x10" % kind: int(kind) for kind in RecordType if kind is not RecordType.CRC
-}
-"""Record types by the first three bytes of a record: the type field, and the tag of the checksum.
-
-CRC records are not included, because they have no data, and set the chain's value instead of
-continuing it.
-"""
-
-_frame_layouts: Final = DecodedFrameLengthCache()
 
 
 class ReadableSegment(NamedTuple):
@@ -114,42 +103,27 @@ class Decoder:
     def _iter_segment_records(
         self, source: ReadableSegment, *, is_last: bool
     ) -> Iterator[tuple[int, bytes]]:
-        """Iterate over the records of one segment.
-
-        A member reads its whole log here at startup, so records are not parsed. Instead, the bytes
-        before the data are compared with those of a valid record. If they differ,
-        `_parse_and_verify_frame` parses the record.
-        """
+        """Iterate over the records of one segment."""
         read = source.file.read
         while (header := read(FRAME_HEADER_SIZE)) and header != _END_MARKER:
             if len(header) < FRAME_HEADER_SIZE:
                 raise UnexpectedEOFError(
                     self.path, "the file ends inside a length word", offset=self.offset
                 )
-            length, padded_length, data_start, data_header = _frame_layouts[header]
+            length, padding = decode_length_word(int.from_bytes(header, "little"))
+            padded_length = length + padding
+            # Frames end at multiples of 8. Any other length means that the word is corrupt.
+            is_aligned = padding == -length % 8
             remaining = source.size - self.offset - FRAME_HEADER_SIZE
             # Check this before reading, because a corrupt length could require any amount of
             # memory.
-            if padded_length > remaining or len(body := read(padded_length)) < padded_length:
+            body = read(padded_length) if is_aligned and padded_length <= remaining else None
+            if body is None or len(body) < padded_length:
                 source.file.seek(self.offset + FRAME_HEADER_SIZE)
-                self._check_length_word(
-                    read(remaining), 0 if padded_length == INVALID_LENGTH else length
-                )
+                self._check_length_word(read(remaining), length if is_aligned else 0)
                 reason = f"a record has {length} bytes, but the file has only {remaining} more"
                 raise UnexpectedEOFError(self.path, reason, offset=self.offset)
-            # A record without data may end before ``data_start``, and mypyc does not support such a
-            # slice.
-            data = body[data_start : max(data_start, length)]
-            crc = extend(self.crc, data)
-            # The checksum, and everything between it and the data, in the encoding that etcd and
-            # Kvorum use.
-            expected = encode_crc_varint(crc) + data_header
-            # One comparison checks the type, the checksum and the length of the data.
-            kind = _RECORD_TYPES_BY_PREFIX.get(body[:3])
-            if kind is not None and body[3:data_start] == expected:
-                self.crc = crc
-            else:
-                kind, data = self._parse_and_verify_frame(body, length, is_last=is_last)
+            kind, data = self._parse_and_verify_frame(body, length, is_last=is_last)
             self.offset += FRAME_HEADER_SIZE + padded_length
             if kind != RecordType.CRC:  # CRC records only affect the chain
                 yield kind, data
@@ -158,7 +132,7 @@ class Decoder:
     def _parse_and_verify_frame(
         self, body: bytes, length: int, *, is_last: bool
     ) -> tuple[int, bytes]:
-        """Parse a record that does not have the usual encoding, and return (type, data).
+        """Parse a record, and return (type, data).
 
         Raises `CorruptLogError`, or `UnexpectedEOFError` if an interrupted write explains the
         corruption. That is possible only in the last segment, because the others were synced before

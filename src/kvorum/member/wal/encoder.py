@@ -15,8 +15,7 @@ from google_crc32c import extend
 
 from kvorum.member.raft import codec
 from kvorum.member.raft.types import EMPTY_HARD_STATE, Entry, HardState
-from kvorum.member.wal.frame_layout_cache import MIN_FIVE_BYTE_CRC, EntryFrameTemplateCache
-from kvorum.member.wal.record import RecordType, encode_crc_varint, encode_frame
+from kvorum.member.wal.record import RecordType, encode_frame
 from kvorum.member.wal.segment_names import SegmentName
 from kvorum.member.wal.snapshot_record import SnapshotRecord
 
@@ -26,7 +25,6 @@ SEGMENT_SIZE: Final = 64_000_000
 The segment ends after the batch that reaches this size. This is also etcd's value. Each segment is
 preallocated at this size, so it occupies the disk space from the start.
 """
-_frame_layouts: Final = EntryFrameTemplateCache()
 
 
 class SegmentCut:
@@ -99,7 +97,9 @@ class Encoder:
         # without its entries.
         if entries:
             batch.sync = True
-            self._add_entries(entries, batch.chunks)
+            for entry in entries:
+                self._add_record(RecordType.ENTRY, codec.encode_entry(entry), batch.chunks)
+            self.last_index = entries[-1].index
         if state is not None and state != EMPTY_HARD_STATE:
             previous = self.state
             # If a member returned to an earlier term, it could vote twice in that term.
@@ -166,28 +166,3 @@ class Encoder:
         frame = encode_frame(kind, self.crc, data)
         self.offset += len(frame)
         chunks.append(frame)
-
-    def _add_entries(self, entries: Sequence[Entry], chunks: list[bytes]) -> None:
-        """Encode ``entries``, and append the parts of their frames to ``chunks``.
-
-        Every write passes through here, and takes about a microsecond per entry. The parts are
-        joined only when they are written. Joining them here would copy the data once more.
-        """
-        # Local variables are faster than attributes.
-        crc = self.crc
-        offset = self.offset
-        for entry in entries:
-            data = codec.encode_entry(entry)
-            crc = extend(crc, data)
-            # For fifteen out of sixteen checksums, the bytes around them come from a table.
-            if crc >= MIN_FIVE_BYTE_CRC:
-                header, data_header, padding, size = _frame_layouts[len(data)]
-                chunks += (header, encode_crc_varint(crc), data_header, data, padding)
-                offset += size
-            else:
-                frame = encode_frame(RecordType.ENTRY, crc, data)
-                chunks.append(frame)
-                offset += len(frame)
-        self.crc = crc
-        self.offset = offset
-        self.last_index = entries[-1].index

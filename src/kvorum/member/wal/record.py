@@ -13,9 +13,7 @@ written part of a file.
 
 from __future__ import annotations
 
-from contextlib import suppress
 from enum import IntEnum
-from struct import Struct
 from typing import Final
 
 from google.protobuf.message import DecodeError
@@ -66,16 +64,6 @@ def decode_length_word(word: int) -> tuple[int, int]:
     return word & _LENGTH_MASK, padding
 
 
-_pack_five_bytes: Final = Struct("<IB").pack
-
-
-def encode_crc_varint(crc: int) -> bytes:
-    """Encode a checksum as a varint of five bytes, which is its shortest form if it is at least
-    2**28. Checksums are random, so looking up their parts in tables would miss the CPU's caches."""
-    groups = crc & 0x7F | crc << 1 & 0x7F00 | crc << 2 & 0x7F0000 | crc << 3 & 0x7F000000
-    return _pack_five_bytes(groups | 0x80808080, crc >> 28)
-
-
 def encode_frame(kind: RecordType, crc: int, data: bytes | None) -> bytes:
     """Return the frame of one record.
 
@@ -83,30 +71,18 @@ def encode_frame(kind: RecordType, crc: int, data: bytes | None) -> bytes:
     """
     assert 0 <= crc < 1 << 32, crc
     assert data is not None or kind == RecordType.CRC, kind
-    record = b"\x08%c\x10%b" % (kind, encode_varint(crc))
-    if data is not None:
-        record += b"\x1a%b%b" % (encode_varint(len(data)), data)
+    header = b"\x08%c\x10%b" % (kind, encode_varint(crc))
+    if data is None:
+        data = b""
+    else:
+        header += b"\x1a" + encode_varint(len(data))
+    length = len(header) + len(data)
     # The padding makes every frame start at a multiple of 8.
-    return encode_length_word(len(record)) + record + bytes(-len(record) % 8)
+    return b"".join((encode_length_word(length), header, data, bytes(-length % 8)))
 
 
 def parse_record(record: bytes) -> tuple[int, int, bytes]:
-    """Return the type, checksum and data of a record. Raises ValueError if it is invalid.
-
-    This parses the usual encoding directly. Protobuf also allows others, such as fields in a
-    different order, which its own parser handles.
-    """
-    end = len(record)
-    with suppress(IndexError, ValueError):
-        # Field 1 is the type (one byte), field 2 the checksum, field 3 the data.
-        if record[0] == 0x08 and record[1] < 0x80 and record[2] == 0x10:
-            crc, pos = read_varint(record, 3, end)
-            if pos == end and crc < 1 << 32:
-                return record[1], crc, b""
-            if record[pos] == 0x1A and crc < 1 << 32:
-                length, pos = read_varint(record, pos + 1, end)
-                if pos + length == end:
-                    return record[1], crc, record[pos:]
+    """Return the type, checksum and data of a record. Raises ValueError if it is invalid."""
     try:
         message = walpb.Record.FromString(record)
     except DecodeError as error:

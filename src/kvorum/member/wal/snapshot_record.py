@@ -10,7 +10,6 @@ from kvorum.common.types import Index, Term
 from kvorum.member.raft import codec
 from kvorum.member.raft.types import NO_INDEX, NO_TERM, ConfState, SnapshotMetadata
 from kvorum.pb import walpb
-from kvorum.pb.varint import encode_varint
 
 
 class SnapshotRecord(NamedTuple):
@@ -38,7 +37,7 @@ class SnapshotRecord(NamedTuple):
             raise ValueError("not a snapshot record") from error
         conf = None
         if message.HasField("conf_state"):
-            conf = codec.decode_conf_state(message.conf_state.SerializeToString())
+            conf = codec.conf_state_from_proto(message.conf_state)
         return cls(Index(message.index), Term(message.term), conf)
 
     def encode(self) -> bytes:
@@ -46,10 +45,7 @@ class SnapshotRecord(NamedTuple):
 
         As in etcd since 3.5, only the record with index 0 may lack it.
         """
-        prefix = b"\x08%b\x10%b" % (encode_varint(self.index), encode_varint(self.term))
-        if self.conf_state is not None:
-            conf = codec.encode_conf_state(self.conf_state)
-            return prefix + b"\x1a" + encode_varint(len(conf)) + conf
-        if self.index:
+        if self.conf_state is None and self.index:
             raise ValueError(f"the snapshot at {self.term}/{self.index} has no conf state")
-        return prefix
+        conf = None if self.conf_state is None else codec.conf_state_to_proto(self.conf_state)
+        return walpb.Snapshot(index=self.index, term=self.term, conf_state=conf).SerializeToString()

@@ -159,6 +159,10 @@ def to_pb_conf_change_v2(cc: ConfChangeV2, with_zeros: bool) -> Any:
 # that omit them.
 
 
+def decode_conf_state(data):
+    return codec.conf_state_from_proto(raftpb.ConfState.FromString(data))
+
+
 @given(entries)
 def test_entry_codec_matches_protobuf(entry):
     data = codec.encode_entry(entry)
@@ -177,18 +181,15 @@ def test_hard_state_codec_matches_protobuf(state):
 
 @given(conf_states)
 def test_conf_state_codec_matches_protobuf(state):
-    data = codec.encode_conf_state(state)
+    data = codec.conf_state_to_proto(state).SerializeToString()
     assert data == to_pb_conf_state(state, with_zeros=True).SerializeToString()
-    assert codec.decode_conf_state(data) == state
-    assert (
-        codec.decode_conf_state(to_pb_conf_state(state, with_zeros=False).SerializeToString())
-        == state
-    )
+    assert decode_conf_state(data) == state
+    assert decode_conf_state(to_pb_conf_state(state, with_zeros=False).SerializeToString()) == state
 
 
 def test_packed_member_lists_are_decoded():
     packed = b"\x0a\x03\x01\xac\x02" + b"\x08\x07"
-    assert codec.decode_conf_state(packed) == ConfState(voters=(1, 300, 7))
+    assert decode_conf_state(packed) == ConfState(voters=(1, 300, 7))
 
 
 @given(snapshots)
@@ -200,8 +201,6 @@ def test_snapshot_codec_matches_protobuf(snapshot):
         codec.decode_snapshot(to_pb_snapshot(snapshot, with_zeros=False).SerializeToString())
         == snapshot
     )
-    meta = codec.encode_snapshot_metadata(snapshot.metadata)
-    assert codec.decode_snapshot_metadata(meta) == snapshot.metadata
 
 
 @given(changes)
@@ -287,46 +286,12 @@ def test_message_caches_are_bounded(pairs):
 # --- fast path for consecutive entries
 
 
-def decode_or_error_text(decode, *args):
-    try:
-        return decode(*args)
-    except DecodeError as error:
-        return str(error)
-
-
 @given(entries, st.binary(max_size=3))
-def test_entry_is_decoded_with_right_or_wrong_expected_index(entry, padding):
+def test_entry_is_decoded_from_part_of_a_buffer(entry, padding):
     raw = codec.encode_entry(entry)
     buf = padding + raw + padding
     start, end = len(padding), len(padding) + len(raw)
-    assert codec.decode_expected_entry(buf, start, end, entry.term, entry.index) == entry
-    assert codec.decode_expected_entry(buf, start, end, entry.term, entry.index + 1) == entry
     assert codec.decode_entry(buf, start, end) == entry
-
-
-@pytest.mark.interpreted_only
-def test_expected_entry_bypasses_full_parser(monkeypatch):
-    monkeypatch.setattr(codec, "_parse_entry", None)
-    for size in (1, 127, 128, 16383):
-        entry = Entry(3, 1 << 20, data=b"x" * size)
-        for raw in (
-            codec.encode_entry(entry),
-            to_pb_entry(entry, with_zeros=False).SerializeToString(),
-        ):
-            assert codec.decode_expected_entry(raw, 0, len(raw), 3, 1 << 20) == entry
-
-
-@given(entries, st.data())
-def test_fast_and_slow_paths_agree_on_corrupt_entry(entry, data):
-    raw = bytearray(codec.encode_entry(entry))
-    raw[data.draw(st.integers(0, min(40, len(raw)) - 1))] = data.draw(st.integers(0, 255))
-    end = data.draw(st.integers(0, len(raw)))
-    corrupt = bytes(raw)
-    expected = decode_or_error_text(codec.decode_entry, corrupt, 0, end)
-    assert (
-        decode_or_error_text(codec.decode_expected_entry, corrupt, 0, end, entry.term, entry.index)
-        == expected
-    )
 
 
 # --- corrupt input
@@ -354,6 +319,8 @@ def test_corrupt_message_raises_only_decode_error(m, data):
         (codec.decode_message, b"\x08\x18", "MsgType has no value 24"),
         (codec.decode_message, b"\x3a\x05\x08", "truncated message"),
         (codec.decode_conf_change, b"\x10\x04", "ConfChangeType has no value 4"),
+        (codec.decode_conf_change, b"\x10" + b"\xff" * 9 + b"\x01", "has no value -1"),
+        (codec.decode_snapshot, b"\x0a\x05abc", "invalid Snapshot"),
         (codec.decode_conf_change_v2, b"\x08\x03", "ConfChangeTransition has no value 3"),
     ],
 )
