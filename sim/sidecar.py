@@ -14,6 +14,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from kvorum.common.errors import Code, EtcdError
+from kvorum.member.ipc import to_server, to_sidecar
 from kvorum.member.ipc.connection import ProcessConnection
 from kvorum.member.ipc.sidecar_messages import ServerActivityReport, decode_activity_report
 from kvorum.member.mvcc.index.key_index import live_revisions
@@ -126,13 +127,13 @@ class SimSidecarProcess:
         self._ended = asyncio.Event()
         self._last_report: ServerActivityReport | None = None
         self.files: MemberDatabaseReader
-        handlers: dict[str, Any] = {
-            "start": lambda *_: None,
-            "report": self.check_report,
-            "open files": lambda: self.files.open(),
-            "compacting": lambda revision: None,
-            "archived revision": hooks.get_archived_revision,
-        }
+        handlers = [
+            to_sidecar.START.bind(lambda *_: None),
+            to_sidecar.REPORT.bind(self.check_report),
+            to_sidecar.OPEN_FILES.bind(lambda: self.files.open()),
+            to_sidecar.COMPACTING.bind(lambda revision: None),
+            to_sidecar.ARCHIVED_REVISION.bind(hooks.get_archived_revision),
+        ]
         self.connection = ProcessConnection(process.loop, handlers, self._ended.set)
         self.files = MemberDatabaseReader(server.state.backend.path.parent, self.connection)
         self._tasks = [process.loop.create_task(self._run_checks_with_faults())]
@@ -167,7 +168,7 @@ class SimSidecarProcess:
                 )
         elif previous is not None and report.sequence <= previous.sequence:
             self._report_failure(f"report {report.sequence} comes after {previous.sequence}")
-        self.connection.notify("report_acked", report.sequence)
+        self.connection.notify(to_server.REPORT_ACKED, report.sequence)
 
     def _report_failure(self, message: str) -> None:
         self._process.loop.report_failure(f"the sidecar: {message}")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from kvorum.embed import Member
+from kvorum.member.ipc import to_sidecar
 from kvorum.sidecar.in_process import InProcessSidecarLauncher
 from kvorum.sidecar.insight.service import InsightService
 
@@ -13,6 +14,8 @@ async def get_sidecar_insight(member: Member) -> InsightService:
     if not isinstance(sidecar.launch, InProcessSidecarLauncher):
         # The launcher is normally created on demand, so it might not exist yet.
         sidecar.launch = InProcessSidecarLauncher(member.server.state.store)
-    await sidecar.call("compacting", 0)  # returns only after all earlier reports are processed
+    await sidecar.call(
+        to_sidecar.COMPACTING, 0
+    )  # returns only after all earlier reports are processed
     assert isinstance(sidecar.launch, InProcessSidecarLauncher)
     return sidecar.launch.handlers.insight

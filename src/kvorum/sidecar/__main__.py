@@ -15,6 +15,7 @@ from typing import Final
 from kvorum.common import log
 from kvorum.common.current_process import LIBC, release_memory_to_os
 from kvorum.common.error_hooks import install_error_hooks
+from kvorum.member.ipc import to_server
 from kvorum.member.ipc.connection import ProcessConnection
 from kvorum.sidecar.ipc_handlers import SidecarIpcHandlers
 
@@ -41,14 +42,14 @@ class _LogForwarder:
         self._loop = asyncio.get_running_loop()
 
     def write(self, line: bytes, level: str) -> None:
-        self._loop.call_soon_threadsafe(self._connection.notify, "log", line)
+        self._loop.call_soon_threadsafe(lambda: self._connection.notify(to_server.LOG, line))
 
     def close(self) -> None: ...
 
 
 async def _run_sidecar(fd: int) -> None:
     loop, closed, sidecar = asyncio.get_running_loop(), asyncio.Event(), SidecarIpcHandlers()
-    connection = ProcessConnection(loop, sidecar.build_dispatch_table(), closed.set)
+    connection = ProcessConnection(loop, sidecar.get_handlers(), closed.set)
     sidecar.server = connection
     await loop.create_connection(lambda: connection, sock=socket.socket(fileno=fd))
     log.redirect_log(_LogForwarder(connection))

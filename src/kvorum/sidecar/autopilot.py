@@ -13,6 +13,7 @@ from typing import Final
 from kvorum.common.errors import EtcdError
 from kvorum.common.supervision import log_failure
 from kvorum.common.types import RevKey
+from kvorum.member.ipc import to_server
 from kvorum.member.mvcc.revision import is_tombstone, main_revision, rev_lower_bound
 from kvorum.member.mvcc.store_reader import StoreReader
 from kvorum.pb import insightpb as pb
@@ -96,17 +97,18 @@ class Autopilot:
 
     async def _run_step(self, delay: float) -> float:
         """Take at most one action after ``delay`` seconds, and return the next delay."""
-        data = await self._server.request("autopilot observe", delay)
+        data = await self._server.request(to_server.AUTOPILOT_OBSERVE, delay)
         cluster = ClusterState(list(pb.MembersResponse.FromString(data).members), now=0)
         history = await self._add_history_estimate(cluster)
         decision = rules.decide(cluster)
         is_blocked = decision.obstacle and rules.is_space_needed(cluster)
         self._server.notify(
-            "autopilot publish",
+            to_server.AUTOPILOT_PUBLISH,
             b"" if history is None else history.SerializeToString(),
             f"The database is filling up. {decision.describe()}" if is_blocked else "",
         )
-        if decision.action and await self._server.request("autopilot execute", *decision.action):
+        action = decision.action
+        if action is not None and await self._server.request(to_server.AUTOPILOT_EXECUTE, *action):
             return MIN_INTERVAL_SECONDS
         if history is not None and not history.complete:
             return MIN_INTERVAL_SECONDS

@@ -53,7 +53,7 @@ class InProcessSidecarLauncher:
         handlers.files = InProcessStoreReader(self._store)
         server_socket, sidecar_socket = socket.socketpair()
         handlers.server = sidecar_connection = ProcessConnection(
-            loop, handlers.build_dispatch_table(), closed.set
+            loop, handlers.get_handlers(), closed.set
         )
         await loop.create_connection(lambda: sidecar_connection, sock=sidecar_socket)
         await loop.create_connection(lambda: connection, sock=server_socket)

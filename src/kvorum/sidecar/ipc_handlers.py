@@ -6,15 +6,16 @@ import asyncio
 import marshal
 import pickle
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from kvorum.common.supervision import BackgroundTasks, run_with_restarts
 from kvorum.config import ConfigError, ServerConfig
-from kvorum.member.ipc.connection import MessageHandler
+from kvorum.member.ipc import to_server, to_sidecar
+from kvorum.member.ipc.connection import Handler
 from kvorum.member.ipc.sidecar_messages import decode_activity_report
-from kvorum.sidecar.insight.service import HttpResponseTuple, InsightService
+from kvorum.sidecar.insight.service import InsightService
 from kvorum.sidecar.insight.sidecar_context import SidecarContext, StoreProvider
 from kvorum.sidecar.member_db_reader import MemberDatabaseReader
 
@@ -38,19 +39,29 @@ class SidecarIpcHandlers:
         self._dashboard: Dashboard | None = None
         self._tasks = BackgroundTasks(on_failure=self._request_restart)
 
-    def build_dispatch_table(self) -> Mapping[str, MessageHandler]:
-        return {
-            "start": self.start,
-            "report": self.on_server_report,
-            "client_request": lambda *request: self.insight.handle_client_request(*request),
-            "peer_request": lambda *request: self.insight.handle_peer_request(*request),
-            "dashboard_file": self.serve_dashboard_file,
-            "open files": self.open_database,
-            "compacting": self.wait_until_safe_to_compact,
-            "archived revision": lambda: self._backups.archived_revision if self._backups else 0,
-            "saved revision": lambda: self._backups.saved_revision if self._backups else 0,
-            "final backup": self.store_final_backup,
-        }
+    def get_handlers(self) -> list[Handler]:
+        return [
+            to_sidecar.START.bind(self.start),
+            to_sidecar.REPORT.bind(self.on_server_report),
+            to_sidecar.CLIENT_REQUEST.bind(
+                lambda method, data, is_root: self.insight.handle_client_request(
+                    method, data, is_root
+                )
+            ),
+            to_sidecar.PEER_REQUEST.bind(
+                lambda method, body: self.insight.handle_peer_request(method, body)
+            ),
+            to_sidecar.DASHBOARD_FILE.bind(self.serve_dashboard_file),
+            to_sidecar.OPEN_FILES.bind(self.open_database),
+            to_sidecar.COMPACTING.bind(self.wait_until_safe_to_compact),
+            to_sidecar.ARCHIVED_REVISION.bind(
+                lambda: self._backups.archived_revision if self._backups else 0
+            ),
+            to_sidecar.SAVED_REVISION.bind(
+                lambda: self._backups.saved_revision if self._backups else 0
+            ),
+            to_sidecar.FINAL_BACKUP.bind(self.store_final_backup),
+        ]
 
     def start(
         self, config: bytes, identity: tuple[int, int, float], last_logged_report: int
@@ -89,7 +100,7 @@ class SidecarIpcHandlers:
 
     def _request_restart(self, error: BaseException) -> None:
         # Deferred, so that the server receives the log line about the failure first.
-        asyncio.get_running_loop().call_soon(self.server.notify, "failed")
+        asyncio.get_running_loop().call_soon(lambda: self.server.notify(to_server.FAILED))
 
     def on_server_report(self, data: bytes) -> None:
         """Record a report from the server."""
@@ -98,13 +109,13 @@ class SidecarIpcHandlers:
         self.insight.observe(report)
         if self._backups is not None:
             self._backups.on_server_report(report)
-        self.server.notify("report_acked", report.sequence)
+        self.server.notify(to_server.REPORT_ACKED, report.sequence)
         cost = time.thread_time() - started_at
         self.insight.budget.earn(report.time, report.cpu, report_cost=cost)
 
     async def serve_dashboard_file(
         self, method: str, path: str, if_none_match: str, accept_encoding: str
-    ) -> HttpResponseTuple:
+    ) -> to_sidecar.HttpResponseTuple:
         """Return a file of the dashboard."""
         if self._dashboard is None:
             from kvorum.sidecar.dashboard import Dashboard

@@ -10,6 +10,7 @@ from typing import Final
 from kvorum.common.types import Revision
 from kvorum.member.backend import DB_FILE_NAME, INDEX_FILE_NAME, ReadView
 from kvorum.member.backend.cross_process_reader import ReadOnlyDatabase, ReadOnlyIndexFile
+from kvorum.member.ipc import to_server
 from kvorum.member.mvcc.cross_process_store_reader import CrossProcessStoreReader
 from kvorum.member.mvcc.index.disk_index import INDEX_TABLES
 from kvorum.member.mvcc.store_reader import StoreReader
@@ -57,7 +58,7 @@ class MemberDatabaseReader:
         self._refreshed_at = -inf
 
     async def refresh(self) -> StoreReader:
-        await self._server.request("commit")
+        await self._server.request(to_server.COMMIT)
         store = await self._reload_store()
         self._needed_until = self._loop.time() + IDLE_RELEASE_SECONDS
         return store
@@ -72,10 +73,10 @@ class MemberDatabaseReader:
         return await self._reload_store()
 
     async def _reload_store(self) -> StoreReader:
-        await self._server.request("index")
+        await self._server.request(to_server.WAIT_FOR_INDEX)
         # A defragmentation, or a snapshot from the leader, replaces the file.
         while self._reader is None or not self._reader.is_database_current():
-            await self._server.request("open files")
+            await self._server.request(to_server.OPEN_FILES)
         self._refreshed_at = -inf  # a failed refresh leaves nothing to read
         self._reader.refresh()
         self._refreshed_at = self._loop.time()

@@ -10,8 +10,12 @@ import pytest
 
 from kvorum.common import errors
 from kvorum.common.errors import Code, EtcdError
-from kvorum.member.ipc.connection import DisconnectedError, ProcessConnection
+from kvorum.member.ipc.connection import DisconnectedError, ProcessConnection, RemoteFunction
 from tests.harness.embedded_member import async_test
+
+NOTIFY, DOUBLE, LATER, REFUSE, FAIL = map(
+    RemoteFunction, ("notify", "double", "later", "refuse", "fail")
+)
 
 
 class IpcConnectionPair:
@@ -22,14 +26,14 @@ class IpcConnectionPair:
         self.waiting, self.canceled = asyncio.Event(), asyncio.Event()
         self.disconnected = asyncio.Event()
         loop = asyncio.get_running_loop()
-        handlers = {
-            "notify": lambda *args: self.notifications.append(args),
-            "double": lambda number: number * 2,
-            "later": self.block_until_canceled,
-            "refuse": self.raise_etcd_error,
-            "fail": lambda: 1 // 0,
-        }
-        self.local = ProcessConnection(loop, {}, self.disconnected.set)
+        handlers = [
+            NOTIFY.bind(lambda *args: self.notifications.append(args)),
+            DOUBLE.bind(lambda number: number * 2),
+            LATER.bind(self.block_until_canceled),
+            REFUSE.bind(self.raise_etcd_error),
+            FAIL.bind(lambda: 1 // 0),
+        ]
+        self.local = ProcessConnection(loop, [], self.disconnected.set)
         self.remote = ProcessConnection(loop, handlers, lambda: None)
 
     async def open(self) -> IpcConnectionPair:
@@ -58,8 +62,8 @@ async def test_messages_arrive_in_order() -> None:
     pair = await IpcConnectionPair().open()
     large = b"x" * 3_000_000
     for number in range(100):
-        pair.local.notify("notify", number, large if number == 50 else {"a": [1.5, None, "é"]})
-    assert await pair.local.request("double", 21) == 42
+        pair.local.notify(NOTIFY, number, large if number == 50 else {"a": [1.5, None, "é"]})
+    assert await pair.local.request(DOUBLE, 21) == 42
     assert [args[0] for args in pair.notifications] == list(range(100))
     assert pair.notifications[50][1] == large
     assert pair.local.unsent_bytes == 0
@@ -69,21 +73,21 @@ async def test_messages_arrive_in_order() -> None:
 async def test_handler_errors_reach_caller() -> None:
     pair = await IpcConnectionPair().open()
     with pytest.raises(errors.Compacted):
-        await pair.local.request("refuse", True)
+        await pair.local.request(REFUSE, True)
     with pytest.raises(EtcdError, match="something of its own") as raised:
-        await pair.local.request("refuse", False)
+        await pair.local.request(REFUSE, False)
     assert raised.value.code == Code.DATA_LOSS
     # An exception in a handler neither closes the connection nor stops the process.
     with pytest.raises(EtcdError, match="internal error: ZeroDivisionError"):
-        await pair.local.request("fail")
-    pair.local.notify("fail")
-    assert await pair.local.request("double", 1) == 2
+        await pair.local.request(FAIL)
+    pair.local.notify(FAIL)
+    assert await pair.local.request(DOUBLE, 1) == 2
 
 
 @async_test
 async def test_canceling_request_cancels_handler() -> None:
     pair = await IpcConnectionPair().open()
-    request = asyncio.create_task(pair.local.request("later"))
+    request = asyncio.create_task(pair.local.request(LATER))
     await pair.waiting.wait()
     request.cancel()
     await pair.canceled.wait()
@@ -92,7 +96,7 @@ async def test_canceling_request_cancels_handler() -> None:
 @async_test
 async def test_disconnect_fails_pending_and_new_requests() -> None:
     pair = await IpcConnectionPair().open()
-    request = asyncio.create_task(pair.local.request("later"))
+    request = asyncio.create_task(pair.local.request(LATER))
     await pair.waiting.wait()
     pair.remote.close()
     with pytest.raises(DisconnectedError):
@@ -100,12 +104,12 @@ async def test_disconnect_fails_pending_and_new_requests() -> None:
     await pair.disconnected.wait()
     await pair.canceled.wait()
     with pytest.raises(DisconnectedError):
-        await pair.local.request("double", 1)
+        await pair.local.request(DOUBLE, 1)
 
 
 @async_test
 async def test_request_while_disconnected_leaks_no_future() -> None:
     connection = IpcConnectionPair().local
     with pytest.raises(DisconnectedError):
-        await connection.request("double", 1)
+        await connection.request(DOUBLE, 1)
     assert not connection._pending_requests

@@ -1,19 +1,19 @@
 """The connection between a member's two processes: messages in both directions, in order.
 
-Each side calls named functions of the other one, and either waits for the result (`request`) or
-does not (`notify`). All messages of one event loop iteration are sent together. They consist of
-Python's basic types and are encoded with ``marshal``, which is several times as fast as JSON. Both
-processes run the same code, so there are no versions to consider.
+Each side calls the other one's functions, which `to_server` and `to_sidecar` declare. It either
+waits for the result (`request`) or does not (`notify`). All messages of one event loop iteration
+are sent together. They consist of Python's basic types and are encoded with ``marshal``, which is
+several times as fast as JSON. Both processes run the same code, so there are no versions.
 """
 
 from __future__ import annotations
 
 import asyncio
 import marshal
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Iterable
 from inspect import isawaitable
 from itertools import count
-from typing import Any, Final, cast
+from typing import Any, Final, Generic, ParamSpec, TypeVar, cast
 
 from kvorum.common.errors import Code, EtcdError, status_for_exception
 from kvorum.common.request_error_log import log_request_error
@@ -23,8 +23,22 @@ _LENGTH_PREFIX_BYTES: Final = 4
 # The kinds of messages.
 _NOTIFY, _REQUEST, _RESPONSE, _ERROR, _CANCEL = range(5)
 
-MessageHandler = Callable[..., Any]
-"""Handles a message. The result can be a coroutine."""
+P = ParamSpec("P")
+T = TypeVar("T")
+
+Handler = tuple[str, Callable[..., Any]]
+"""A result of `RemoteFunction.bind`."""
+
+
+class RemoteFunction(Generic[P, T]):
+    """The name and the signature of a function that one process calls in the other."""
+
+    def __init__(self, name: str) -> None:
+        self.name = name
+
+    def bind(self, implementation: Callable[P, T] | Callable[P, Awaitable[T]]) -> Handler:
+        """Return the handler for this function. Only `request` awaits a coroutine."""
+        return self.name, implementation
 
 
 class DisconnectedError(
@@ -43,17 +57,17 @@ class RemoteError(EtcdError):
 
 
 class ProcessConnection(asyncio.Protocol):
-    """One end of the connection. ``handlers`` has the functions that the other end can call, by
-    name. ``on_disconnect`` is called when the other process has closed its end."""
+    """One end of the connection. ``handlers`` has the functions that the other end can call.
+    ``on_disconnect`` is called when the other process has closed its end."""
 
     def __init__(
         self,
         loop: asyncio.AbstractEventLoop,
-        handlers: Mapping[str, MessageHandler],
+        handlers: Iterable[Handler],
         on_disconnect: Callable[[], None],
     ) -> None:
         self._loop = loop
-        self._handlers = handlers
+        self._handlers = dict(handlers)
         self._on_disconnect = on_disconnect
         self._transport: asyncio.WriteTransport | None = None
         self._outbox: list[tuple[Any, ...]] = []
@@ -63,13 +77,17 @@ class ProcessConnection(asyncio.Protocol):
         self._tasks = BackgroundTasks(on_failure=keep_running)
         self._handler_tasks: dict[int, asyncio.Task[None]] = {}
 
-    def notify(self, name: str, *arguments: Any) -> None:
+    def notify(
+        self, function: RemoteFunction[P, None], /, *args: P.args, **kwargs: P.kwargs
+    ) -> None:
         """Call a function of the other process, without waiting for it. This does nothing if the
         process has ended."""
         if self._transport is not None:
-            self._send(_NOTIFY, 0, name, arguments)
+            self._send(_NOTIFY, 0, function.name, args)
 
-    async def request(self, name: str, *arguments: Any) -> Any:
+    async def request(
+        self, function: RemoteFunction[P, T], /, *args: P.args, **kwargs: P.kwargs
+    ) -> T:
         """Call a function of the other process, and return its result. If the caller is canceled,
         so is the function.
 
@@ -77,8 +95,9 @@ class ProcessConnection(asyncio.Protocol):
             EtcdError: the function has failed, or the process has ended.
         """
         request_id = next(self._request_ids)
-        self._send(_REQUEST, request_id, name, arguments)
-        self._pending_requests[request_id] = future = self._loop.create_future()
+        self._send(_REQUEST, request_id, function.name, args)
+        future: asyncio.Future[T] = self._loop.create_future()
+        self._pending_requests[request_id] = future
         try:
             return await future
         finally:

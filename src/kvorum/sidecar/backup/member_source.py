@@ -8,11 +8,13 @@ from bisect import bisect_left
 from collections import Counter
 from math import inf
 from pathlib import Path
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple, TypeVar
 
 from kvorum.common.errors import EtcdError
 from kvorum.common.types import KeyValuePair, LeaseID
 from kvorum.member.backend import Bucket, ReadView
+from kvorum.member.ipc import to_server
+from kvorum.member.ipc.connection import RemoteFunction
 from kvorum.member.ipc.sidecar_messages import OUTCOME_REJECTED, LeaseEvent, ServerActivityReport
 from kvorum.member.lease.record_codec import decode_record
 from kvorum.member.mvcc.hash import KeyValueHash
@@ -47,6 +49,8 @@ READ_BATCH_BYTES: Final = 8 << 20
 CLOCK_TOLERANCE_SECONDS: Final = 60
 """Seconds by which clocks may differ before a stopping member mistakes its lag for a rollback."""
 _AUTH_BUCKETS: Final = (Bucket.AUTH, Bucket.AUTH_USERS, Bucket.AUTH_ROLES)
+
+T = TypeVar("T")
 
 
 class MemberBackupSource:
@@ -139,7 +143,7 @@ class MemberBackupSource:
             end = next(comparable, None)
             if end and _read_revision_crc(store, end.last) not in (0, end.revision_crc):
                 differing[timeline.name] = end.last
-        compacted = await self._call_server("compacted")
+        compacted = await self._call_server(to_server.COMPACTED_REVISION)
         return ahead | {name for name, revision in differing.items() if revision > compacted}
 
     def _find_up_to_date_time(self) -> float:
@@ -154,14 +158,18 @@ class MemberBackupSource:
     async def _read_current_store(self) -> StoreReader:
         # Otherwise, a member that is not up to date would conclude that the archive has a different
         # history.
-        reason = "" if self.is_member_stopping else await self._call_server("wait_until_up_to_date")
+        reason = (
+            ""
+            if self.is_member_stopping
+            else await self._call_server(to_server.WAIT_UNTIL_UP_TO_DATE)
+        )
         if reason:
             raise BackupError(f"this member cannot reach a majority of the cluster: {reason}")
         return await self._context.files.refresh()
 
-    async def _call_server(self, name: str, *arguments: Any) -> Any:
+    async def _call_server(self, function: RemoteFunction[[], T]) -> T:
         try:
-            return await self._context.server.request(name, *arguments)
+            return await self._context.server.request(function)
         except EtcdError as error:
             raise BackupError(
                 f"this member cannot reach a majority of the cluster: {error}"
@@ -169,7 +177,7 @@ class MemberBackupSource:
 
     async def _check_not_compacted(self, after: int) -> None:
         """Raises HistoryGapError if a revision later than ``after`` may have been deleted."""
-        compacted = await self._call_server("compacted")
+        compacted = await self._call_server(to_server.COMPACTED_REVISION)
         if compacted > after:
             raise HistoryGapError(
                 f"revisions {after + 1} to {compacted} were compacted before they were backed up"
@@ -193,7 +201,7 @@ class MemberBackupSource:
         with files.open_view() as view:
             # This order ensures that everything in the view has been reported, and that nothing was
             # compacted from it.
-            await self._call_server("report")
+            await self._call_server(to_server.SEND_REPORT)
             await self._check_not_compacted(after)
             batch = await asyncio.to_thread(_read_record_batch, view, after, until)
         lease_events = [event for event in self._lease_events if event.revision <= batch.last]
@@ -255,7 +263,7 @@ class MemberBackupSource:
 
     async def fetch_majority_hash(self, revision: int) -> KeyValueHash:
         try:
-            hashes = await self._context.server.request("hashes", revision)
+            hashes = await self._context.server.request(to_server.HASHES, revision)
         except EtcdError as error:
             raise BackupError(f"there is no hash to compare with: {error}") from None
         local, *others = (KeyValueHash(*fields) for fields in hashes)

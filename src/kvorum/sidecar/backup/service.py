@@ -11,6 +11,7 @@ from typing import Any, Final, NamedTuple
 from kvorum.common.log import get_logger
 from kvorum.common.redact import redact_text
 from kvorum.config import ConfigError, ServerConfig
+from kvorum.member.ipc import to_server
 from kvorum.member.ipc.sidecar_messages import ServerActivityReport, ServerStatus
 from kvorum.pb import insightpb as pb
 from kvorum.sidecar.backup.archive import Archive
@@ -98,7 +99,7 @@ class UnavailableBackups:
 
     async def report_and_retry(self, start: Callable[[], None]) -> None:
         lg.warn("cannot start the backups", error=self._error)
-        self._context.server.notify("backup metrics", {}, {}, 1)
+        self._context.server.notify(to_server.BACKUP_METRICS, {}, {}, 1)
         await asyncio.sleep(POLL_INTERVAL_SECONDS)
         start()
 
@@ -217,7 +218,7 @@ class MemberBackupService:
         metrics = self._collect_metrics()
         if metrics != self._last_metrics:
             self._last_metrics = metrics
-            self._context.server.notify("backup metrics", *metrics)
+            self._context.server.notify(to_server.BACKUP_METRICS, *metrics)
 
     async def wait_until_saved(self, revision: int) -> None:
         """Wait until the changes up to a revision are in files, if this member takes the

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
+from kvorum.member.ipc import to_server
 from kvorum.member.ipc.key_truncation import truncate_key, truncate_label
 from kvorum.sidecar.insight.key_prefix_totals import merge_smallest_totals
 from kvorum.sidecar.insight.sidecar_context import SidecarContext
@@ -39,7 +40,7 @@ class OpenWatchCounter:
 
     async def _fetch_counts(self) -> UsageBySender:
         usages: UsageBySender = {}
-        total, sampled, rows = await self._context.server.request("watches")
+        total, sampled, rows = await self._context.server.request(to_server.WATCHES)
         for (user, address, key), watches in rows:
             sender = TrafficGroupKey(
                 truncate_label(user), truncate_label(address), "Watch", truncate_key(key)

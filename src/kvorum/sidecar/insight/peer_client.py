@@ -15,6 +15,7 @@ from google.protobuf.message import DecodeError, Message
 
 from kvorum.common.errors import EtcdError
 from kvorum.common.types import MemberID
+from kvorum.member.ipc import to_server
 from kvorum.member.ipc.peer_sidecar_requests import INSIGHT_PATH_PREFIX, NO_RESPONSE_TEMPLATE
 from kvorum.member.membership import ClusterMember
 from kvorum.sidecar.insight.sidecar_context import SidecarContext
@@ -98,7 +99,7 @@ class PeerClient:
     async def _probe_url(self, url: str) -> tuple[bytes, str]:
         try:
             status, body, reason = await self._context.server.request(
-                "http", url, PROBE_PATH, b"", PEER_TIMEOUT_SECONDS
+                to_server.PEER_REQUEST, url, PROBE_PATH, b"", PEER_TIMEOUT_SECONDS
             )
         except EtcdError as error:
             return b"", error.message
@@ -149,7 +150,7 @@ class PeerClient:
             async with asyncio.timeout(timeout):
                 for url in peer.peer_urls:
                     status, reply, reason = await self._context.server.request(
-                        "http", url, INSIGHT_PATH_PREFIX + method, body, timeout
+                        to_server.PEER_REQUEST, url, INSIGHT_PATH_PREFIX + method, body, timeout
                     )
                     # The member may be reachable at another URL, over another network.
                     if not reason:

@@ -12,6 +12,7 @@ from kvorum.common.supervision import log_failure
 from kvorum.config.disk_and_cert_status import DiskAndCertStatus
 from kvorum.member.ipc.author_log import read_author_log
 from kvorum.member.ipc.sidecar_messages import ServerActivityReport
+from kvorum.member.ipc.to_sidecar import HttpResponseTuple
 from kvorum.sidecar.insight.cached_result import CachedResult
 from kvorum.sidecar.insight.cpu_budget import CpuBudget
 from kvorum.sidecar.insight.event_log import ClusterEventLog, SlowDiskDetector
@@ -28,9 +29,6 @@ from kvorum.sidecar.insight.traffic_recorder import TrafficRecorder
 if TYPE_CHECKING:
     from kvorum.sidecar.insight.handlers.backups import BackupProvider
     from kvorum.sidecar.insight.handlers.base import InsightHandler
-
-HttpResponseTuple = tuple[int, bytes, list[tuple[str, str]]]
-"""The status, body and headers of an HTTP response."""
 
 
 class InsightService:

@@ -5,23 +5,32 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from typing import Any, Protocol
+from typing import ParamSpec, Protocol, TypeVar
 
 from kvorum.common.types import MemberID, Revision
 from kvorum.config import ServerConfig
 from kvorum.member.backend import ReadView
+from kvorum.member.ipc import to_server
+from kvorum.member.ipc.connection import RemoteFunction
 from kvorum.member.ipc.sidecar_messages import ServerActivityReport, ServerStatus
 from kvorum.member.membership import ClusterMember
 from kvorum.member.mvcc.store_reader import StoreReader
 
+P = ParamSpec("P")
+T = TypeVar("T")
+
 
 class ServerProcessClient(Protocol):
-    """The server process: see `kvorum.member.server.sidecar.ipc_handlers`."""
+    """The server process: see `kvorum.member.ipc.to_server`."""
 
-    async def request(self, name: str, *arguments: Any) -> Any:
+    async def request(
+        self, function: RemoteFunction[P, T], /, *args: P.args, **kwargs: P.kwargs
+    ) -> T:
         """Call one of its functions, and return the result. Raises EtcdError."""
 
-    def notify(self, name: str, *arguments: Any) -> None:
+    def notify(
+        self, function: RemoteFunction[P, None], /, *args: P.args, **kwargs: P.kwargs
+    ) -> None:
         """Call one of its functions without waiting for the result."""
 
 
@@ -92,4 +101,4 @@ class SidecarContext:
 
     async def fetch_status(self) -> ServerStatus:
         """Return the server's state at this moment."""
-        return ServerStatus(*await self.server.request("status"))
+        return ServerStatus(*await self.server.request(to_server.STATUS))

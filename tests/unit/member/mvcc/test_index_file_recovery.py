@@ -402,7 +402,7 @@ def test_flush_survives_subprocess_failure(
 
     def faulty_call(self: SubprocessIndexWriter, *request: Any) -> Any:
         nonlocal call_count
-        call_count += request[0] in {"start_write", "write"}
+        call_count += request[0].__name__ in {"start_write", "write"}
         if call_count == 3 and lost == "the request":
             self.kill()
         if call_count == 3 and lost == "all progress":
@@ -459,11 +459,12 @@ def test_compaction_survives_subprocess_failure(
 ) -> None:
     real_call, calls = SubprocessIndexWriter.call, []
 
-    def faulty_call(self: SubprocessIndexWriter, name: str, *arguments: Any) -> Any:
+    def faulty_call(self: SubprocessIndexWriter, job: Any, step: Any, *, writes: bool) -> Any:
+        name = step.func.__name__
         calls.append(name)
         if name == failing_call:
             raise BrokenPipeError(failing_call)
-        return real_call(self, name, *arguments)
+        return real_call(self, job, step, writes=writes)
 
     monkeypatch.setattr(SubprocessIndexWriter, "call", faulty_call)
     monkeypatch.setattr(file_manager, "SUBPROCESS_MIN_FILE_BYTES", 0)

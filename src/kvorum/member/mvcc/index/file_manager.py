@@ -19,7 +19,7 @@ import gc
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import TYPE_CHECKING, Final, TypeVar
 
 import google_crc32c
 from sortedcontainers import SortedList
@@ -34,7 +34,7 @@ from kvorum.member.backend import (
     ViewClosedError,
 )
 from kvorum.member.backend.bucket import INDEX_OWNER_KEY
-from kvorum.member.backend.derived_index_file import generate_random_id
+from kvorum.member.backend.derived_index_file import IndexFileTransaction, generate_random_id
 from kvorum.member.backend.hash import iter_throttled
 from kvorum.member.backend.read_view import take_size_limited_chunk
 from kvorum.member.mvcc.index.database_index_pairing import (
@@ -53,7 +53,7 @@ from kvorum.member.mvcc.index.disk_index import (
     scan_superseded_revisions,
     write_database_id,
 )
-from kvorum.member.mvcc.index.index_subprocess import SubprocessIndexWriter, run_compaction_step
+from kvorum.member.mvcc.index.index_subprocess import MemtableWriter, SubprocessIndexWriter
 from kvorum.member.mvcc.index.layered_index import IndexMismatchError, LayeredIndex
 from kvorum.member.mvcc.index.memtable import IndexLayer, Memtable
 from kvorum.member.mvcc.revision import main_revision
@@ -340,7 +340,7 @@ class IndexFileManager:
             try:
                 for _ in range(self._writer.send_memtable(memtable, checkpoint)):
                     self._file.check_open()
-                    self._writer.call("write")
+                    self._writer.call(MemtableWriter.write)
                 return
             except OSError as error:
                 self._file.check_open()  # which would have stopped the process
@@ -390,22 +390,22 @@ class IndexFileManager:
     def _find_superseded_batch(
         self, revisions: RevisionSorter, start: bytes, main: int, max_rev: int
     ) -> bytes | None:
-        batch, next_start = self._run_compaction_step(
-            scan_superseded_revisions.__name__, start, main, max_rev
-        )
+        step = partial(scan_superseded_revisions, start=start, main=main, max_rev=max_rev)
+        batch, next_start = self._run_compaction_step(step, writes=False)
         revisions.add(batch)
-        return next_start  # type: ignore[no-any-return] # as `find_superseded` does
+        return next_start
 
-    def _run_compaction_step(self, name: str, *arguments: Any) -> Any:
-        """Run one step of a compaction. See `index_subprocess.run_compaction_step`."""
+    def _run_compaction_step(self, step: Callable[[IndexFileTransaction], T], *, writes: bool) -> T:
+        """Run one step of a compaction, in the subprocess if the file is large."""
         if self._writer is not None and self._file.path.stat().st_size >= SUBPROCESS_MIN_FILE_BYTES:
             try:
-                return self._writer.call(name, *arguments)
+                return self._writer.call(MemtableWriter.run_compaction_step, step, writes=writes)
             except OSError as error:
                 self._file.check_open()
                 lg.warn("the process that compacts the index has failed", error=error)
                 self._file.clear_stale_readers()
-        return run_compaction_step(self._file, name, *arguments, paced=True)
+        run = self._file.write if writes else self._file.read
+        return run(step, throttled=True)
 
     async def prune_compacted(self, main: int) -> None:
         """Remove from the index what a compaction has deleted. The deletions must be on disk."""
@@ -413,9 +413,8 @@ class IndexFileManager:
         for name in PRUNED_TABLES if index.disk is not None else ():
             start: bytes | None = b""
             while start is not None:
-                function = partial(
-                    self._run_compaction_step, prune_compacted_rows.__name__, name, start, main
-                )
+                step = partial(prune_compacted_rows, name=name, start=start, main=main)
+                function = partial(self._run_compaction_step, step, writes=True)
                 start = await self._backend.run_shielded(self._run_in_file_thread(index, function))
         index.compact_long_keys(main)
         await self.stop_subprocess()

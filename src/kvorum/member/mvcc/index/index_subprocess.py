@@ -12,20 +12,20 @@ a time.
 from __future__ import annotations
 
 import gc
+from collections.abc import Callable
 from functools import cache
 from itertools import islice
-from typing import Any, Final
+from pathlib import Path
+from typing import Any, Concatenate, Final, ParamSpec, TypeVar
 
 from kvorum.common.worker_processes import Worker
 from kvorum.member.backend import KeyIndexFile
-from kvorum.member.backend.derived_index_file import generate_random_id
+from kvorum.member.backend.derived_index_file import IndexFileTransaction, generate_random_id
 from kvorum.member.mvcc.index.disk_index import (
     INDEX_TABLES,
     FlushStep,
     IndexCheckpoint,
     plan_flush_steps,
-    prune_compacted_rows,
-    scan_superseded_revisions,
 )
 from kvorum.member.mvcc.index.memtable import Memtable
 
@@ -38,6 +38,9 @@ Encoding them takes 2 ms, during which no other thread can run.
 """
 NICENESS: Final = 5
 """Gives priority to the member's own process."""
+
+P = ParamSpec("P")
+T = TypeVar("T")
 
 
 class SubprocessIndexWriter:
@@ -63,13 +66,15 @@ class SubprocessIndexWriter:
             entries = getattr(memtable, name)
             items = iter(entries.items() if isinstance(entries, dict) else entries)
             while batch := list(islice(items, ENTRIES_PER_MESSAGE)):
-                self.call("add_entries", name, batch)
-        return int(self.call("start_write", self.write_id, *checkpoint))
+                self.call(MemtableWriter.add_entries, name, batch)
+        return self.call(MemtableWriter.start_write, self.write_id, checkpoint)
 
-    def call(self, name: str, *arguments: Any) -> Any:
-        """Call a method of `MemtableWriter`, or run a step of a compaction."""
+    def call(
+        self, job: Callable[Concatenate[MemtableWriter, P], T], /, *args: P.args, **kwargs: P.kwargs
+    ) -> T:
+        """Call a method of the subprocess's `MemtableWriter`."""
         try:
-            return self.worker.call(_handle_request, self._path, name, *arguments)
+            return self.worker.call(_run_job, self._path, job, *args, **kwargs)
         except OSError:
             self.close()
             raise
@@ -97,9 +102,9 @@ class MemtableWriter:
         """Add a batch of entries to the memtable."""
         getattr(self._memtable, name).update(entries)
 
-    def start_write(self, write_id: bytes, *checkpoint: Any) -> int:
+    def start_write(self, write_id: bytes, checkpoint: IndexCheckpoint) -> int:
         """Start writing the memtable, which is now complete. Return its number of parts."""
-        self._parts = plan_flush_steps(self._memtable, IndexCheckpoint(*checkpoint), iter, write_id)
+        self._parts = plan_flush_steps(self._memtable, checkpoint, iter, write_id)
         self._memtable = Memtable()
         return len(self._parts)
 
@@ -107,27 +112,22 @@ class MemtableWriter:
         """Write the next part. The memtable is freed with the last one."""
         self.file.write(self._parts.pop(0))
 
+    def run_compaction_step(self, step: Callable[[IndexFileTransaction], T], *, writes: bool) -> T:
+        return self.file.write(step) if writes else self.file.read(step)
+
 
 @cache
-def _open_writer(path: Any) -> MemtableWriter:
+def _open_writer(path: Path) -> MemtableWriter:
     gc.disable()  # it would check thousands of rows again and again without finding a cycle
     return MemtableWriter(KeyIndexFile(path, None, lambda error: None))
 
 
-def _handle_request(path: Any, name: str, *arguments: Any) -> Any:
+def _run_job(
+    path: Path,
+    job: Callable[Concatenate[MemtableWriter, P], T],
+    /,
+    *args: P.args,
+    **kwargs: P.kwargs,
+) -> T:
     """After an error, the member does the same work itself, and gets the same error."""
-    writer = _open_writer(path)
-    if hasattr(writer, name):
-        return getattr(writer, name)(*arguments)
-    return run_compaction_step(writer.file, name, *arguments)
-
-
-def run_compaction_step(file: KeyIndexFile, name: str, *arguments: Any, paced: bool = False) -> Any:
-    """Run one step of a compaction (`scan_superseded_revisions` or `prune_compacted_rows`) with the
-    given arguments."""
-    if name == scan_superseded_revisions.__name__:
-        return file.read(
-            lambda tables: scan_superseded_revisions(tables, *arguments), throttled=paced
-        )
-    assert name == prune_compacted_rows.__name__, name
-    return file.write(lambda tables: prune_compacted_rows(tables, *arguments), throttled=paced)
+    return job(_open_writer(path), *args, **kwargs)

@@ -8,13 +8,14 @@ unchanged. The next observation starts after that action has ended.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable
 from math import inf
 from typing import Final, NamedTuple
 
 from kvorum.common.errors import EtcdError
 from kvorum.common.log import get_logger
 from kvorum.common.types import MemberID
+from kvorum.member.ipc import to_server
 from kvorum.member.ipc.autopilot_action import (
     CLEAR_ALARM,
     COMPACT,
@@ -22,7 +23,7 @@ from kvorum.member.ipc.autopilot_action import (
     MOVE_LEADER,
     AutopilotAction,
 )
-from kvorum.member.ipc.connection import MessageHandler
+from kvorum.member.ipc.connection import Handler
 from kvorum.member.server.autopilot.agent import (
     DEFRAGMENT_PATH,
     REPORT_TIMEOUT_SECONDS,
@@ -78,13 +79,15 @@ class AutopilotExecutor:
         metrics.paused.set_function(lambda: float(agent.is_paused))
         metrics.blocked.set_function(lambda: float(self._is_blocked and self._raft.is_leader))
 
-    def get_handlers(self) -> Mapping[str, MessageHandler]:
-        """Return the functions that the sidecar may call, by name."""
-        return {
-            "autopilot observe": self.observe,
-            "autopilot publish": self.publish,
-            "autopilot execute": lambda *action: self.execute(AutopilotAction(*action)),
-        }
+    def get_handlers(self) -> list[Handler]:
+        """Return the functions that the sidecar may call."""
+        return [
+            to_server.AUTOPILOT_OBSERVE.bind(self.observe),
+            to_server.AUTOPILOT_PUBLISH.bind(self.publish),
+            to_server.AUTOPILOT_EXECUTE.bind(
+                lambda kind, target, text: self.execute(AutopilotAction(kind, target, text))
+            ),
+        ]
 
     async def observe(self, delay: float) -> bytes:
         """Return all members' reports as an encoded ``MembersResponse``, once this member leads and

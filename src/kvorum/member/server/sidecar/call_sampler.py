@@ -25,6 +25,7 @@ from kvorum.common.errors import Code
 from kvorum.http2.server.call import MAX_REQUEST_PREFIX_BYTES
 from kvorum.http2.server.grpc_method import CallCounter, GrpcMethod
 from kvorum.member.ipc.key_truncation import MAX_LABEL_CHARS, MAX_PREFIX_BYTES
+from kvorum.member.ipc.sidecar_messages import SampledRpcRecord
 from kvorum.member.server.observability.slow_requests import SlowRequest
 from kvorum.member.server.observability.slow_steps import MIN_STEP_SECONDS, SlowStepTracker
 from kvorum.member.server.sidecar.sampling import (
@@ -40,7 +41,7 @@ MAX_SAMPLES: Final = 10_000
 _RANGE_PATH: Final = "/etcdserverpb.KV/Range"
 
 SampleRow = tuple[Any, ...]
-"""A `kvorum.member.ipc.sidecar_messages.SampledRpcRecord`."""
+"""A `SampledRpcRecord` as a plain tuple, which can be sent."""
 
 
 class CallSampler:
@@ -108,28 +109,37 @@ class CallSampler:
         seconds = perf_counter() - started_at
         if len(self._sampled) < MAX_SAMPLES:
             steps = self._steps.get_recent_totals(seconds) if seconds >= MIN_STEP_SECONDS else []
-            self._sampled.append(
-                (
-                    path,
-                    *_get_user_and_address(call),
-                    extract_first_key(path, call.request_prefix),
-                    weight,
-                    call.received,
-                    call.sent,
-                    seconds,
-                    int(call.code),
-                    path == _RANGE_PATH and has_range_end(call.request_prefix),
-                    steps,
-                )
+            user, address = _get_user_and_address(call)
+            record = SampledRpcRecord(
+                path=path,
+                user=user,
+                address=address,
+                key=extract_first_key(path, call.request_prefix),
+                calls=weight,
+                received=call.received,
+                sent=call.sent,
+                seconds=seconds,
+                code=int(call.code),
+                is_range=path == _RANGE_PATH and has_range_end(call.request_prefix),
+                steps=steps,
             )
+            self._sampled.append(tuple(record))
 
     def record_large_message(self, call: object, path: str, key: bytes, size: int) -> None:
         """Report a request or a response of ``size`` bytes, which is at least
         `LARGE_MESSAGE_BYTES`. ``key`` is its first key."""
         if len(self._exact) < MAX_SAMPLES:
-            self._exact.append(
-                (path, *_get_user_and_address(call), key[: MAX_PREFIX_BYTES + 1], 0, size, 0)
+            user, address = _get_user_and_address(call)
+            record = SampledRpcRecord(
+                path=path,
+                user=user,
+                address=address,
+                key=key[: MAX_PREFIX_BYTES + 1],
+                calls=0,
+                received=size,
+                sent=0,
             )
+            self._exact.append(tuple(record))
 
     def record_slow_request(self, slow: SlowRequest, steps: Sequence[tuple[str, float]]) -> None:
         """Report a call that was slow enough to be logged."""
@@ -142,11 +152,22 @@ class CallSampler:
         if slow.waited is not None:
             read_seconds = slow.seconds - slow.waited
             steps = [("waiting to be up to date", slow.waited), ("reading", read_seconds), *steps]
-        code = Code.OK if slow.response_size else call.code
-        is_range = call.path == _RANGE_PATH and has_range_end(request)
-        sender = (call.path, *_get_user_and_address(call), extract_first_key(call.path, request))
         if len(self._slow) < MAX_SAMPLES:
-            self._slow.append((*sender, 1, 0, 0, slow.seconds, int(code), is_range, list(steps)))
+            user, address = _get_user_and_address(call)
+            record = SampledRpcRecord(
+                path=call.path,
+                user=user,
+                address=address,
+                key=extract_first_key(call.path, request),
+                calls=1,
+                received=0,
+                sent=0,
+                seconds=slow.seconds,
+                code=int(Code.OK if slow.response_size else call.code),
+                is_range=call.path == _RANGE_PATH and has_range_end(request),
+                steps=list(steps),
+            )
+            self._slow.append(tuple(record))
 
     # Streams
 
@@ -176,12 +197,20 @@ class CallSampler:
         a call."""
         path, messages, size = stream
         stream[1:] = call.messages, call.received + call.sent
-        deltas = (call.messages - messages, stream[2] - size)
-        if (any(deltas) or code) and len(self._exact) < MAX_SAMPLES:
-            key = extract_first_key(path, call.request_prefix)
-            self._exact.append(
-                (path, *_get_user_and_address(call), key, *deltas, 0, 0.0, int(code))
+        new_messages, new_bytes = call.messages - messages, stream[2] - size
+        if (new_messages or new_bytes or code) and len(self._exact) < MAX_SAMPLES:
+            user, address = _get_user_and_address(call)
+            record = SampledRpcRecord(
+                path=path,
+                user=user,
+                address=address,
+                key=extract_first_key(path, call.request_prefix),
+                calls=new_messages,
+                received=new_bytes,
+                sent=0,
+                code=int(code),
             )
+            self._exact.append(tuple(record))
 
 
 def _get_user_and_address(call: Any) -> tuple[str, str]:

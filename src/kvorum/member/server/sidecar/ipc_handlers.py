@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 from collections import Counter
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from itertools import islice
 from math import isfinite
@@ -16,7 +16,8 @@ from kvorum.common.current_process import read_resident_bytes
 from kvorum.common.metrics.definitions import BackupMetrics, MemberMetricGroups
 from kvorum.common.types import LeaseID, MemberID
 from kvorum.config import ServerConfig
-from kvorum.member.ipc.connection import MessageHandler
+from kvorum.member.ipc import to_server
+from kvorum.member.ipc.connection import Handler
 from kvorum.member.ipc.key_truncation import MAX_LABEL_CHARS, MAX_PREFIX_BYTES
 from kvorum.member.ipc.peer_sidecar_requests import describe_request_error
 from kvorum.member.mvcc.index.file_manager import MAX_UNFLUSHED_CHANGES
@@ -52,29 +53,29 @@ class SidecarIpcHandlers:
     telemetry: MemberMetricGroups
     clock: Callable[[], float]
     unix_time: Callable[[], float]
-    open_in_sidecar: Callable[[], Awaitable[Any]]
+    open_in_sidecar: Callable[[], Awaitable[None]]
     encode_autopilot_report: Callable[[], bytes]
 
     def __post_init__(self) -> None:
         self._metrics: BackupMetrics | None = None
 
-    def get_handlers(self) -> Mapping[str, MessageHandler]:
-        """Return the functions that the sidecar may call, by name."""
-        return {
-            "status": self.get_status,
-            "commit": self.components.state.backend.wait_until_committed,
-            "index": self.wait_for_index_file,
-            "compacted": lambda: int(self.components.state.store.intact_rev),
-            "wait_until_up_to_date": self.wait_until_up_to_date,
-            "open files": self.open_database_in_sidecar,
-            "http": self.send_peer_request,
-            "hashes": self.get_member_hashes,
-            "user_idle_times": self.components.authn.authenticator.get_user_idle_times,
-            "lease times": self.get_remaining_lease_times,
-            "watches": self.count_watches,
-            "log": _forward_log_line,
-            "backup metrics": self.set_backup_metrics,
-        }
+    def get_handlers(self) -> list[Handler]:
+        """Return the functions that the sidecar may call."""
+        return [
+            to_server.STATUS.bind(self.get_status),
+            to_server.COMMIT.bind(self.components.state.backend.wait_until_committed),
+            to_server.WAIT_FOR_INDEX.bind(self.wait_for_index_file),
+            to_server.COMPACTED_REVISION.bind(lambda: int(self.components.state.store.intact_rev)),
+            to_server.WAIT_UNTIL_UP_TO_DATE.bind(self.wait_until_up_to_date),
+            to_server.OPEN_FILES.bind(self.open_database_in_sidecar),
+            to_server.PEER_REQUEST.bind(self.send_peer_request),
+            to_server.HASHES.bind(self.get_member_hashes),
+            to_server.USER_IDLE_TIMES.bind(self.components.authn.authenticator.get_user_idle_times),
+            to_server.LEASE_TIMES.bind(self.get_remaining_lease_times),
+            to_server.WATCHES.bind(self.count_watches),
+            to_server.LOG.bind(_forward_log_line),
+            to_server.BACKUP_METRICS.bind(self.set_backup_metrics),
+        ]
 
     async def wait_for_index_file(self) -> None:
         """Wait until a large delete is in the index file. The sidecar has to load whatever the file
@@ -206,7 +207,7 @@ class SidecarIpcHandlers:
             for lease in leases
         ]
 
-    async def count_watches(self) -> tuple[int, int, list[tuple[tuple[str, str, bytes], int]]]:
+    async def count_watches(self) -> tuple[int, int, to_server.WatchCounts]:
         """Return the number of open watches, how many of them were counted, and their numbers by
         user, address and key."""
         hub = self.components.state.hub

@@ -7,7 +7,7 @@ only learns whether the caller is root.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from typing import Any, Final
+from typing import Any, Final, ParamSpec
 
 from google.protobuf.message import Message
 
@@ -20,6 +20,8 @@ from kvorum.http2.server.http_messages import (
     HttpResponse,
     text_response,
 )
+from kvorum.member.ipc import to_sidecar
+from kvorum.member.ipc.connection import RemoteFunction
 from kvorum.member.ipc.peer_sidecar_requests import INSIGHT_PATH_PREFIX
 from kvorum.member.server.components import StateComponents
 from kvorum.member.server.job_limiter import JobLimiter
@@ -31,6 +33,8 @@ MAX_CONCURRENT_REQUESTS: Final = 4
 response in memory."""
 MAX_QUEUED_REQUESTS: Final = 100
 """Maximum number of waiting requests per client."""
+
+P = ParamSpec("P")
 
 _REQUIRED_READ_RANGES: Final[Mapping[str, Callable[[Any], KeyRange]]] = {
     "Tree": lambda request: prefix_range(request.prefix),
@@ -60,10 +64,9 @@ class SidecarForwarder:
                 keys = _REQUIRED_READ_RANGES[method](request)
                 self._state.permissions.check_key_accesses(((False, *keys, NO_LEASE),), principal)
             data = request.SerializeToString()
-            response: bytes = await self._sidecar.call(
-                "client_request", method, data, self._is_root(principal)
+            return await self._sidecar.call(
+                to_sidecar.CLIENT_REQUEST, method, data, self._is_root(principal)
             )
-            return response
 
     def _is_root(self, principal: Principal) -> bool:
         """Whether a user may see everything. Everyone may while authentication is disabled."""
@@ -86,7 +89,9 @@ class SidecarForwarder:
         try:
             async with self._peer_limiter.acquire_slot(request.peer.rpartition(":")[0]):
                 return await self._forward_http(
-                    "peer_request", request.path.removeprefix(INSIGHT_PATH_PREFIX), request.body
+                    to_sidecar.PEER_REQUEST,
+                    request.path.removeprefix(INSIGHT_PATH_PREFIX),
+                    request.body,
                 )
         except EtcdError as error:
             return text_response(503, error.message)
@@ -97,11 +102,17 @@ class SidecarForwarder:
         try:
             async with self._limiter.acquire_slot(request.peer.rpartition(":")[0]):
                 return await self._forward_http(
-                    "dashboard_file", request.method, request.path, *headers
+                    to_sidecar.DASHBOARD_FILE, request.method, request.path, *headers
                 )
         except EtcdError as error:
             return text_response(503, error.message)
 
-    async def _forward_http(self, name: str, *arguments: Any) -> HttpResponse:
-        status, body, headers = await self._sidecar.call(name, *arguments)
+    async def _forward_http(
+        self,
+        function: RemoteFunction[P, to_sidecar.HttpResponseTuple],
+        /,
+        *args: P.args,
+        **kwargs: P.kwargs,
+    ) -> HttpResponse:
+        status, body, headers = await self._sidecar.call(function, *args, **kwargs)
         return HttpResponse(status, body, headers)

@@ -11,8 +11,8 @@ import marshal
 import socket
 import subprocess
 from collections import deque
-from collections.abc import Awaitable, Callable, Mapping
-from typing import Any, Final, Protocol
+from collections.abc import Awaitable, Callable, Iterable
+from typing import Final, ParamSpec, Protocol, TypeVar
 
 from kvorum.common import worker_processes
 from kvorum.common.backoff import Backoff
@@ -21,7 +21,13 @@ from kvorum.common.errors import EtcdError
 from kvorum.common.log import get_logger
 from kvorum.common.request_error_log import format_truncated_error
 from kvorum.common.supervision import BackgroundTasks, keep_running
-from kvorum.member.ipc.connection import DisconnectedError, MessageHandler, ProcessConnection
+from kvorum.member.ipc import to_server, to_sidecar
+from kvorum.member.ipc.connection import (
+    DisconnectedError,
+    Handler,
+    ProcessConnection,
+    RemoteFunction,
+)
 from kvorum.member.server.sidecar.activity_reporter import ActivityReporter
 
 SIDECAR_MODULE: Final = "kvorum.sidecar"
@@ -40,6 +46,9 @@ MAX_BACKOFF_SECONDS: Final = 60.0
 """Maximum number of seconds before a sidecar that keeps failing is started again."""
 STABLE_UPTIME_SECONDS: Final = 60.0
 """A sidecar that has run for this many seconds is restarted without backoff."""
+
+P = ParamSpec("P")
+T = TypeVar("T")
 
 lg = get_logger()
 
@@ -97,21 +106,22 @@ class SidecarSupervisor:
         self,
         reporter: ActivityReporter,
         *,
-        init_args: tuple[Any, ...],
-        handlers: Mapping[str, MessageHandler],
+        init_args: tuple[bytes, tuple[int, int, float]],
+        handlers: Iterable[Handler],
         on_exit: Callable[[], None],
         takes_backups: bool,
     ) -> None:
         self.launch: SidecarLauncher = start_sidecar_process
         """Starts the sidecar. Simulations and tests replace this."""
         self.reporter = reporter
+        self._process: SidecarProcessHandle
         self._init_args = init_args
-        self._handlers: dict[str, MessageHandler] = {
-            **handlers,
-            "report_acked": self._on_report_acked,
-            "report": self.send_report,
-            "failed": lambda: self._process.kill(),
-        }
+        self._handlers = [
+            *handlers,
+            to_server.REPORT_ACKED.bind(self._on_report_acked),
+            to_server.SEND_REPORT.bind(self.send_report),
+            to_server.FAILED.bind(lambda: self._process.kill()),
+        ]
         self._on_exit = on_exit
         self._takes_backups = takes_backups
         self._loop = asyncio.get_running_loop()
@@ -130,7 +140,7 @@ class SidecarSupervisor:
         self._keep_running = True
         self._ensure_started()
 
-    async def call(self, name: str, *arguments: Any) -> Any:
+    async def call(self, function: RemoteFunction[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
         """Call a function of the sidecar, which may have to be started first.
 
         Raises:
@@ -147,7 +157,7 @@ class SidecarSupervisor:
                 self._waiting -= 1
         connection = self._connection
         self.send_report()
-        return await connection.request(name, *arguments)
+        return await connection.request(function, *args, **kwargs)
 
     async def wait_for_backups_before_compaction(self, revision: int) -> None:
         """Let the backups save everything that a compaction is about to delete, if that is
@@ -155,7 +165,7 @@ class SidecarSupervisor:
         if self._takes_backups and self._connection is not None:
             try:
                 async with asyncio.timeout(COMPACTION_WAIT_SECONDS):
-                    await self._connection.request("compacting", revision)
+                    await self._connection.request(to_sidecar.COMPACTING, revision)
             except (TimeoutError, EtcdError):
                 lg.warn(
                     "a compaction deletes revisions that are not in the backups", revision=revision
@@ -167,8 +177,8 @@ class SidecarSupervisor:
         saved = 0
         try:
             async with asyncio.timeout_at(deadline):
-                saved = await self.call("saved revision")
-                reason = await self.call("final backup", revision)
+                saved = await self.call(to_sidecar.SAVED_REVISION)
+                reason = await self.call(to_sidecar.FINAL_BACKUP, revision)
         except TimeoutError:
             reason = "the upload did not finish in time"
         except EtcdError as error:
@@ -202,7 +212,7 @@ class SidecarSupervisor:
         if self._connection is None:
             return
         if self._connection.unsent_bytes <= MAX_UNSENT_BYTES:
-            self._connection.notify("report", report)
+            self._connection.notify(to_sidecar.REPORT, report)
         else:
             self._dropped += 1
 
@@ -248,9 +258,9 @@ class SidecarSupervisor:
         )
         self._process = await self.launch(connection)
         self._unacked = self._dropped = 0
-        connection.notify("start", *self._init_args, self._last_acked)
+        connection.notify(to_sidecar.START, *self._init_args, self._last_acked)
         for report in self._reports:
-            connection.notify("report", report)
+            connection.notify(to_sidecar.REPORT, report)
         self._connection = connection
         self._ready.set()
         try:

@@ -6,6 +6,7 @@ import pickle
 from typing import TYPE_CHECKING
 
 from kvorum.common.metrics.definitions import AutopilotMetrics
+from kvorum.member.ipc import to_sidecar
 from kvorum.member.ipc.sidecar_messages import ServerStatus
 from kvorum.member.server.components import (
     ServerComponents,
@@ -32,7 +33,7 @@ def make_sidecar(
     They call each other, so the lambdas refer to objects that are created further down."""
     config, cluster = deps.config, components.state.cluster
     reporter = ActivityReporter(components, deps.telemetry, deps.unix_time, deps.authors)
-    agent, autopilot_handlers = None, {}
+    agent, autopilot_handlers = None, []
     if config.autopilot:
         from kvorum.member.server.autopilot.agent import AutopilotAgent
         from kvorum.member.server.autopilot.executor import AutopilotExecutor
@@ -45,10 +46,10 @@ def make_sidecar(
             metrics=AutopilotMetrics(deps.telemetry.registry),
             record_event=reporter.on_autopilot_event,
             get_status=lambda: ServerStatus(*handlers.get_status()),
-            fetch_archived_revision=lambda: sidecar.call("archived revision"),
+            fetch_archived_revision=lambda: sidecar.call(to_sidecar.ARCHIVED_REVISION),
             clock=deps.loop.time,
         )
-        autopilot_handlers = dict(AutopilotExecutor(agent).get_handlers())
+        autopilot_handlers = AutopilotExecutor(agent).get_handlers()
     handlers: SidecarIpcHandlers = SidecarIpcHandlers(
         components,
         config,
@@ -56,7 +57,7 @@ def make_sidecar(
         deps.telemetry,
         clock=deps.loop.time,
         unix_time=deps.unix_time,
-        open_in_sidecar=lambda: sidecar.call("open files"),
+        open_in_sidecar=lambda: sidecar.call(to_sidecar.OPEN_FILES),
         encode_autopilot_report=lambda: (
             agent.build_autopilot_report().SerializeToString() if agent else b""
         ),
@@ -64,7 +65,7 @@ def make_sidecar(
     sidecar: SidecarSupervisor = SidecarSupervisor(
         reporter,
         init_args=(pickle.dumps(config), (cluster.local, cluster.id, deps.unix_time())),
-        handlers={**handlers.get_handlers(), **autopilot_handlers},
+        handlers=[*handlers.get_handlers(), *autopilot_handlers],
         on_exit=handlers.clear_stale_readers,
         takes_backups=bool(config.backup_to),
     )

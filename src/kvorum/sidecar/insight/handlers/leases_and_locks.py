@@ -16,6 +16,7 @@ from typing import Final, NamedTuple
 from kvorum.common.reserved_names import JOIN_USER_PREFIX, is_reserved_key
 from kvorum.common.types import LeaseID
 from kvorum.member.backend import Bucket
+from kvorum.member.ipc import to_server
 from kvorum.member.lease.record_codec import decode_record
 from kvorum.member.mvcc.kv_codec import decode_create_rev_and_version
 from kvorum.member.mvcc.store_reader import StoreReader
@@ -140,7 +141,7 @@ class LeasesAndLocksHandler(InsightHandler):
         for start in range(0, len(records), LEASE_BATCH_SIZE):
             batch = records[start : start + LEASE_BATCH_SIZE]
             times = await self.context.server.request(
-                "lease times", [int(id) for id, _, _ in batch]
+                to_server.LEASE_TIMES, [int(id) for id, _, _ in batch]
             )
             for (id, granted_ttl, _), time in zip(batch, times, strict=True):
                 leases.append(_LeaseInfo(id, granted_ttl, *(time or (None, False))))

@@ -15,6 +15,7 @@ from kvorum.common.types import MemberID
 from kvorum.compiled_modules import is_build_missing
 from kvorum.config.cluster_settings import find_overrides
 from kvorum.member.alarm import get_alarm_name
+from kvorum.member.ipc import to_server
 from kvorum.member.ipc.exit_report import decode_exit_report
 from kvorum.member.ipc.sidecar_messages import ServerStatus
 from kvorum.member.membership import ClusterMember
@@ -251,7 +252,7 @@ class MemberStatusHandler(InsightHandler):
         """Return the JSON object at a path of another member, or an empty one if there is none."""
         for url in member.peer_urls:
             _, body, _ = await self.context.server.request(
-                "http", url, path, b"", PEER_TIMEOUT_SECONDS
+                to_server.PEER_REQUEST, url, path, b"", PEER_TIMEOUT_SECONDS
             )
             try:
                 parsed = parse_json(body)

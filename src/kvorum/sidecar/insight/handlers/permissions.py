@@ -11,6 +11,7 @@ from kvorum.member.auth import ROOT
 from kvorum.member.auth.range_perms import OPEN_RANGE_END
 from kvorum.member.backend import Bucket
 from kvorum.member.backend.reader import BackendReader
+from kvorum.member.ipc import to_server
 from kvorum.pb import authpb
 from kvorum.pb import insightpb as pb
 from kvorum.sidecar.insight.field_visibility import AccessLevel
@@ -69,7 +70,7 @@ class UserLastSeenHandler(FanOutHandler):
     async def handle_local(self, request: pb.RightsRequest) -> pb.RightsResponse:
         now, idle_times = (
             self.context.unix_time(),
-            await self.context.server.request("user_idle_times"),
+            await self.context.server.request(to_server.USER_IDLE_TIMES),
         )
         return _build_last_seen_response(
             (user, round((now - idle_seconds) * 1000)) for user, idle_seconds in idle_times.items()
