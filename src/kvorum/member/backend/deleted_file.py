@@ -33,7 +33,10 @@ def shrink_deleted_file(fd: int) -> None:
         started_at = time.monotonic()
         os.ftruncate(fd, size)
         sync_data(fd)  # otherwise, a journal would collect the steps, and free them together
-        time.sleep(max(time.monotonic() - started_at, MIN_PAUSE_SECONDS))
+        disk = os.fstatvfs(fd)
+        # Another defragmentation, or a snapshot from the leader, may need room for a whole copy.
+        if disk.f_bavail * disk.f_frsize > stat.st_size:
+            time.sleep(max(time.monotonic() - started_at, MIN_PAUSE_SECONDS))
 
 
 def _wait_for_other_users(fd: int) -> bool:

@@ -6,6 +6,7 @@ import os
 import sys
 from collections.abc import Iterator
 from pathlib import Path
+from unittest.mock import Mock, patch
 
 import pytest
 
@@ -31,6 +32,15 @@ def test_unused_file_is_truncated(tmp_path: Path, fd: int) -> None:
     (tmp_path / "file").unlink()
     shrink_deleted_file(fd)
     assert os.fstat(fd).st_size <= STEP_BYTES
+
+
+@pytest.mark.parametrize("free_blocks", [0, 1 << 40])
+def test_pauses_only_if_the_space_is_not_needed(tmp_path: Path, fd: int, free_blocks: int) -> None:
+    (tmp_path / "file").unlink()
+    disk = Mock(f_bavail=free_blocks, f_frsize=4096)
+    with patch.object(os, "fstatvfs", return_value=disk), patch("time.sleep") as sleep:
+        shrink_deleted_file(fd)
+    assert sleep.called == bool(free_blocks)
 
 
 def test_file_with_another_name_is_kept(tmp_path: Path, fd: int) -> None:
