@@ -431,9 +431,10 @@ def test_polling_large_values_at_low_rate_is_flood() -> None:
     assert not get_findings("flood", traffic=make_traffic(0.2, 8e6), baseline_traffic=quiet)
 
 
-@pytest.mark.parametrize(("calls", "is_flood"), [(0.1, False), (8, True)])
+@pytest.mark.parametrize(("calls", "is_flood"), [(0.1, False), (1, True)])
 def test_snapshots_are_flood_only_in_a_loop(calls: float, is_flood: bool) -> None:
-    traffic = make_traffic(calls, 80e6)
+    traffic = make_traffic(calls + 10, 80e6)  # the same machine also sends small requests
+    traffic.methods.add(method="Snapshot", calls=calls)
     traffic.senders[0].method = "Snapshot"
     findings = get_findings("flood", traffic=traffic, baseline_traffic=make_traffic(1, 1e3))
     assert bool(findings) == is_flood

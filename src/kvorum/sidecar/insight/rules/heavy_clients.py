@@ -20,6 +20,8 @@ FLOOD_CALLS_PER_SECOND: Final = 500
 """Requests per second. Fewer are never a problem."""
 FLOOD_BYTES_PER_SECOND: Final = 20e6
 """Bytes per second."""
+FLOOD_SNAPSHOTS_PER_SECOND: Final = 0.5
+"""Fewer are taken for a backup, which sends many bytes for minutes if the store is large."""
 READ_LOOP_THRESHOLDS: Final = (5, 5e6)
 """Requests and bytes per second that are too many together. On a busy machine, a loop that reads
 large values stays below `FLOOD_BYTES_PER_SECOND`. A single large response, such as a snapshot, is
@@ -32,16 +34,16 @@ def check_flooding_clients(cluster: ClusterState) -> Iterator[pb.Finding]:
     if cluster.traffic is None:
         return
     total = cluster.traffic.all
+    snapshots = sum(load.calls for load in cluster.traffic.methods if load.method == "Snapshot")
     for sender in cluster.traffic.senders:
         has_many_calls = sender.calls >= max(
             FLOOD_CALLS_PER_SECOND, FLOOD_TRAFFIC_FRACTION * total.calls
         )
         is_loop = sender.calls >= READ_LOOP_THRESHOLDS[0]
-        if sender.method == "Snapshot" and not is_loop:
-            continue  # a backup of a large store takes minutes
         min_bytes = READ_LOOP_THRESHOLDS[1] if is_loop else FLOOD_BYTES_PER_SECOND
         has_many_bytes = sender.bytes >= max(min_bytes, FLOOD_TRAFFIC_FRACTION * total.bytes)
-        if (has_many_calls or has_many_bytes) and (
+        is_backup = sender.method == "Snapshot" and snapshots < FLOOD_SNAPSHOTS_PER_SECOND
+        if (has_many_calls or (has_many_bytes and not is_backup)) and (
             _has_traffic_spike(cluster, sender) or _is_any_member_cpu_bound(cluster)
         ):
             yield _make_flood_finding(sender, total)
