@@ -34,9 +34,9 @@ COMPILED_MODULES = {
         " header_block_assembler header_validation hpack limits stream stream_states"
     ),
     "http2/server": (
-        "call call_memory connection grpc_method http1 http_dispatcher http_messages http_stream"
-        " inprocess_call input_scheduler memory_budget request_headers server server_context"
-        " upload_admission"
+        "budget_shares call call_memory connection grpc_method http1 http_dispatcher http_messages"
+        " http_stream inprocess_call input_scheduler memory_budget request_headers server"
+        " server_context upload_admission"
     ),
     "member/api/gateway": (
         "body_writer gateway incremental_decode incremental_encode jsonpb responses"

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 from typing import Any
 
@@ -13,6 +13,7 @@ from kvorum.config import ServerConfig, make_config, parse_urls
 from kvorum.embed import Member
 from kvorum.http2.client.calls import StreamCall
 from kvorum.http2.core import RpcError
+from kvorum.http2.server.memory_budget import MemoryBudget
 from kvorum.pb import etcdserverpb as pb
 from tests.harness.async_grpc_client import CALL_TIMEOUT_SECONDS, GrpcChannel
 from tests.harness.async_runner import async_test as async_test  # re-exported for convenience
@@ -77,10 +78,27 @@ async def run_member_with_config(
     member, client = await start_member_and_client(config)
     try:
         await poll_until(lambda: member.server.state.cluster.version)
+        budget = member.server.budget
         yield member, client
+        budget.check_invariants()
     finally:
         await client.close()
         await member.stop()
+    await assert_budget_unused(budget)
+
+
+async def assert_budget_unused(budget: MemoryBudget) -> None:
+    """Check a budget whose calls and connections have been ended. Canceled requests still count
+    until the garbage collector finds them."""
+
+    def get_usage() -> tuple[int, ...]:
+        return budget.calls, budget.charged, budget.used - budget.canceled
+
+    with suppress(TimeoutError):
+        async with asyncio.timeout(CALL_TIMEOUT_SECONDS):
+            await poll_until(lambda: not any(get_usage()))
+    budget.check_invariants()
+    assert not any(get_usage()), f"leaked calls, charged bytes and used bytes: {get_usage()}"
 
 
 @asynccontextmanager

@@ -33,7 +33,7 @@ class ResponseMemoryTracker:
         account, size = self._call.account, stream.buffered * self._copies
         if size <= max(self._size, _PRERESERVED_BYTES):
             return
-        if size > account.budget.limit * 3 // 4:
+        if size > account.budget.shares.proxied_response:
             account.budget.refused += 1
             error = (
                 errors.ResponseExceedsMemoryBudget

@@ -231,7 +231,9 @@ class InMemoryHttp2Client:
         return [str(frame) for frame in self.read_frames()]
 
     def read_frames(self) -> list[ParsedFrame]:
-        return self.parser.parse_frames(self.conn.take_output())
+        output = self.conn.take_output()
+        self.conn.account.budget.check_invariants()
+        return self.parser.parse_frames(output)
 
     def send_frame(
         self, kind: int, flags: int = 0, sid: int = 0, payload: bytes = b""

@@ -153,5 +153,6 @@ async def run_sample_server(
     await sample.server.listen(sock, accept=accept)
     try:
         yield sample
+        sample.server.budget.check_invariants()
     finally:
         sample.server.close()

@@ -251,7 +251,7 @@ def test_requests_leave_room_for_buffers() -> None:
     harness.open_account("reader", 40 * MIB)
     while harness.budget.reserve(MIB):
         pass
-    assert harness.budget.used == harness.budget.soft_limit
+    assert harness.budget.used == harness.budget.shares.soft_limit
 
 
 def test_request_is_counted_after_decompression() -> None:

@@ -327,7 +327,7 @@ def test_blocked_connections_take_turns_if_only_one_fits() -> None:
             uploader.send_frames()
         pass_time(harness, 0)
     assert [len(uploader.driver.calls) for uploader in uploaders] == [25] * 5
-    assert harness.budget.peak < harness.budget.soft_limit
+    assert harness.budget.peak < harness.budget.shares.soft_limit
 
 
 @pytest.mark.slow

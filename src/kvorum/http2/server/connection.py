@@ -286,8 +286,8 @@ class ServerConnection(BaseHttp2Connection):
     def has_too_many_incomplete_requests(self) -> bool:
         """Whether the budget is about to close connections, and this one is a major cause. Even a
         request that waits for its turn holds one window."""
-        budget = self.account.budget
-        return self.recv_backlog > budget.limit // 8 and budget.used > budget.soft_limit
+        budget, shares = self.account.budget, self.account.budget.shares
+        return self.recv_backlog > shares.incomplete_requests and budget.used > shares.soft_limit
 
     def _send_upload_ping(self) -> None:
         if not self.closed:

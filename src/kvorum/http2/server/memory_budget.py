@@ -1,6 +1,6 @@
 """One limit for the memory of all requests and responses in progress, on all ports of a process.
 
-Each connection has an `MemoryAccount`. Memory is of three kinds, which differ in who can
+Each connection has a `MemoryAccount`. Memory is of three kinds, which differ in who can
 free it:
 
 - *Requests* that are being executed. The server frees them by itself, so new ones wait in their
@@ -30,6 +30,7 @@ from functools import partial
 from time import monotonic
 from typing import Final
 
+from kvorum.http2.server.budget_shares import BudgetShares
 from kvorum.http2.server.canceled_request_memory import CanceledRequestMemory
 from kvorum.http2.server.upload_admission import (
     LONG_STALL_SECONDS,
@@ -76,9 +77,12 @@ class MemoryBudget:
         resize_cache: Callable[[int], None] = lambda size: None,
     ) -> None:
         self.limit = limit
+        self.shares = BudgetShares(limit)
         self.requests = 0
         self.calls = 0
         """The number of calls that have a part of ``requests``."""
+        self.canceled = 0
+        """The part of ``requests`` whose calls have ended: see `track_canceled_request`."""
         self.charged = 0
         self.retained = 0
         self.buffered = 0
@@ -92,11 +96,9 @@ class MemoryBudget:
         self.evicted = 0
         self.logged_evictions = 0
         self.clock = clock
-        self.cache_limit = limit // 2
+        self.cache_limit = self.shares.cache
         """Bytes that a cache may borrow now. ``resize_cache`` is called when this changes."""
         self._resize_cache = resize_cache
-        # The last eighth is for the small amounts that are never refused.
-        self.soft_limit = limit - limit // 8
         self.accounts: set[MemoryAccount] = set()
         self.waiting: OrderedDict[MemoryAccount, None] = OrderedDict()
         self._paused: OrderedDict[Callback, None] = OrderedDict()
@@ -119,18 +121,33 @@ class MemoryBudget:
         """Return the freed bytes that are not available to a connection that has buffered
         ``own_bytes``. If others have buffered little, that is 0, so that the largest response
         always fits."""
-        if self.buffered - own_bytes <= self.limit // 8:
+        if self.buffered - own_bytes <= self.shares.few_buffers:
             return 0
-        # Any busy process keeps some, which is no reason to close connections.
-        heap = min(self.object_heap - self.limit // 8, self.limit // 2)
+        heap = min(self.object_heap - self.shares.normal_heap, self.shares.max_unreturned_heap)
         return max(0, heap - self.requests - self.retained)
+
+    def check_invariants(self) -> None:
+        """Raise AssertionError unless the counters agree. This is for tests, between callbacks."""
+        accounts, running = self.accounts, self.requests - self.canceled
+        for account in accounts:
+            account.check_invariants()
+        assert min(running, self.canceled, self.calls, self.charged) >= 0, "a counter is negative"
+        assert (running > 0) == (self.calls > 0), f"{self.calls} calls use {running} bytes"
+        assert self.retained == sum(account.retained for account in accounts), "retained bytes"
+        assert self.buffered == sum(account.buffered for account in accounts), "buffered bytes"
+        assert self.incoming == sum(account.incoming for account in accounts), "incoming bytes"
+        assert self.canceled >= sum(account.canceled for account in accounts), "canceled bytes"
+        assert accounts.issuperset(self.waiting), "a closed connection waits for memory"
+        uploads = [upload for account in accounts for upload in account.uploads.admitted]
+        reserved = sum(upload.size for upload in uploads if upload.is_counted)
+        assert self.uploads.reserved == reserved, "bytes reserved for uploads"
 
     # Requests
 
     def request_limit(self) -> int:
         """Return how many bytes the running requests may use."""
-        free = self.soft_limit - self.retained - self.buffered
-        return max(self.limit // 8, min(self.limit // 2, free))
+        free = self.shares.soft_limit - self.retained - self.buffered
+        return max(self.shares.min_requests, min(self.shares.max_requests, free))
 
     @property
     def is_congested(self) -> bool:
@@ -151,7 +168,7 @@ class MemoryBudget:
         total = self.requests + size
         # The first condition lets a typical request skip the other checks.
         if total > GUARANTEED_BYTES and self.requests > GUARANTEED_BYTES:
-            headroom = self.limit // 8 if size <= GUARANTEED_BYTES else 0
+            headroom = self.shares.small_request_headroom if size <= GUARANTEED_BYTES else 0
             if total > self.request_limit() + headroom:
                 self.refused += 1
                 return False
@@ -162,11 +179,13 @@ class MemoryBudget:
         """Keep counting a request whose client has given up, because it may still be in a queue.
         Return an object to store with the request. The size is subtracted when that is freed."""
         self.requests += size
+        self.canceled += size
         account.canceled += size
         return self._canceled.add(partial(self._release_canceled, account, size), self.clock())
 
     def _release_canceled(self, account: MemoryAccount, size: int) -> None:
         self.requests -= size
+        self.canceled -= size
         account.canceled -= size
 
     def wait_until_uncongested(self, resume: Callback) -> None:
@@ -185,12 +204,12 @@ class MemoryBudget:
         used = self.used
         self.peak = max(self.peak, used)
         self.object_heap = max(self.object_heap, used - self.buffered)
-        cache_limit = 0 if used > self.limit >> 2 else self.limit >> 1
+        cache_limit = 0 if used > self.shares.light_use else self.shares.cache
         if cache_limit != self.cache_limit:
             self.cache_limit = cache_limit
             self._resize_cache(cache_limit)
         if used > self.limit:
-            self._evict_connections(list(self.accounts), self.soft_limit)
+            self._evict_connections(list(self.accounts), self.shares.soft_limit)
         elif self.waiting or self._paused:
             if used < self._peak_since_wake - _WAKE_BYTES:
                 self._schedule_wakeup()
@@ -203,7 +222,7 @@ class MemoryBudget:
             if large and (
                 unreturned := self.unreturned_heap_bytes(max(account.buffered for account in large))
             ):
-                self._evict_connections(large, self.soft_limit - unreturned)
+                self._evict_connections(large, self.shares.soft_limit - unreturned)
 
     def run_periodic_checks(self) -> None:
         """End stalled streams and connections if others are waiting for their memory."""
@@ -214,7 +233,7 @@ class MemoryBudget:
         self._canceled.release_expired(now)
         self.uploads.unblock_connections(now)
         self.uploads.expire_reservations(now)
-        if self.used > self.limit // 4:
+        if self.used > self.shares.light_use:
             self._evict_stalled(now)
         self.on_usage_changed()
         if self.waiting or self._paused:
@@ -228,9 +247,10 @@ class MemoryBudget:
         large = [account for account in self.accounts if account.buffered > GUARANTEED_BYTES]
         for account in self._sort_for_eviction(large):
             for evict in account.find_stalled(now):
-                # A connection may only buffer a part of the budget, so its stalled streams can
-                # block its other calls while the total is still low.
-                blocks_itself = account in self.waiting and account.buffered > self.limit // 4
+                # A connection may only buffer a part of the budget, even while the total is low.
+                blocks_itself = (
+                    account in self.waiting and account.buffered > self.shares.self_blocking
+                )
                 has_waiters = bool(self.waiting or self.uploads.waiting)
                 if not (blocks_itself or (has_waiters and self.used > target)):
                     break
@@ -248,9 +268,8 @@ class MemoryBudget:
         """Start with the connections that have buffered the most for the longest time. Connections
         of other members come last, unless they use more than a quarter of the budget."""
         now = self.clock()
-        protect_peers = (
-            sum(account.buffered for account in accounts if account.is_peer) <= self.limit // 4
-        )
+        peer_bytes = sum(account.buffered for account in accounts if account.is_peer)
+        protect_peers = peer_bytes <= self.shares.peer_buffers
 
         def eviction_priority(account: MemoryAccount) -> tuple[bool, float, int]:
             byte_seconds = account.buffered * account.stalled_seconds(now)
@@ -330,7 +349,7 @@ class MemoryAccount:
         # The parts of ``buffered`` and ``retained`` that the connection has last reported.
         self._in_buffers = 0
         self._in_streams = 0
-        self._incoming = 0  # the part of ``_in_buffers`` that requests use
+        self.incoming = 0  # the part of ``_in_buffers`` that requests use
         # When the connection has last made progress, and the bytes transferred since.
         self._progress_at = 0.0
         self._transferred = 0
@@ -344,8 +363,8 @@ class MemoryAccount:
         self._is_closed = True
         budget.buffered -= self.buffered
         budget.retained -= self.retained
-        budget.incoming -= self._incoming
-        self.buffered = self.retained = self._in_buffers = self._incoming = 0
+        budget.incoming -= self.incoming
+        self.buffered = self.retained = self._in_buffers = self.incoming = 0
         self._waiting.clear()
         # A canceled request must not keep its connection in memory.
         self.disconnect, self.find_stalled = _noop, lambda now: []
@@ -366,6 +385,14 @@ class MemoryAccount:
     def is_closed(self) -> bool:
         return self._is_closed
 
+    def check_invariants(self) -> None:
+        """See `MemoryBudget.check_invariants`."""
+        assert not self._is_closed, "the budget has a closed account"
+        assert 0 <= self.incoming <= self._in_buffers <= self.buffered, "buffered bytes"
+        assert 0 <= self._in_streams <= self.retained, "retained bytes"
+        assert self.canceled >= 0, "canceled bytes"
+        assert self.uploads.reserved == sum(upload.size for upload in self.uploads.admitted)
+
     def report_usage(
         self, in_buffers: int, in_streams: int, transferred: int = 0, incoming: int = 0
     ) -> None:
@@ -374,8 +401,8 @@ class MemoryAccount:
         buffers that requests use."""
         if self._is_closed:
             return
-        self.budget.incoming += incoming - self._incoming
-        self._incoming = incoming
+        self.budget.incoming += incoming - self.incoming
+        self.incoming = incoming
         if in_buffers > GUARANTEED_BYTES:
             self._transferred += transferred
             if self._in_buffers <= GUARANTEED_BYTES or self._transferred >= MIN_PROGRESS_BYTES:
@@ -409,7 +436,7 @@ class MemoryAccount:
         """Whether the client may keep ``size`` more bytes. It must leave an eighth of what it could
         get to others."""
         budget, own_bytes = self.budget, self.retained + size
-        free = budget.limit * 3 // 4 - budget.retained - size
+        free = budget.shares.retained - budget.retained - size
         return not self._is_closed and (own_bytes <= GUARANTEED_BYTES or own_bytes <= 7 * free)
 
     def retain(self, size: int) -> bool:
@@ -445,24 +472,27 @@ class MemoryAccount:
                 self.budget.enforce_buffer_limit()
 
     def can_buffer(self, size: int, pending_bytes: int = 0) -> bool:
-        """Whether a response of this size may be buffered now. A connection may buffer as much as
-        it leaves free. ``pending_bytes`` bytes are about to be used by others."""
-        own_bytes, budget = self.buffered, self.budget
+        """Whether a response of this size may be buffered now. Others are about to use
+        ``pending_bytes``. The first rule that applies decides:
+
+        1. A closed connection may not.
+        2. A connection may always buffer `GUARANTEED_BYTES`.
+        3. If few response bytes are buffered, by this connection and in total, any size may be.
+           Otherwise, a response could wait forever for memory that others keep using.
+        4. A connection may buffer as much as is free, counting what it has buffered twice.
+        """
+        own_bytes, budget, shares = self.buffered, self.budget, self.budget.shares
+        if self._is_closed:
+            return False
         if own_bytes + size <= GUARANTEED_BYTES:
-            return not self._is_closed
-        # Without this, a response could wait forever for memory that others keep using.
-        is_next = (
-            own_bytes - self._incoming <= budget.limit // 64
-            and budget.buffered - budget.incoming + pending_bytes <= budget.limit // 16
-        )
-        fits = (
-            own_bytes + size
-            <= budget.soft_limit
-            - budget.used
-            - budget.unreturned_heap_bytes(own_bytes)
-            - pending_bytes
-        )
-        return (fits or is_next) and not self._is_closed
+            return True
+        if (
+            own_bytes - self.incoming <= shares.next_response_own
+            and budget.buffered - budget.incoming + pending_bytes <= shares.next_response_total
+        ):
+            return True
+        free = shares.soft_limit - budget.used - budget.unreturned_heap_bytes(own_bytes)
+        return own_bytes + size <= free - pending_bytes
 
     def can_buffer_optional(self, size: int) -> bool:
         """Whether bytes may be buffered that could also be read again when they are needed."""

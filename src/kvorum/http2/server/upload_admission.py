@@ -237,13 +237,12 @@ class UploadQueue:
         if connection.reserved >= max(sizes, default=0):
             return True
         sizes.append(connection.reserved + sum(upload.size for upload in connection.waiting))
-        return sum(sizes) - max(sizes) <= self.budget.limit // 8
+        return sum(sizes) - max(sizes) <= self.budget.shares.minor_blocked_uploads
 
     def unblock_connections(self, now: float) -> None:
         """Divide the spare memory among the blocked connections, longest wait first."""
         budget = self.budget
-        # The last quarter is for running these requests, and for other clients.
-        self._spare = budget.limit * 3 // 4 - budget.used - budget.unreturned_heap_bytes(0)
+        self._spare = budget.shares.blocked_uploads - budget.used - budget.unreturned_heap_bytes(0)
         blocked: list[ConnectionUploads] = []
         for connection in self._sending:
             if connection.check_blocked(now):

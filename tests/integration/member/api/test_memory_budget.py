@@ -219,7 +219,7 @@ async def test_write_responses_wait_for_budget(
 ) -> None:
     async with start_populated_member(tmp_path, 1) as (member, client, budget):
         account = MemoryAccount(budget)
-        account.add_buffered(budget.soft_limit)
+        account.add_buffered(budget.shares.soft_limit)
         store, slow_client = member.server.state.store, client.new_connection()
         revision = store.rev
         response = asyncio.ensure_future(slow_client.call(rpc, **fields))
@@ -280,7 +280,7 @@ async def test_events_queued_for_observers_count_against_budget(tmp_path: Path) 
         for stream in observers:
             await read_stream_message(stream, response_class)
         other_client = MemoryAccount(budget)
-        other_client.add_buffered(budget.soft_limit - budget.used - (1 << 20))
+        other_client.add_buffered(budget.shares.soft_limit - budget.used - (1 << 20))
         await client.put(b"k/1", LARGE_VALUES[1])
         for stream in observers:
             assert (await read_stream_message(stream, response_class)).kv.value == LARGE_VALUES[1]

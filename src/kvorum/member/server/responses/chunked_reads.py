@@ -136,7 +136,11 @@ class _ChunkedRead:
     def reserve_memory(self, size: int) -> None:
         """Like `adjust_memory_usage`, but raise an error if the response gets too large."""
         call = self.call
-        if call is not None and size > 0 and self.memory + size > call.account.budget.limit // 2:
+        if (
+            call is not None
+            and size > 0
+            and self.memory + size > call.account.budget.shares.response
+        ):
             self.raise_over_budget(call)
         self.adjust_memory_usage(size)
 
@@ -484,7 +488,8 @@ def _send_response_in_steps(response: _ChunkedRead, parts: ResponseParts) -> _Se
         budget = call.account.budget
         # Memory that this response already holds counts against the budget too, so it could end up
         # waiting for itself.
-        if size > min(budget.limit // 2, budget.soft_limit - budget.retained - response.memory):
+        available = budget.shares.soft_limit - budget.retained - response.memory
+        if size > min(budget.shares.response, available):
             response.raise_over_budget(call)
         while not call.can_write(unloaded_bytes):
             yield True

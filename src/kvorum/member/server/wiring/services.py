@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from kvorum.http2.server.budget_shares import BudgetShares
 from kvorum.member.server.authn.authenticator import Authenticator
 from kvorum.member.server.authn.login_handler import LoginHandler
 from kvorum.member.server.authn.password_hashing import PasswordHasher
@@ -126,7 +127,9 @@ def _make_snapshotter(
         on_fatal_error=deps.events.on_fatal_error,
         # A member that is receiving the database will need the entries that follow it.
         must_retain_log=lambda: peers.snapshot_source.is_retaining_log,
-        get_db_size=lambda: min(state.backend.size_in_use(), config.memory_budget // 2),
+        get_db_size=lambda: min(
+            state.backend.size_in_use(), BudgetShares(config.memory_budget).retained_log
+        ),
         on_saved=metrics.record_snapshot_save,
         commit_soon=state.backend.commit_soon,
     )

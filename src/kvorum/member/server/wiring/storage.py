@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 
 from kvorum.config import ServerConfig
+from kvorum.http2.server.budget_shares import BudgetShares
 from kvorum.member.alarm import AlarmStore
 from kvorum.member.auth import AuthStore
 from kvorum.member.backend.disk_thread import DiskThread
@@ -101,7 +102,7 @@ def make_member_state(
     header = ResponseHeaderEncoder(cluster.id, cluster.local)
     limits = WatchLimits(
         fragment_bytes=config.max_message_bytes,
-        revision_bytes=config.memory_budget // 4,
+        revision_bytes=BudgetShares(config.memory_budget).watch_revision,
         progress_interval=config.watch_progress_notify_interval,
     )
     repairer = RecordRepairer(
