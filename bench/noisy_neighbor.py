@@ -232,7 +232,7 @@ def _can_stop_measuring(neighbor: NoisyNeighborClient, overtime: float) -> bool:
 
 def _wait_until_idle(member: ServerUnderTest) -> None:
     """Wait until the server is idle, so that leftover work does not affect the next measurement.
-    This ignores the sidecar, which `bench.sidecar_fault_impact` puts into an endless loop."""
+    This ignores the sidecar."""
     deadline = _clock() + IDLE_TIMEOUT_SECONDS
     sampled_at, used = _clock(), sum(map(get_process_cpu_seconds, member.pids))
     while _clock() < deadline:

@@ -33,7 +33,7 @@ class ClusterEtcdctlRunner(EtcdctlRunner):
     def __init__(
         self, member_factory: MemberFactory, binary: Path, etcdctl: Path, directory: Path
     ) -> None:
-        super().__init__(etcdctl, None, directory)  # type: ignore[arg-type]  # see `start`
+        super().__init__(etcdctl, None, directory)
         self.binary = binary
         self.members: dict[str, MemberProcess] = {}
         self._member_factory = member_factory
@@ -116,7 +116,7 @@ class ClusterEtcdctlComparator:
 
     def compare_commands(self, *steps: EtcdctlCommand) -> None:
         for step in steps:
-            expected, actual = self.run_on_both(lambda runner, step=step: runner.run_command(step))  # type: ignore[misc]
+            expected, actual = self.run_on_both(lambda runner, step=step: runner.run_command(step))
             assert actual == expected, f"etcdctl {' '.join(step.args)}\n{expected}\n---\n{actual}"
 
     def compare_with_retry(self, step: EtcdctlCommand) -> None:

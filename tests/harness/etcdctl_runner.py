@@ -42,7 +42,7 @@ class EtcdctlCommand:
 
 
 def ctl_command(*args: str, **options: object) -> EtcdctlCommand:
-    return EtcdctlCommand(args, **options)  # type: ignore[arg-type]
+    return EtcdctlCommand(args, **options)
 
 
 @dataclass(frozen=True, slots=True)

@@ -164,7 +164,7 @@ class FakePeerTransport:
 async def _write_chunks(path: Path, chunks: Iterable[bytes]) -> int:
     total = 0
     with path.open("wb") as file:
-        async for chunk in chunks:  # type: ignore[attr-defined]
+        async for chunk in chunks:
             file.write(chunk)
             total += len(chunk)
     return total

@@ -273,10 +273,10 @@ def load_entry_point(program: str) -> Callable[[], int]:
         return lambda: os.execvp(program, sys.argv)
     package = _TOOL_PACKAGES.get(program)
     if package is None:
-        return import_module("kvorum.cli.server.main").main  # type: ignore[no-any-return]
+        return import_module("kvorum.cli.server.main").main
     for module in walk_packages(import_module(package).__path__, f"{package}."):
         import_module(module.name)
-    return import_module(f"{package}.main").main  # type: ignore[no-any-return]
+    return import_module(f"{package}.main").main
 
 
 def _fork_sidecar() -> None:

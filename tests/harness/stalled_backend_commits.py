@@ -21,9 +21,9 @@ def stall_commits(backend: Backend) -> Iterator[None]:
         released.wait()
         return write(batches)
 
-    database.write = blocking_write  # type: ignore[method-assign, assignment]
+    database.write = blocking_write
     try:
         yield
     finally:
         released.set()
-        database.write = write  # type: ignore[method-assign]
+        database.write = write

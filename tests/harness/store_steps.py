@@ -36,7 +36,7 @@ def delete_range(write: WriteTxn, key: bytes, end: bytes) -> int:
 
 def execute_range(store: StoreReader, request: pb.RangeRequest) -> bytes:
     """Return a RangeResponse without its header."""
-    return b"".join(run_steps(read_range(store.snapshot(request.revision), request)))  # type: ignore[arg-type]
+    return b"".join(run_steps(read_range(store.snapshot(request.revision), request)))
 
 
 def list_records(

@@ -33,5 +33,5 @@ def handshake_with_credentials(
 ) -> tuple[ssl.SSLObject, ssl.SSLObject]:
     """Perform a handshake with Kvorum credentials. Raises SSLError if either end rejects it."""
     stub = SimpleNamespace(hello=b"", send_alert=lambda alert: None)
-    server.context.next = stub  # type: ignore[attr-defined]
+    server.context.next = stub
     return do_tls_handshake(client.context, server.context)

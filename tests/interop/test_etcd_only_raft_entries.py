@@ -32,7 +32,7 @@ def encode_txn(op: bytes, depth: int = 0) -> bytes:
 
 def encode_invalid_sort_order_txn() -> bytes:
     """Encode a range operation with an invalid sort order, which etcd 3.5 treats as NONE."""
-    request = pb.RangeRequest(key=b"\0", range_end=b"\0", sort_order=9)  # type: ignore[arg-type]
+    request = pb.RangeRequest(key=b"\0", range_end=b"\0", sort_order=9)
     return encode_delimited(2, encode_delimited(1, request.SerializeToString()))
 
 

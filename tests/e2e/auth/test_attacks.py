@@ -54,7 +54,7 @@ LEASE_ID = 77
 
 async def create_watch(client: MemberClient, **fields: Any) -> pb.WatchResponse:
     stream = await client.open_stream(WATCH_PATH)
-    await stream.send(pb.WatchRequest(create_request=fields).SerializeToString())  # type: ignore[arg-type]
+    await stream.send(pb.WatchRequest(create_request=fields).SerializeToString())
     response = await read_stream_message(stream, pb.WatchResponse)
     assert isinstance(response, pb.WatchResponse)
     return response

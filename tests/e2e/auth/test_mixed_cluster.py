@@ -58,7 +58,7 @@ def check_new_token_on_all_members(rng: random.Random, servers: list[AuthTestSer
         if server.member.name == "b":
             wait_for(
                 lambda server=server: server.send_request(status).ok, "etcd to accept the token"
-            )  # type: ignore[misc]
+            )
         else:
             reply = server.send_request(status)
             assert reply.ok, (server.member.name, token, reply)

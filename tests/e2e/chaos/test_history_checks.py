@@ -45,7 +45,7 @@ def make_history(count: int) -> History:
 
 
 def make_watcher(numbers: list[int]) -> ResumingWatcher:
-    watcher = ResumingWatcher("w", [None], Random(1), b"k", b"", start=2)  # type: ignore[list-item]
+    watcher = ResumingWatcher("w", [None], Random(1), b"k", b"", start=2)
     for number in numbers:
         event = Event("put", make_key_value(number))
         watcher.current_watch.responses.append(Response(number + 1, (event,)))

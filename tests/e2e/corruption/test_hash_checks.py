@@ -143,7 +143,7 @@ async def test_periodic_check_reports_corrupt_leader(tmp_path: Path) -> None:
         await cluster.wait_for_same_applied_index()
         cluster.members[cluster.leader_name()].server.consensus.raft.transfer_leader(
             cluster.member_id(name)
-        )  # type: ignore[arg-type]
+        )
         assert await wait_for_corrupt_alarm(cluster.clients[name]) == {cluster.member_id(name)}
 
 
@@ -188,7 +188,7 @@ async def test_compact_hash_check_reports_minority(tmp_path: Path, role: str) ->
         if role == "leader":
             cluster.members[cluster.leader_name()].server.consensus.raft.transfer_leader(
                 cluster.member_id(name)
-            )  # type: ignore[arg-type]
+            )
             await poll_until(lambda: cluster.members[name].server.consensus.raft.is_leader)
         await write_and_compact(cluster)
         assert await wait_for_corrupt_alarm(cluster.clients[name]) == {cluster.member_id(name)}

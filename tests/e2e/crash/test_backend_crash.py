@@ -60,7 +60,7 @@ def run_child_until_crash(
             os.close(read_fd)
             devnull = os.open(os.devnull, os.O_WRONLY)
             os.dup2(devnull, 2)
-            asyncio.run(script(ChildProcessBackendWriter(path, write_fd)))  # type: ignore[arg-type]
+            asyncio.run(script(ChildProcessBackendWriter(path, write_fd)))
         finally:
             os._exit(99)  # only reached if the script failed to crash
     os.close(write_fd)
@@ -151,9 +151,9 @@ def patch_defrag_to_exit(step: str) -> None:
     """Make the process exit when defragmentation reaches ``step``. Only call this in a child
     process."""
     if step == "copied":
-        os.fsync = exit_now  # type: ignore[assignment]
+        os.fsync = exit_now
     elif step == "opened":
-        defrag.DefragJob.apply_backlog = exit_now  # type: ignore[method-assign,assignment]
+        defrag.DefragJob.apply_backlog = exit_now
     elif step == "renamed":
         rename = Path.rename
         renamed: list[Path] = []
@@ -164,9 +164,9 @@ def patch_defrag_to_exit(step: str) -> None:
             renamed.append(target)
             return rename(self, target)
 
-        Path.rename = exit_on_second_rename  # type: ignore[method-assign,assignment]
+        Path.rename = exit_on_second_rename
     elif step == "renamed both":
-        defrag.fsync_directory = exit_now  # type: ignore[attr-defined,assignment]
+        defrag.fsync_directory = exit_now
 
 
 def test_database_survives_sigkill_during_commits_and_defrag(tmp_path: Path) -> None:

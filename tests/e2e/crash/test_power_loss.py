@@ -103,7 +103,7 @@ def test_server_without_fsync_is_detected(
     runner, power_loss = make_power_loss_runner(
         members(kvorum, flags=[*MEMBER_FLAGS, "--unsafe-no-fsync"]), shim_libraries, 3
     )
-    power_loss.rng.choice = max  # type: ignore[method-assign,assignment]
+    power_loss.rng.choice = max
     runner.run_crash_cycle(runner.kill_at_random_time)
     with pytest.raises((AssertionError, RpcFailedError)) as failure:
         runner.run_crash_cycle(power_loss)

@@ -121,7 +121,7 @@ class LoopbackHosts:
                 return False
 
         for number in numbers:
-            wait_for(lambda number=number: is_ready(number), f"n{number} to be ready")  # type: ignore[misc]
+            wait_for(lambda number=number: is_ready(number), f"n{number} to be ready")
 
     def kill(self, *numbers: int) -> None:
         for number in numbers:

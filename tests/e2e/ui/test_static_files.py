@@ -22,13 +22,13 @@ def send_request(member: Member, path: str, method: str = "GET", **headers: str)
     connection = HTTPConnection(member.host, member.port, timeout=60)
     connection.request(method, path, headers={k.replace("_", "-"): v for k, v in headers.items()})
     response = connection.getresponse()
-    response.body = response.read()  # type: ignore[attr-defined]
+    response.body = response.read()
     connection.close()
     return response
 
 
 def get_body_size(response: HTTPResponse) -> int:
-    return len(response.body)  # type: ignore[attr-defined]
+    return len(response.body)
 
 
 def test_dashboard_has_strict_security_headers(shared_member: Member) -> None:

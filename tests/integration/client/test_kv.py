@@ -101,11 +101,11 @@ def test_ambiguous_arguments_are_rejected(db: Client) -> None:
     with pytest.raises(ValueError, match="every key"):
         db.delete(prefix="")
     with pytest.raises(TypeError):
-        db.delete()  # type: ignore[call-overload]
+        db.delete()
     with pytest.raises(TypeError):
-        db.delete("a", prefix="b")  # type: ignore[call-overload]
+        db.delete("a", prefix="b")
     with pytest.raises(TypeError):
-        db.delete(start="a")  # type: ignore[call-overload]
+        db.delete(start="a")
     with pytest.raises(ValueError, match="empty"):
         db.get("")
     with pytest.raises(ValueError, match="cannot be combined"):

@@ -68,34 +68,34 @@ def enter_resource(make_resource: Callable[[Client], ManagedResource[Any]]) -> N
 
 
 INVALID_CALLS: dict[str, tuple[Callable[[], object], str]] = {
-    "separate port": (lambda: Client("localhost", 2379), "text, such as 'localhost:2379'"),  # type: ignore[arg-type]
-    "a number as a value": (lambda: Client("a:1").put("a", 1), "must be text or bytes"),  # type: ignore[arg-type]
-    "a number as a key": (lambda: Client("a:1").get(1), "must be text or bytes"),  # type: ignore[call-overload]
+    "separate port": (lambda: Client("localhost", 2379), "text, such as 'localhost:2379'"),
+    "a number as a value": (lambda: Client("a:1").put("a", 1), "must be text or bytes"),
+    "a number as a key": (lambda: Client("a:1").get(1), "must be text or bytes"),
     "an unknown setting": (lambda: Client("etcd://a:1/?ttl=2"), "in the URL: ttl"),
-    "string ttl": (lambda: Client("a:1").put("a", "", ttl="5"), "must be a whole"),  # type: ignore[arg-type]
+    "string ttl": (lambda: Client("a:1").put("a", "", ttl="5"), "must be a whole"),
     "zero ttl": (lambda: Put("a", "", ttl=0), "ttl must be at least 1, not 0"),
     "fractional ttl": (
         lambda: enter_resource(lambda db: db.lease(ttl=0.5)),
         "must be a whole number",
-    ),  # type: ignore[arg-type]
-    "string lease": (lambda: Client("a:1").put("a", "", lease="l"), "lease= accepts a lease"),  # type: ignore[arg-type]
-    "a revision as text": (lambda: Client("a:1").get("a", revision="7"), "must be a whole"),  # type: ignore[call-overload]
+    ),
+    "string lease": (lambda: Client("a:1").put("a", "", lease="l"), "lease= accepts a lease"),
+    "a revision as text": (lambda: Client("a:1").get("a", revision="7"), "must be a whole"),
     "a revision below 0": (lambda: Client("a:1").get("a", revision=-1), "must be at least 0"),
-    "numeric default": (lambda: Client("a:1").get("a", default=0), "must be text"),  # type: ignore[call-overload]
-    "a limit as text": (lambda: next(Client("a:1").range(limit="9")), "must be a whole number"),  # type: ignore[call-overload]
-    "string after": (lambda: Client("a:1").watch(after="7"), "must be a whole number"),  # type: ignore[call-overload]
-    "timedelta timeout": (lambda: Client("a:1", timeout=timedelta(1)), "must be a number"),  # type: ignore[arg-type]
+    "numeric default": (lambda: Client("a:1").get("a", default=0), "must be text"),
+    "a limit as text": (lambda: next(Client("a:1").range(limit="9")), "must be a whole number"),
+    "string after": (lambda: Client("a:1").watch(after="7"), "must be a whole number"),
+    "timedelta timeout": (lambda: Client("a:1", timeout=timedelta(1)), "must be a number"),
     "bad URL timeout": (lambda: Client("etcd://a:1/?timeout=long"), "must be a number"),
     "string timeout": (
         lambda: enter_resource(lambda db: db.lock("a", timeout="5")),
         "timeout must be a num",
-    ),  # type: ignore[arg-type]
+    ),
     "numeric leader value": (
         lambda: enter_resource(lambda db: db.lead("a", value=1)),
         "must be text",
-    ),  # type: ignore[arg-type]
+    ),
     "string callback": (
-        lambda: Client("a:1").lock("a", on_lost="stop"),  # type: ignore[arg-type]
+        lambda: Client("a:1").lock("a", on_lost="stop"),
         "on_lost must be a function",
     ),
     "NaN timeout": (
@@ -107,7 +107,7 @@ INVALID_CALLS: dict[str, tuple[Callable[[], object], str]] = {
         "timeout must be",
     ),
     "negative semaphore timeout": (
-        lambda: enter_resource(lambda db: Semaphore(db, "a", 1).take(timeout=-1)),  # type: ignore[arg-type, return-value]
+        lambda: enter_resource(lambda db: Semaphore(db, "a", 1).take(timeout=-1)),
         "timeout must be 0 or more",
     ),
     "infinite timeout": (
@@ -127,30 +127,30 @@ INVALID_CALLS: dict[str, tuple[Callable[[], object], str]] = {
         lambda: Client("a:1").cluster.defragment(2**64),
         "member must be at most 184",
     ),
-    "None as watch key": (lambda: Client("a:1").watch(None), "pass a key"),  # type: ignore[call-overload]
-    "None as prefix": (lambda: Client("a:1").count(prefix=None), "pass a key"),  # type: ignore[call-overload]
-    "None as range start": (lambda: Client("a:1").range(start=None), "pass a key"),  # type: ignore[call-overload]
-    "text as a pair": (lambda: Client("a:1").put_many(["xy"]), r"expected a \(key, value\) pair"),  # type: ignore[list-item]
+    "None as watch key": (lambda: Client("a:1").watch(None), "pass a key"),
+    "None as prefix": (lambda: Client("a:1").count(prefix=None), "pass a key"),
+    "None as range start": (lambda: Client("a:1").range(start=None), "pass a key"),
+    "text as a pair": (lambda: Client("a:1").put_many(["xy"]), r"expected a \(key, value\) pair"),
     "a list of dictionaries": (
-        lambda: Client("a:1").put_many([{"a": "1", "b": "2"}]),  # type: ignore[list-item]
+        lambda: Client("a:1").put_many([{"a": "1", "b": "2"}]),
         r"expected a \(key, value\) pair",
     ),
     "text as jobs": (lambda: Queue(Client("a:1"), "a").put_many("xy"), "must be a list"),
-    "None as queue name": (lambda: Queue(Client("a:1"), None), "must be text, not NoneType"),  # type: ignore[arg-type]
-    "bytes barrier name": (lambda: Barrier(Client("a:1"), b"b", 2), "must be text, not bytes"),  # type: ignore[arg-type]
-    "None as semaphore name": (lambda: Semaphore(Client("a:1"), None, 2), "must be text"),  # type: ignore[arg-type]
-    "None as lock name": (lambda: ReadWriteLock(Client("a:1"), None), "must be text"),  # type: ignore[arg-type]
+    "None as queue name": (lambda: Queue(Client("a:1"), None), "must be text, not NoneType"),
+    "bytes barrier name": (lambda: Barrier(Client("a:1"), b"b", 2), "must be text, not bytes"),
+    "None as semaphore name": (lambda: Semaphore(Client("a:1"), None, 2), "must be text"),
+    "None as lock name": (lambda: ReadWriteLock(Client("a:1"), None), "must be text"),
     "keys without values": (
         lambda: Client("a:1").put_many(["a"]),
         r"expected a \(key, value\) pair",
-    ),  # type: ignore[list-item]
-    "None as otherwise": (lambda: Client("a:1").commit(otherwise=None), "must be a Put"),  # type: ignore[arg-type]
-    "a number in a condition": (lambda: Key(1), "must be text or bytes"),  # type: ignore[arg-type]
-    "no new password": (lambda: Client("a:1").auth.change_password("a", None), "must be text"),  # type: ignore[arg-type]
-    "a password as bytes": (lambda: Client("a:1", password=b"secret"), "must be text"),  # type: ignore[arg-type]
-    "string member ID": (lambda: Client("a:1").cluster.defragment("m1"), "must be a whole"),  # type: ignore[arg-type]
-    "a list of peer URLs": (lambda: Client("a:1").cluster.add_member(["a"]), "must be text"),  # type: ignore[arg-type]
-    "a file as a context": (lambda: Client("https://a:1", tls="ca"), "must be an ssl.SSL"),  # type: ignore[arg-type]
+    ),
+    "None as otherwise": (lambda: Client("a:1").commit(otherwise=None), "must be a Put"),
+    "a number in a condition": (lambda: Key(1), "must be text or bytes"),
+    "no new password": (lambda: Client("a:1").auth.change_password("a", None), "must be text"),
+    "a password as bytes": (lambda: Client("a:1", password=b"secret"), "must be text"),
+    "string member ID": (lambda: Client("a:1").cluster.defragment("m1"), "must be a whole"),
+    "a list of peer URLs": (lambda: Client("a:1").cluster.add_member(["a"]), "must be text"),
+    "a file as a context": (lambda: Client("https://a:1", tls="ca"), "must be an ssl.SSL"),
     "invalid port": (lambda: Client("http://ada:secret@a:b"), "host:port"),
     "a missing file": (lambda: Client("https://a:1", cacert="/missing"), "/missing"),
 }

@@ -49,14 +49,14 @@ def test_server_evaluates_every_kind_of_condition(db: Client) -> None:
 def test_when_rejects_values_that_are_not_conditions(db: Client) -> None:
     for invalid in (True, None, [True]):
         with pytest.raises(TypeError, match="when= accepts conditions"):
-            db.commit(when=invalid)  # type: ignore[call-overload, arg-type]
+            db.commit(when=invalid)
 
 
 def test_condition_cannot_be_evaluated_locally() -> None:
     with pytest.raises(TypeError, match="only the server knows"):
         bool(Key("a").missing)
     with pytest.raises(TypeError, match="cannot be compared"):
-        Key("a").version == "1"  # type: ignore[comparison-overlap]  # noqa: B015
+        Key("a").version == "1"  # noqa: B015
     assert repr(Key("a").version > 3) == "Key('a').version > 3"
 
 

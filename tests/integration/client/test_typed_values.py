@@ -89,7 +89,7 @@ def test_put_accepts_only_declared_type(db: Client) -> None:
     with pytest.raises(TypeError, match="DataclassUser"):
         users.put("ada", "text")
     with pytest.raises(TypeError, match="text or bytes"):
-        db.put("ada", DataclassUser("Ada"))  # type: ignore[arg-type]
+        db.put("ada", DataclassUser("Ada"))
     counts = db.typed(dict[str, int])
     counts.put("a", {"b": 1})
     assert counts.get("a", default={}).value == {"b": 1}

@@ -290,7 +290,7 @@ def test_broken_logger_does_not_stop_member(tmp_path: Path) -> None:
 
     try:
         with pytest.raises(TypeError, match="requires a logger"):
-            embed.log_to("kvorum")  # type: ignore[arg-type]
+            embed.log_to("kvorum")
         embed.log_to(BrokenLogger("broken"))
         embed.start(**make_settings(tmp_path) | {"log_level": "info"}).stop()
     finally:
@@ -299,7 +299,7 @@ def test_broken_logger_does_not_stop_member(tmp_path: Path) -> None:
 
 def test_misuse_raises_descriptive_errors(tmp_path: Path) -> None:
     with pytest.raises(TypeError, match="on_fatal must be a function"):
-        embed.start(on_fatal=3, **make_settings(tmp_path))  # type: ignore[arg-type]
+        embed.start(on_fatal=3, **make_settings(tmp_path))
     with pytest.raises(ConfigError, match="data_dir must not be empty"):
         embed.config(data_dir="")
     with (

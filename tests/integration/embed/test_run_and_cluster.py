@@ -108,7 +108,7 @@ async def test_cluster_closes_all_sockets_if_one_member_fails_to_start() -> None
     with pytest.raises(StartError, match="listen unix:///"):
         await cluster.start()
     cluster = embed.Cluster(2, **FAST_RAFT_SETTINGS, listen_client_urls=ANY_PORT_URL)
-    cluster.members[1].start = failing_start  # type: ignore[method-assign]
+    cluster.members[1].start = failing_start
     with pytest.raises(StartError, match="broken"):
         await cluster.start()
     assert [
@@ -144,5 +144,5 @@ def test_log_to_forwards_records_to_application_logger(
         "INFO",
         "member.py",
     )
-    assert record.fields["traffic"] == "grpc+http"  # type: ignore[attr-defined]
+    assert record.fields["traffic"] == "grpc+http"
     assert '"traffic": "grpc+http"' in record.message

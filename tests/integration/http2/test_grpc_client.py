@@ -28,7 +28,7 @@ def run_with_sample_server(scenario: Scenario, **options: object) -> None:
         async with (
             run_sample_server() as sample,
             GrpcChannel("127.0.0.1", sample.port, **options) as channel,
-        ):  # type: ignore[arg-type]
+        ):
             await scenario(sample, channel)
 
     run_async(connect_and_run())
@@ -158,7 +158,7 @@ def test_send_blocks_under_backpressure() -> None:
 
     async def send_large_messages(call: object) -> None:
         for _ in range(200):
-            await call.send(b"x" * 100_000)  # type: ignore[attr-defined]
+            await call.send(b"x" * 100_000)
 
     run_with_sample_server(run_scenario)
 

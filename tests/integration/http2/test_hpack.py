@@ -28,7 +28,7 @@ TABLE_SIZES = st.none() | st.integers(0, 4096)
 @given(st.lists(st.tuples(HEADER_FIELDS, TABLE_SIZES, st.booleans()), max_size=8))
 def test_decoder_reads_blocks_encoded_by_library(
     blocks: list[tuple[list, int | None, bool]],
-) -> None:  # type: ignore[type-arg]
+) -> None:
     encoder, decoder, library_decoder = hpack.Encoder(), HpackDecoder(), hpack.Decoder()
     for fields, size, huffman in blocks:
         if size is not None:

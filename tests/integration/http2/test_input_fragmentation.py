@@ -120,7 +120,7 @@ def run_connection(
     """
     driver = InMemoryHttp2Client(limits=LIMITS, handshake=False)
     if not fast_path:
-        driver.conn.on_first_settings = lambda: None  # type: ignore[method-assign]
+        driver.conn.on_first_settings = lambda: None
     sent: list[ParsedFrame] = []
     for offset, end in zip([0, *split_offsets], [*split_offsets, len(raw)], strict=True):
         driver.conn.receive(raw[offset:end], driver.now, deadline)
@@ -205,7 +205,7 @@ def test_simple_requests_use_fast_path() -> None:
         general_path_offsets.append(pos)
         return frame_at(data, pos, end)
 
-    driver.conn._process_frame_at = record_and_parse_frame  # type: ignore[method-assign]
+    driver.conn._process_frame_at = record_and_parse_frame
     driver.send(driver.build_request(1) + driver.build_request(3))
     driver.send(
         driver.build_headers(5) + driver.build_headers(7, "/t.S/Now", ("grpc-timeout", "7S"))

@@ -298,7 +298,7 @@ async def test_client_that_never_reads_is_paused(is_peer: bool) -> None:
             + frames.encode_settings(settings)
             + frames.encode_window_update(0, 2**31 - 1 - 65535)
         )
-        client.writer.transport.pause_reading()  # type: ignore[attr-defined]
+        client.writer.transport.pause_reading()
         sid = 1
         while len(sample.server.connections) == 2 or sid < 100:
             client.writer.write(client.driver.build_request(sid, b"x" * 16_000))
@@ -308,7 +308,7 @@ async def test_client_that_never_reads_is_paused(is_peer: bool) -> None:
             for connection in sample.server.connections:
                 core = connection._core
                 assert not isinstance(core, Http1Connection)
-                backlog = core.backlog if core is not None else 0  # type: ignore[attr-defined]
+                backlog = core.backlog if core is not None else 0
                 assert backlog + connection.transport.get_write_buffer_size() < 6 * MIB
             # The client's buffer also fills if the server is merely behind.
             is_paused = not all(conn._reading for conn in sample.server.connections)
@@ -336,7 +336,7 @@ async def test_unread_trailers_only_responses_pause_reading() -> None:
     limits = Limits(max_unsent=100_000)
     async with run_sample_server(limits) as sample:
         client = await RawSocketClient.connect(sample.port)
-        client.writer.transport.pause_reading()  # type: ignore[attr-defined]
+        client.writer.transport.pause_reading()
         client.writer.write(CLIENT_PREFACE)
         connection = (await wait_for_connections(sample))[0]
         sid = 1
@@ -350,7 +350,7 @@ async def test_unread_trailers_only_responses_pause_reading() -> None:
                 sid += 2
             await asyncio.sleep(0)
         assert connection.transport.get_write_buffer_size() < 2 * MIB
-        client.writer.transport.resume_reading()  # type: ignore[attr-defined]
+        client.writer.transport.resume_reading()
         await client.wait_for_frame(f"HEADERS {sid - 2} END")
         assert not connection._send_buffer_full
 
@@ -436,7 +436,7 @@ async def test_connection_accepted_during_shutdown_is_closed() -> None:
             server.close()
             register(connection)
 
-        server.on_connection_made = close_then_register  # type: ignore[method-assign]
+        server.on_connection_made = close_then_register
         client = await RawSocketClient.connect(sample.port)
         assert await client.reader.read() == b""
 

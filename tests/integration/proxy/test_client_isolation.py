@@ -291,5 +291,5 @@ async def test_probe_may_wait_while_other_calls_succeed(code: int) -> None:
         call.rpc.on_done(code, "")
         raise TimeoutError
 
-    connection.channel.open_stream_unless_full = time_out  # type: ignore[assignment]
+    connection.channel.open_stream_unless_full = time_out
     assert bool(await upstream._probe_connection(connection, 60)) is (code != errors.Code.OK)

@@ -234,7 +234,7 @@ async def test_dead_connection_to_only_member_is_replaced(members: MemberFactory
         async with RpcClient(proxy) as client, RpcClient(member) as direct:
             stream = await client.watch(b"k")
             await wait_for_watcher_count(member, 1)
-            relays[0].pause_reading()  # type: ignore[attr-defined]
+            relays[0].pause_reading()
             await eventually(lambda: "does not respond" in proxy.log_text(), "the detection")
             assert await stream.collect_revisions(await direct.put(b"k")) == [2]
         proxy.kill()

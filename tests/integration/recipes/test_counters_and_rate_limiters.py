@@ -26,7 +26,7 @@ def test_concurrent_increments_return_unique_values(
     ) == list(range(1, 21))
     assert counter.add(-25) == counter.get() == -5
     with pytest.raises(TypeError, match="amount must be a whole number"):
-        counter.add(0.5)  # type: ignore[arg-type]
+        counter.add(0.5)
 
 
 def test_rate_limiter_allows_burst_of_exactly_the_limit(store: MemberProcess, name: str) -> None:
@@ -69,7 +69,7 @@ def test_changed_limit_counts_earlier_calls(
 
 def test_wrong_client_type_is_rejected(db: Client) -> None:
     with pytest.raises(TypeError, match=r"requires a kvorum\.AsyncClient, not Client"):
-        AsyncCounter(db, "a")  # type: ignore[arg-type]
+        AsyncCounter(db, "a")
     for wrong_client in (AsyncClient("127.0.0.1:1"), "127.0.0.1:1"):
         with pytest.raises(TypeError, match=r"requires a kvorum\.Client, not"):
-            Counter(wrong_client, "a")  # type: ignore[arg-type]
+            Counter(wrong_client, "a")

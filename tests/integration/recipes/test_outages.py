@@ -214,7 +214,7 @@ class ResponseDropper:
         self._remaining, self._delay_request = txn_index, delay_request
         self._delayed_request: RpcAttemptStep | None = None
         self._send = db._transport._send
-        db._transport._send = self._send_or_drop  # type: ignore[method-assign]
+        db._transport._send = self._send_or_drop
 
     def _send_or_drop(self, request: RpcAttemptStep) -> Any:
         self._remaining -= request.path == TXN.path

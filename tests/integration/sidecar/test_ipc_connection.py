@@ -39,7 +39,7 @@ class IpcConnectionPair:
     async def open(self) -> IpcConnectionPair:
         loop = asyncio.get_running_loop()
         for sock, end in zip(socket.socketpair(), (self.local, self.remote), strict=True):
-            await loop.create_connection(lambda end=end: end, sock=sock)  # type: ignore[misc]
+            await loop.create_connection(lambda end=end: end, sock=sock)
         return self
 
     async def block_until_canceled(self) -> None:
@@ -53,7 +53,7 @@ class IpcConnectionPair:
         if predefined:
             raise errors.Compacted
         error = EtcdError("something of its own")
-        error.code, error.message = Code.DATA_LOSS, "something of its own"  # type: ignore[misc]
+        error.code, error.message = Code.DATA_LOSS, "something of its own"
         raise error
 
 

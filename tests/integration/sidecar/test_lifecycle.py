@@ -106,7 +106,7 @@ class UnresponsiveSidecar:
         self.killed = asyncio.Event()
 
     async def __call__(self, connection: ProcessConnection) -> UnresponsiveSidecar:
-        connection.connection_made(self)  # type: ignore[arg-type]
+        connection.connection_made(self)
         self.connection = connection
         self.bytes_written = 0
         return self

@@ -192,4 +192,4 @@ def _format_reply(step: RequestStep, reply: RpcResult) -> str:
 
 
 def _make_call_step(rpc: object, request: object) -> RequestStep:
-    return RequestStep(StepKind.CALL, rpc.path, request.SerializeToString())  # type: ignore[attr-defined]
+    return RequestStep(StepKind.CALL, rpc.path, request.SerializeToString())

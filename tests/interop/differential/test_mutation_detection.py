@@ -204,7 +204,7 @@ class WatchEventMutator:
             session._dispatch = lambda response: self._mutate_and_dispatch(dispatch, response)
             return session
 
-        target.open_watch_session = open_patched_session  # type: ignore[method-assign]
+        target.open_watch_session = open_patched_session
 
     def _mutate_and_dispatch(self, dispatch: Callable[[Any], None], response: Any) -> None:
         if self.mutated or not response.events:

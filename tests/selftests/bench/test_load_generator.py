@@ -92,7 +92,7 @@ def test_error_replies_end_the_run(loop: EpollLoop, etcd: MemberProcess) -> None
     source = request_templates.ConstantRequestSource(
         api.PUT, bad, check=request_templates.check_put_response
     )
-    source.get_priming_requests = lambda: [(api.PUT, good)]  # type: ignore[method-assign]
+    source.get_priming_requests = lambda: [(api.PUT, good)]
     load = make_load(loop, etcd, source)
     with pytest.raises(LoadError, match="key is not provided"):
         ClosedLoopGenerator(load, 2).send_requests(10)
@@ -105,7 +105,7 @@ def test_error_replies_are_counted_in_non_strict_mode(loop: EpollLoop, etcd: Mem
     source = request_templates.ConstantRequestSource(
         api.PUT, bad, check=request_templates.check_put_response
     )
-    source.get_priming_requests = lambda: [(api.PUT, good)]  # type: ignore[method-assign]
+    source.get_priming_requests = lambda: [(api.PUT, good)]
     load = make_load(loop, etcd, source)
     load.strict = False
     assert ClosedLoopGenerator(load, 2).send_requests(10).latencies == []

@@ -257,7 +257,7 @@ def corrupt_key_version(rng: random.Random, history: list[Operation]) -> list[Op
     return _mutate_read(rng, history, lambda kv: kv._replace(version=kv.version + 1))
 
 
-def _mutate_read(rng, history, change):  # type: ignore[no-untyped-def]
+def _mutate_read(rng, history, change):
     indexes = [
         i for i, op in enumerate(history) if isinstance(op.result, GetResult) and op.result.kvs
     ]
@@ -347,7 +347,7 @@ def drop_write(rng: random.Random, history: list[Operation]) -> list[Operation] 
         return None
     dropped = rng.choice(puts)
     newest = max(op.result.revision for op in history if op.result is not None)
-    revision = dropped.result.revision  # type: ignore[union-attr]
+    revision = dropped.result.revision
     # Keep the put if a lease revocation reported the same revision, because the history might still
     # be valid without it. The put may have detached its key from that lease. Without the put, the
     # revocation would delete the key and create that revision itself.
@@ -375,7 +375,7 @@ MUTATORS = [
 @settings(max_examples=25)
 @given(seed=st.integers(0, 1_000_000))
 @pytest.mark.slow
-def test_mutated_history_is_rejected(mutate, seed: int) -> None:  # type: ignore[no-untyped-def]
+def test_mutated_history_is_rejected(mutate, seed: int) -> None:
     generator = HistoryGenerator(seed)
     mutated = mutate(random.Random(seed), generator.generate(60))
     if mutated is not None:
@@ -391,7 +391,7 @@ def test_mutated_history_is_rejected(mutate, seed: int) -> None:  # type: ignore
     mutate=st.sampled_from([None, *MUTATORS]),
     revisions=st.booleans(),
 )
-def test_checker_agrees_with_brute_force_on_small_histories(seed, mutate, revisions) -> None:  # type: ignore[no-untyped-def]
+def test_checker_agrees_with_brute_force_on_small_histories(seed, mutate, revisions) -> None:
     generator = HistoryGenerator(seed, unknown_rate=0.3, revisions=revisions, keys=2)
     history = generator.generate(5)
     assert check(history, applied=generator.applied).ok

@@ -201,7 +201,7 @@ MUTATORS = [
 @settings(max_examples=40)
 @given(seed=st.integers(0, 1_000_000))
 @pytest.mark.slow
-def test_mutated_watch_violates_expected_guarantee(mutate, seed: int) -> None:  # type: ignore[no-untyped-def]
+def test_mutated_watch_violates_expected_guarantee(mutate, seed: int) -> None:
     watch, writes, last_revision = generate_valid_watch(seed)
     if len(_find_event_responses(watch)) < 3:
         return

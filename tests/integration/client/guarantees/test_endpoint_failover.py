@@ -101,7 +101,7 @@ def test_client_fails_over_to_discovered_members(cluster: Cluster, with_auth: bo
         # would have an unknown outcome.
         db.get("a")
         db.put("a", "2")
-        assert [changes.wait(10).entry.text for _ in range(2)] == ["1", "2"]  # type: ignore[union-attr]
+        assert [changes.wait(10).entry.text for _ in range(2)] == ["1", "2"]
 
 
 def test_client_does_not_use_discovered_address_of_another_cluster(
@@ -163,7 +163,7 @@ def test_member_discovery_is_retried_after_failed_login() -> None:
         return response
 
     transport = Transport(session)
-    transport._send = send  # type: ignore[method-assign]
+    transport._send = send
     for _ in range(2):
         transport.run(session.call(STATUS, pb.StatusRequest(), 60))
     assert requested == 2 * list(responses)

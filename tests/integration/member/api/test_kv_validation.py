@@ -24,11 +24,11 @@ LARGE_OP_COUNT = 10_000
 
 
 def put_op(key: bytes = b"k", **fields: object) -> pb.RequestOp:
-    return pb.RequestOp(request_put=pb.PutRequest(key=key, **fields))  # type: ignore[arg-type]
+    return pb.RequestOp(request_put=pb.PutRequest(key=key, **fields))
 
 
 def range_op(key: bytes = b"k", **fields: object) -> pb.RequestOp:
-    return pb.RequestOp(request_range=pb.RangeRequest(key=key, **fields))  # type: ignore[arg-type]
+    return pb.RequestOp(request_range=pb.RangeRequest(key=key, **fields))
 
 
 def delete_op(key: bytes = b"k", end: bytes = b"") -> pb.RequestOp:
@@ -70,7 +70,7 @@ def test_invalid_ranges_are_rejected(
     fields: dict[str, object], error: type[errors.EtcdError]
 ) -> None:
     with pytest.raises(error):
-        validate_range_request(pb.RangeRequest(**fields))  # type: ignore[arg-type]
+        validate_range_request(pb.RangeRequest(**fields))
 
 
 @pytest.mark.parametrize(
@@ -94,7 +94,7 @@ def test_invalid_ranges_are_rejected(
 def test_put_fields_are_validated(
     fields: dict[str, object], error: type[errors.EtcdError] | None
 ) -> None:
-    request = pb.PutRequest(**fields)  # type: ignore[arg-type]
+    request = pb.PutRequest(**fields)
     if error is None:
         validate_message(request)
     else:
@@ -128,9 +128,9 @@ def test_delete_requires_only_key() -> None:
 def test_invalid_operation_is_rejected_in_any_branch_at_any_depth(
     invalid_op: pb.RequestOp, error: type[errors.EtcdError], depth: int, branch: str
 ) -> None:
-    request = pb.TxnRequest(**{branch: [put_op(b"good"), invalid_op]})  # type: ignore[arg-type]
+    request = pb.TxnRequest(**{branch: [put_op(b"good"), invalid_op]})
     for _ in range(depth):
-        request = pb.TxnRequest(**{branch: [pb.RequestOp(request_txn=request)]})  # type: ignore[arg-type]
+        request = pb.TxnRequest(**{branch: [pb.RequestOp(request_txn=request)]})
     with pytest.raises(error):
         validate_message(request, 128)
 
@@ -177,7 +177,7 @@ KEY_A, KEY_B, KEY_C = b"a", b"b", b"c"
 @pytest.mark.parametrize("branch", ["success", "failure"])
 def test_duplicate_keys_are_rejected(ops: list[pb.RequestOp], branch: str) -> None:
     with pytest.raises(errors.DuplicateKey):
-        validate_message(pb.TxnRequest(**{branch: ops}), 128)  # type: ignore[arg-type]
+        validate_message(pb.TxnRequest(**{branch: ops}), 128)
 
 
 @pytest.mark.parametrize(

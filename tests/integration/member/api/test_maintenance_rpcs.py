@@ -77,7 +77,7 @@ async def test_status_reports_alarms_and_missing_leader(
     async with run_embedded_member(tmp_path) as (member, client):
         await client.call(ALARM, action=ACTIVATE, memberID=5, alarm=pb.NOSPACE)
         await client.call(ALARM, action=ACTIVATE, memberID=6, alarm=pb.CORRUPT)
-        member.server.state.alarms.activate(7, 9)  # type: ignore[arg-type] # unknown alarm type
+        member.server.state.alarms.activate(7, 9)
         monkeypatch.setattr(member.server.consensus.raft, "leader", 0)
         assert list((await client.call(STATUS)).errors) == [
             "etcdserver: no leader",

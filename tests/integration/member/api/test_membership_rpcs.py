@@ -36,7 +36,7 @@ UPDATED_PEER_URLS = ["http://127.0.0.1:1"]
 
 async def get_only_member(client: MemberClient) -> pb.Member:
     (member,) = (await client.call(MEMBER_LIST)).members
-    return member  # type: ignore[no-any-return]
+    return member
 
 
 @async_test

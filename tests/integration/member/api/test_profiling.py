@@ -164,5 +164,5 @@ def _build_profile_message_class() -> Any:
             if field.type == field.TYPE_MESSAGE:
                 field.type_name = f".p.{type_name}"
     pool = descriptor_pool.DescriptorPool()
-    pool.Add(file)  # type: ignore[attr-defined]
+    pool.Add(file)
     return message_factory.GetMessageClass(pool.FindMessageTypeByName("p.Profile"))

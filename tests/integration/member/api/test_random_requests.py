@@ -227,7 +227,7 @@ def test_method_tables_cover_served_methods() -> None:
 
         __rmul__ = __truediv__
 
-    served = set(build_method_table(PermissiveStub(), HealthService()))  # type: ignore[arg-type]
+    served = set(build_method_table(PermissiveStub(), HealthService()))
     expected = UNARY_METHODS.keys() | STREAM_METHODS.keys()
     assert served - expected == {
         "/etcdserverpb.Maintenance/Defragment",

@@ -156,7 +156,7 @@ async def test_slow_reader_eventually_receives_all_events(tmp_path: Path) -> Non
             call.backlog
             for listener in member._client_listeners.servers
             for link in listener.connections
-            for call in link._core.streams.values()  # type: ignore[union-attr]
+            for call in link._core.streams.values()
         )
         assert unsent < 4_000_000  # far less than the 9 MB that the test wrote
         slow.rpc.resume_reading()

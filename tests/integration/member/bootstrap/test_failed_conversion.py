@@ -24,7 +24,7 @@ from tests.integration.member.bootstrap.test_received_snapshot_recovery import (
 
 def migrate_to_etcd(config: ServerConfig) -> None:
     flags = {"data-dir": config.data_dir, "target-version": "", "to-etcd": True, "timeout": 1.0}
-    migrate.run_migrate(flags)  # type: ignore[arg-type]
+    migrate.run_migrate(flags)
 
 
 @pytest.fixture

@@ -36,7 +36,7 @@ async def test_removed_member_stops_and_cluster_continues(tmp_path: Path) -> Non
         assert leader.server.consensus.applier.conf_state.voters == tuple(
             sorted((leader.id, other.id))
         )
-        assert list(leader.server.consensus.raft.transport.peers) == [other.id]  # type: ignore[attr-defined]
+        assert list(leader.server.consensus.raft.transport.peers) == [other.id]
 
 
 @async_test
@@ -88,7 +88,7 @@ async def test_concurrent_membership_changes_are_serialized(tmp_path: Path) -> N
             urls = node.server.state.cluster.members[node.id].peer_urls
             others = cluster.get_followers(node)
             for other in others:
-                assert other.server.consensus.raft.transport.peers[node.id] == urls  # type: ignore[attr-defined]
+                assert other.server.consensus.raft.transport.peers[node.id] == urls
 
 
 @async_test

@@ -242,12 +242,12 @@ async def test_second_snapshot_supersedes_pending_snapshot(
                 leader, max(applied_index, lagging.server.consensus.raft.committed)
             )
             cluster.network.heal()
-            await cluster.wait_until("received", lambda n=round_: len(pending) > n)  # type: ignore[misc]
+            await cluster.wait_until("received", lambda n=round_: len(pending) > n)
             await leader.put("more")
             committed = leader.server.consensus.raft.committed
             await cluster.wait_until(
                 "logged",
-                lambda index=committed: lagging.server.consensus.raft.committed >= index,  # type: ignore[misc]
+                lambda index=committed: lagging.server.consensus.raft.committed >= index,
             )
         for snapshot in pending:
             install(snapshot)
@@ -471,7 +471,7 @@ def make_member_failpoints(node: InProcessNode, on_hit: Callable[[str], None]) -
             if any(owner is component for component in components):
                 on_hit(name)
                 break
-            frame = frame.f_back  # type: ignore[assignment]
+            frame = frame.f_back
         return failpoint.NO_EFFECT
 
     async def hit_async(name: str) -> None:

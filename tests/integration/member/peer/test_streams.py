@@ -293,7 +293,7 @@ class DialCounter:
     def __init__(self, node: PeerTransportHarness) -> None:
         self.count = 0
         self._connect = node.http.dialer.connect
-        node.http.dialer.connect = self.connect  # type: ignore[method-assign, assignment]
+        node.http.dialer.connect = self.connect
 
     async def connect(self, *arguments: Any) -> Any:
         self.count += 1

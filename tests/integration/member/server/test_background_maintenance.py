@@ -65,7 +65,7 @@ async def wait_for_compaction(member: Member, min_revision: int) -> int:
             event.set()
         return job
 
-    store.compact = compact_and_notify  # type: ignore[method-assign]
+    store.compact = compact_and_notify
     if store.compact_rev < min_revision:
         async with asyncio.timeout(10):
             await event.wait()

@@ -436,7 +436,7 @@ async def test_source_collects_lease_and_auth_changes(tmp_path: Path) -> None:
         await source.take_changes()
         # Connect the source manually, because the sidecar creates one only if backups are enabled.
         observe, notify_source = insight.observe, source.on_server_report
-        insight.observe = lambda report: (observe(report), notify_source(report))  # type: ignore[method-assign]
+        insight.observe = lambda report: (observe(report), notify_source(report))
         await get_sidecar_insight(member)
         await source.take_changes()
         # As in etcd, a grant that exceeds the quota is applied, but returns an error.

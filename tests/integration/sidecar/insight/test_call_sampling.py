@@ -93,7 +93,7 @@ def test_first_call_after_flood_is_sampled() -> None:
     ],
 )
 def test_first_key_is_extracted_from_request(path: str, request_: object, key: bytes) -> None:
-    message = request_.SerializeToString()  # type: ignore[attr-defined]
+    message = request_.SerializeToString()
     assert extract_first_key(f"/etcdserverpb.{path}", message[:1024]) == key
 
 

@@ -30,7 +30,7 @@ class GatedHandler(InsightHandler):
 
     def __init__(self, original: InsightHandler, response: Any, gate: asyncio.Event) -> None:
         super().__init__(original.insight)
-        self.request_type = original.request_type  # type: ignore[misc]
+        self.request_type = original.request_type
         self.response, self.gate = response, gate
 
     async def handle_local(self, request: Any) -> Any:

@@ -24,7 +24,7 @@ OPTIONAL_TOPICS = (Topic.BACKUP, Topic.DATA)
 def get_summary(topic: int, *members: pb.MemberReport, **kwargs: Any) -> tuple[str, str, int]:
     facts = {fact.question: fact for fact in diagnose_members(*members, **kwargs).facts}
     assert list(facts) == [value for value in Topic.values() if value not in OPTIONAL_TOPICS]
-    fact = facts[topic]  # type: ignore[index]
+    fact = facts[topic]
     return normalize_spaces(fact.answer), normalize_spaces(fact.detail), fact.severity
 
 

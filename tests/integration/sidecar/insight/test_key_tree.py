@@ -111,9 +111,9 @@ class AccessCountingKeyIndex:
 def test_listing_cost_is_independent_of_subtree_size(tmp_path: Path) -> None:
     with open_store_fixture(tmp_path) as state:
         small = AccessCountingKeyIndex(put_keys(state, b"/b/1", *(b"/a/%d" % n for n in range(10))))
-        assert list_level(small) == {b"/a/": 10, b"/b/": 1}  # type: ignore[arg-type]
+        assert list_level(small) == {b"/a/": 10, b"/b/": 1}
         large = AccessCountingKeyIndex(put_keys(state, *(b"/a/%d" % n for n in range(5000))))
-        assert list_level(large) == {b"/a/": 5000, b"/b/": 1}  # type: ignore[arg-type]
+        assert list_level(large) == {b"/a/": 5000, b"/b/": 1}
         assert small.accesses == large.accesses
 
 

@@ -22,7 +22,7 @@ LINE = b"x" * 99 + b"\n"
 
 
 def make_rotating_sink(path: Path, **settings: int | bool) -> RotatingFileSink:
-    sink = RotatingFileSink(str(path), LogRotationConfig(**settings))  # type: ignore[arg-type]
+    sink = RotatingFileSink(str(path), LogRotationConfig(**settings))
     sink.limit = 1000
     return sink
 

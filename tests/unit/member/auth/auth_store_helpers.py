@@ -55,7 +55,7 @@ def add_role(store: AuthStore, name: str, *permissions: tuple[int, bytes, bytes]
 
 
 def make_permission(perm_type: int, key: bytes, end: bytes = b"") -> authpb.Permission:
-    return authpb.Permission(permType=perm_type, key=key, range_end=end)  # type: ignore[arg-type]
+    return authpb.Permission(permType=perm_type, key=key, range_end=end)
 
 
 def make_enabled_store(backend: FakeBackend | None = None) -> AuthStore:

@@ -26,7 +26,7 @@ def is_in_range(key: bytes, start: bytes, end: bytes | None) -> bool:
 
 
 @given(ranges, ranges)
-def test_range_set_contains_keys_of_its_ranges(first: list, second: list) -> None:  # type: ignore[type-arg]
+def test_range_set_contains_keys_of_its_ranges(first: list, second: list) -> None:
     range_set, other = KeyRangeSet(), KeyRangeSet()
     for start, end in first:
         range_set.add(start, end)

@@ -42,7 +42,7 @@ async def test_jobs_run_in_order_on_one_thread_with_callbacks_on_loop() -> None:
         return number
 
     for number in range(50):
-        disk.submit(lambda number=number: record_thread(number), results)  # type: ignore[misc]
+        disk.submit(lambda number=number: record_thread(number), results)
     assert await results.wait() == list(range(50))
     assert threads == {"test-disk"}
     disk.close()
@@ -72,7 +72,7 @@ async def test_close_finishes_submitted_jobs() -> None:
     gate = threading.Event()
     disk.submit(gate.wait, lambda result: None)
     for number in range(3):
-        disk.submit(lambda number=number: done.append(number), lambda result: None)  # type: ignore[misc]
+        disk.submit(lambda number=number: done.append(number), lambda result: None)
     gate.set()
     disk.close()
     assert done == [0, 1, 2]

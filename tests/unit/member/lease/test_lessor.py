@@ -28,7 +28,7 @@ class FakeLeaseBucket(dict[bytes, bytes]):
     """An in-memory ``lease`` bucket for a lessor to write to."""
 
     def make_lessor(self, *, promoted_at: float | None = None, **options: object) -> Lessor:
-        lessor = Lessor(self.__setitem__, self.__delitem__, **options)  # type: ignore[arg-type]
+        lessor = Lessor(self.__setitem__, self.__delitem__, **options)
         if promoted_at is not None:
             lessor.promote(promoted_at, 0.0)
         return lessor

@@ -9,7 +9,7 @@ from tests.harness.fake_backend import InMemoryBackend
 
 
 def make_member(number: int, **fields: object) -> ClusterMember:
-    return ClusterMember(MemberID(number), (f"http://127.0.0.1:{number}",), **fields)  # type: ignore[arg-type]
+    return ClusterMember(MemberID(number), (f"http://127.0.0.1:{number}",), **fields)
 
 
 @pytest.fixture

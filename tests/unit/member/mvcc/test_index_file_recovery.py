@@ -143,7 +143,7 @@ CORRUPTIONS: Final[dict[str, Callable[[Path], None]]] = {
     "truncated in the first page": lambda path: os.truncate(path, 100),
     "truncated in the middle": make_truncator(0.5),
     "without its last page": lambda path: os.truncate(path, path.stat().st_size - 4096),
-    "not LMDB": lambda path: path.write_text("none") and None,  # type: ignore[func-returns-value]
+    "not LMDB": lambda path: path.write_text("none") and None,
     "corrupt header": make_overwriter(16, b"\xff\xff"),
     "both meta pages zeroed": make_overwriter(0, bytes(8192)),
 }
@@ -346,7 +346,7 @@ def test_index_recovers_from_crash_at_any_point(tmp_path: Path, seed: int) -> No
 async def _run_until_crash(data_dir: Path, rng: random.Random) -> None:
     """Write, compact, and flush the index in a loop, and exit at a random step."""
     steps_left = rng.randrange(5, 200)
-    disk_index.KEYS_PER_TXN = 7  # type: ignore[misc]
+    disk_index.KEYS_PER_TXN = 7
 
     def add_crash_point(method: Callable[..., object]) -> Callable[..., object]:
         def call_or_crash(*args: object, **options: object) -> object:

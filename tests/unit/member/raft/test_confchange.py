@@ -129,7 +129,7 @@ def test_invalid_change_is_rejected(setup, conf_change, error_text):
 
 @pytest.mark.interpreted_only  # compiled code cannot construct such a change
 def test_unknown_change_type_is_rejected():
-    unknown = ConfChangeV2(changes=(ConfChangeSingle(9, 3),))  # type: ignore[arg-type]
+    unknown = ConfChangeV2(changes=(ConfChangeSingle(9, 3),))
     with pytest.raises(ConfChangeError, match="unexpected conf type 9"):
         cc.compute_new_config(make_tracker(make_changes(ADD, 1)), LAST_INDEX, unknown)
 

@@ -113,8 +113,8 @@ def sort_kvs(kvs: list[mvccpb.KeyValue], request: pb.RangeRequest) -> list[mvccp
 
 def is_ordered_after(left: object, right: object, request: pb.RangeRequest) -> bool:
     if request.sort_order == pb.RangeRequest.DESCEND:
-        return left < right  # type: ignore[operator]
-    return left > right  # type: ignore[operator]
+        return left < right
+    return left > right
 
 
 def apply_keys_only(kv: mvccpb.KeyValue, request: pb.RangeRequest) -> mvccpb.KeyValue:

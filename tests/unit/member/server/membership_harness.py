@@ -169,7 +169,7 @@ class MembershipHarness:
             clock=loop.time,
         )
         self.reads.request_read_index = self._request_read_index
-        self.reads.wake = lambda: loop.call_soon(self._send_reads)  # type: ignore[assignment,return-value]
+        self.reads.wake = lambda: loop.call_soon(self._send_reads)
         self.leadership = LeaderTracker(
             raft=self.raft,
             cluster=self.cluster,
@@ -233,7 +233,7 @@ class MembershipHarness:
         while True:
             entries = self.proposer.take_batch()
             if entries:
-                return [self.proposer.pop_pending(e.local.id) for e in entries]  # type: ignore[attr-defined,misc]
+                return [self.proposer.pop_pending(e.local.id) for e in entries]
             await asyncio.sleep(0)
 
     async def wait_for_conf_change(self) -> tuple[ConfChange, Caller]:

@@ -220,19 +220,19 @@ class RaftNodeHarness:
             on_message=lambda message: None,
             node=self.node,
             storage=self.storage,
-            wal=self.log,  # type: ignore[arg-type]
+            wal=self.log,
             writer=WALWriter(
-                self.log,  # type: ignore[arg-type]
+                self.log,
                 self.disk,
                 aio=None,
-                loop=self.loop,  # type: ignore[arg-type]
+                loop=self.loop,
             ),
-            applier=self.applier,  # type: ignore[arg-type]
+            applier=self.applier,
             proposer=self.proposer,
             reads=self.reads,
             observer=self,
             transport=NullTransport(),
-            loop=self.loop,  # type: ignore[arg-type]
+            loop=self.loop,
             apply_seconds=apply_seconds,
         )
 
@@ -300,7 +300,7 @@ class RaftNodeHarness:
         """Return the keys in a batch that was written to the WAL. Batches are numbered from 0, in
         the order in which they were written."""
         _, entries = self.log.written[batch]
-        return [entry.local.request.steps[0].key.decode() for entry in entries]  # type: ignore[attr-defined]
+        return [entry.local.request.steps[0].key.decode() for entry in entries]
 
 
 def make_storage(initial_entries: int, applied: int) -> MemoryStorage:

@@ -292,7 +292,7 @@ MAINTENANCE_REQUESTS: list[Any] = [
 
 def raise_alarm(harness: ApplierHarness, alarm: int) -> None:
     activate = pb.AlarmRequest.ACTIVATE
-    harness.propose_and_apply(pb.AlarmRequest(action=activate, memberID=1, alarm=alarm))  # type: ignore[arg-type]
+    harness.propose_and_apply(pb.AlarmRequest(action=activate, memberID=1, alarm=alarm))
 
 
 @pytest.fixture

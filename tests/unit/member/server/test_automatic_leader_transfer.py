@@ -58,7 +58,7 @@ class LeaderTransferHarness:
             self.now += 0.5
             self.leader_transfer.transfer_if_stalled()
         transferees, self.raft.transfers = self.raft.transfers, []
-        return transferees  # type: ignore[no-any-return]
+        return transferees
 
 
 @pytest.fixture

@@ -84,7 +84,7 @@ class ClusterVersionHarness(MembershipHarness):
         self.version.update_if_needed()
         tasks, self.tasks = self.tasks, []
         await asyncio.gather(*tasks)
-        return [entry.local.request.ver for entry in self.proposer.take_batch()]  # type: ignore[attr-defined]
+        return [entry.local.request.ver for entry in self.proposer.take_batch()]
 
     def complete_proposal(self, error: type[EtcdError] | None = None) -> None:
         """Apply the pending proposal, or fail it with ``error``."""
@@ -102,7 +102,7 @@ async def test_single_member_proposes_version_immediately() -> None:
     harness = ClusterVersionHarness()
     harness.version.update_if_needed()
     assert harness.tasks == []
-    assert [e.local.request.ver for e in harness.proposer.take_batch()] == ["3.7.0"]  # type: ignore[attr-defined]
+    assert [e.local.request.ver for e in harness.proposer.take_batch()] == ["3.7.0"]
     harness.complete_proposal()
     assert await harness.run_version_check() == []
 

@@ -119,7 +119,7 @@ async def test_exporter_runs_one_chunk_ahead_off_event_loop(
     producer_threads: list[threading.Thread] = []
 
     class ThreadRecordingExporter(BoltExporter):
-        def iter_chunks(self):  # type: ignore[no-untyped-def]
+        def iter_chunks(self):
             for chunk in super().iter_chunks():
                 producer_threads.append(threading.current_thread())
                 yield chunk
@@ -175,7 +175,7 @@ async def test_closing_while_spooling_releases_view(
     writing, resume = threading.Event(), threading.Event()
 
     class BlockingExporter(BoltExporter):
-        def iter_chunks(self):  # type: ignore[no-untyped-def]
+        def iter_chunks(self):
             for chunk in super().iter_chunks():
                 writing.set()
                 assert resume.wait(20)

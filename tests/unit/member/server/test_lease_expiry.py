@@ -47,7 +47,7 @@ class LeaseExpiryHarness:
         """Apply the proposed batch and return the IDs of the revoked leases."""
         revoked = []
         for entry in self.proposer.take_batch():
-            proposal = self.proposer.pop_pending(entry.local.id)  # type: ignore[attr-defined]
+            proposal = self.proposer.pop_pending(entry.local.id)
             assert proposal is not None
             assert proposal.kind == "lease_revoke"
             self.lessor.revoke(LeaseID(proposal.request.ID))
@@ -102,7 +102,7 @@ def test_checkpoints_record_remaining_ttl() -> None:
     assert harness.proposer.take_batch() == []
     harness.expiry.revoke_expired(300.0)
     (entry,) = harness.proposer.take_batch()
-    proposal = harness.proposer.pop_pending(entry.local.id)  # type: ignore[attr-defined]
+    proposal = harness.proposer.pop_pending(entry.local.id)
     assert proposal is not None
     assert proposal.kind == "lease_checkpoint"
     remaining = [(c.ID, c.remaining_TTL) for c in proposal.request.checkpoints]

@@ -65,7 +65,7 @@ class LeaseForwardHarness(MembershipHarness):
             fast_keep_alive=fast,
             clock=lambda: self.clock,
             spawn=self.loop.create_task,
-            store=None,  # type: ignore[arg-type]
+            store=None,
         )
 
     def become_leader(self) -> None:
@@ -107,7 +107,7 @@ def hold_responses(harness: LeaseForwardHarness) -> asyncio.Event:
         await released.wait()
         return response
 
-    harness.http.request = request_and_wait  # type: ignore[method-assign]
+    harness.http.request = request_and_wait
     return released
 
 
@@ -128,7 +128,7 @@ async def test_renewals_do_not_wait_for_responses_of_distant_leader() -> None:
     released, renewals = hold_responses(harness), []
     for count in range(1, 11):
         renewals += [harness.leases.renew(LEASE_ID, client) for client in range(600)]
-        await poll_until(lambda count=count: len(harness.http.requests) == count)  # type: ignore[misc]
+        await poll_until(lambda count=count: len(harness.http.requests) == count)
     released.set()
     assert await asyncio.gather(*renewals) == [LEASE_ID] * 6000
     assert len(harness.http.requests) == 10
@@ -267,7 +267,7 @@ async def test_leader_change_abandons_request_to_partitioned_leader() -> None:
             await never
         return make_batch_response(30)
 
-    harness.http.request = hang_on_old_leader  # type: ignore[assignment,method-assign]
+    harness.http.request = hang_on_old_leader
     task = harness.leases.renew(LEASE_ID)
     for leader in (SECOND_ID, MemberID(0), THIRD_ID):
         await asyncio.sleep(0.01)

@@ -33,7 +33,7 @@ def test_rejected_writes_share_single_alarm_proposal() -> None:
     (entry,) = proposer.take_batch()
     assert not any(caller.responses for caller in rejected)
     alarms.activate(LOCAL_ID, pb.NOSPACE)
-    entry.local.caller.reply(b"")  # type: ignore[attr-defined]
+    entry.local.caller.reply(b"")
     rejected.append(RecordingCaller())
     no_space.raise_alarm_and_reject(rejected[-1])
     assert not proposer.take_batch()

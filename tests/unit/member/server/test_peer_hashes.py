@@ -29,7 +29,7 @@ LOCAL_ID, PEER_B, PEER_C = MemberID(0xA), MemberID(0xB), MemberID(0xC)
 
 
 def make_cluster(*members: ClusterMember) -> RaftCluster:
-    cluster = RaftCluster(0x77, LOCAL_ID, InMemoryBackend())  # type: ignore[arg-type]
+    cluster = RaftCluster(0x77, LOCAL_ID, InMemoryBackend())
     for member in (ClusterMember(LOCAL_ID, ("http://me",)), *members):
         cluster.add(member)
     return cluster
@@ -257,7 +257,7 @@ def test_client_and_handler_are_compatible() -> None:
         (peer_hash,) = await PeerHashClient(cluster, http, 7.0).fetch_all(9000)
         return peer_hash
 
-    run: Callable[[Awaitable[PeerHashResult]], PeerHashResult] = asyncio.run  # type: ignore[assignment]
+    run: Callable[[Awaitable[PeerHashResult]], PeerHashResult] = asyncio.run
     assert run(round_trip_hash(SAMPLE_HASH)).hash == SAMPLE_HASH
     for error in (errors.Compacted, errors.FutureRev):
         assert isinstance(run(round_trip_hash(error())).error, error)

@@ -54,11 +54,11 @@ class PeerRoutesHarness(MembershipHarness):
             fast_keep_alive=True,
             clock=lambda: 0.0,
             spawn=self.loop.create_task,
-            store=SimpleNamespace(index=self.index, in_write_txn=False),  # type: ignore[arg-type]
+            store=SimpleNamespace(index=self.index, in_write_txn=False),
         )
         handlers = PeerHttpHandlers(
             cluster=self.cluster,
-            store=None,  # type: ignore[arg-type]
+            store=None,
             members=self.members,
             leases=self.leases,
             reads=self.reads,
@@ -152,7 +152,7 @@ async def test_promote_endpoint_promotes_learner() -> None:
     caller.reply(b"")
     response = await task
     assert response.status == 200
-    assert b"isLearner" not in response.body  # type: ignore[operator]
+    assert b"isLearner" not in response.body
     assert get_header(response, "Content-Type") == "application/json"
     assert get_header(response, "X-Etcd-Cluster-ID") == "77"
 
@@ -231,7 +231,7 @@ async def test_internal_lease_endpoint_returns_time_to_live() -> None:
     response = await harness.send_request(
         "POST", "/leases/internal", encode_ttl_request(LEASE_ID, keys=True)
     )
-    result = leasepb.LeaseInternalResponse.FromString(response.body)  # type: ignore[arg-type]
+    result = leasepb.LeaseInternalResponse.FromString(response.body)
     assert list(result.LeaseTimeToLiveResponse.keys) == [b"k1", b"k2"]
     response = await harness.send_request("POST", "/leases/internal", encode_ttl_request(8))
     assert get_status_and_body(response) == (404, b"lease not found\n")
@@ -312,9 +312,9 @@ async def test_lease_forwarder_and_handlers_are_compatible() -> None:
         method: str, url: str, path: str, **fields: Any
     ) -> FakeHttpResponse:
         response = await leader.send_request(method, path, fields["body"])
-        return FakeHttpResponse(response.status, response.body)  # type: ignore[arg-type]
+        return FakeHttpResponse(response.status, response.body)
 
-    follower.http.request = forward_to_leader  # type: ignore[assignment,method-assign]
+    follower.http.request = forward_to_leader
     assert await follower.leases.renew(LeaseID(LEASE_ID)) == 30
     assert await follower.leases.renew(LeaseID(8)) == 0
     result = await follower.leases.time_to_live(LeaseID(LEASE_ID), keys=True)

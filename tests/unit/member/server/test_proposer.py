@@ -47,8 +47,8 @@ def test_batch_wakes_once_and_preserves_order(harness: ProposerHarness) -> None:
     harness.propose_put(b"a")
     harness.propose_put(b"b")
     entries = harness.proposer.take_batch()
-    assert [decode_request(e.data)[2].steps[0].key for e in entries] == [b"a", b"b"]  # type: ignore[index]
-    assert [e.local.request.steps[0].key for e in entries] == [b"a", b"b"]  # type: ignore[attr-defined]
+    assert [decode_request(e.data)[2].steps[0].key for e in entries] == [b"a", b"b"]
+    assert [e.local.request.steps[0].key for e in entries] == [b"a", b"b"]
     assert harness.wake_count == 1
     assert harness.proposer.take_batch() == []
     harness.propose_put()
@@ -58,8 +58,8 @@ def test_batch_wakes_once_and_preserves_order(harness: ProposerHarness) -> None:
 def test_proposal_is_pending_until_completed(harness: ProposerHarness) -> None:
     caller = harness.propose_put()
     (entry,) = harness.proposer.take_batch()
-    request_id = entry.local.id  # type: ignore[attr-defined]
-    assert decode_request(entry.data)[0] == request_id  # type: ignore[index]
+    request_id = entry.local.id
+    assert decode_request(entry.data)[0] == request_id
     proposal = harness.proposer.pop_pending(request_id)
     assert proposal is not None
     assert proposal.caller is caller

@@ -151,7 +151,7 @@ class OutboxHarness:
     def __init__(self) -> None:
         self.sent: list[Message] = []
         self.loop = FakeTimerLoop()
-        self.outbox = RaftOutbox(self.sent.extend, self.loop)  # type: ignore[arg-type]
+        self.outbox = RaftOutbox(self.sent.extend, self.loop)
 
     def send(self, *messages: Message) -> list[Message]:
         """Pass messages to the outbox and return those that it sends immediately."""

@@ -51,7 +51,7 @@ class SnapshotManagerHarness:
             files=self.files,
             wal=self.wal,
             disk=self.disk,
-            raft=self,  # type: ignore[arg-type]
+            raft=self,
             storage=self.storage,
             cluster=self.cluster,
             snapshot_count=count,
@@ -375,7 +375,7 @@ def test_disk_error_during_snapshot_is_fatal(tmp_path: Path, step: str) -> None:
         harness.append_entries(10)
         await harness.wait_until_idle()
         if step == "save":
-            harness.files.save = raise_disk_error  # type: ignore[assignment, method-assign]
+            harness.files.save = raise_disk_error
         elif step == "another write":
             save = harness.files.save
 
@@ -383,10 +383,10 @@ def test_disk_error_during_snapshot_is_fatal(tmp_path: Path, step: str) -> None:
                 harness.wal._mark_failed(OSError("io"))
                 return save(snapshot)
 
-            harness.files.save = fail_wal_then_save  # type: ignore[method-assign]
+            harness.files.save = fail_wal_then_save
         else:
-            harness.flush_hard_state = lambda: None  # type: ignore[method-assign]
-            harness.wal.write = raise_disk_error  # type: ignore[assignment, method-assign]
+            harness.flush_hard_state = lambda: None
+            harness.wal.write = raise_disk_error
         harness.notify_committed(10)
         await harness.wait_until_idle()
         assert len(harness.failures) == 1

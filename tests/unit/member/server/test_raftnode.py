@@ -151,7 +151,7 @@ def test_next_write_starts_before_previous_is_applied(harness: RaftNodeHarness) 
         pending_counts.append(len(harness.disk.pending_jobs))
         return apply(*args)
 
-    harness.applier.apply = record_apply  # type: ignore[method-assign]
+    harness.applier.apply = record_apply
     harness.disk.complete_write()
     assert pending_counts == [1]
     harness.disk.complete_write()

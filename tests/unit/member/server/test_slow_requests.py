@@ -59,7 +59,7 @@ class SlowRequestHarness:
 
     def respond_to_proposals(self) -> None:
         for entry in self.proposer.take_batch():
-            proposal = self.proposer.pop_pending(entry.local.id)  # type: ignore[attr-defined]
+            proposal = self.proposer.pop_pending(entry.local.id)
             assert proposal is not None
             proposal.caller.reply(b"done")
 

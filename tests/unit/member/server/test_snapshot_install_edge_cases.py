@@ -79,7 +79,7 @@ def test_concurrently_received_database_does_not_replace_existing_file(
         def __exit__(self, *_: object) -> None: ...
 
     (tmp_path / "second").write_bytes(b"second")
-    install._verify_and_save_database(tmp_path / "second", target, SNAPSHOT_INDEX, ContendedLock())  # type: ignore[arg-type]
+    install._verify_and_save_database(tmp_path / "second", target, SNAPSHOT_INDEX, ContendedLock())
     assert target.read_bytes() == b"first"
     assert [path.name for path in tmp_path.iterdir()] == [target.name]
 

@@ -22,7 +22,7 @@ class TimeoutClassifierHarness(NullTransport):
         for member in (LOCAL_ID, PEER_B, PEER_C):
             cluster.add(ClusterMember(member, (f"http://{member}:1",)))
         raft = SimpleNamespace(leader=leader, transport=self)
-        self.classifier = TimeoutClassifier(raft, cluster, 1.0)  # type: ignore[arg-type]
+        self.classifier = TimeoutClassifier(raft, cluster, 1.0)
 
     def active_since(self, member: MemberID) -> float | None:
         return self.connected_since[member]

@@ -48,7 +48,7 @@ class PeerUpdaterHarness:
         self.cluster = RaftCluster(7, LOCAL_ID, InMemoryBackend())
         for member in members:
             self.cluster.add(member)
-        self.updater = TransportPeerUpdater(self.cluster, self.transport)  # type: ignore[arg-type]
+        self.updater = TransportPeerUpdater(self.cluster, self.transport)
 
 
 def test_transport_follows_membership_changes() -> None:

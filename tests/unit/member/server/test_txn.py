@@ -56,11 +56,11 @@ def store(state: StoreFixture) -> Store:
 
 
 def put_op(key: bytes, value: bytes = b"", **fields: object) -> pb.RequestOp:
-    return pb.RequestOp(request_put=pb.PutRequest(key=key, value=value, **fields))  # type: ignore[arg-type]
+    return pb.RequestOp(request_put=pb.PutRequest(key=key, value=value, **fields))
 
 
 def range_op(key: bytes, end: bytes = b"", **fields: object) -> pb.RequestOp:
-    request = pb.RangeRequest(key=key, range_end=end, **fields)  # type: ignore[arg-type]
+    request = pb.RangeRequest(key=key, range_end=end, **fields)
     return pb.RequestOp(request_range=request)
 
 
@@ -72,7 +72,7 @@ def delete_op(key: bytes, end: bytes = b"", prev_kv: bool = False) -> pb.Request
 def make_txn(
     *ops: pb.RequestOp, orelse: Iterable[pb.RequestOp] = (), **compare: object
 ) -> pb.TxnRequest:
-    compares = [pb.Compare(**compare)] if compare else []  # type: ignore[arg-type]
+    compares = [pb.Compare(**compare)] if compare else []
     return pb.TxnRequest(compare=compares, success=ops, failure=orelse)
 
 

@@ -120,7 +120,7 @@ def test_unexpected_error_starting_sync_reaches_callback(
     harness = WALWriterHarness(tmp_path)
     harness.write_entry()
     harness.write_entry()
-    harness.kernel.start_error = bug = ZeroDivisionError("a bug")  # type: ignore[assignment]
+    harness.kernel.start_error = bug = ZeroDivisionError("a bug")
     harness.kernel.complete_sync()
     assert harness.results == [bug]
     harness.kernel.start_error = None

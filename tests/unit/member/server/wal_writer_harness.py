@@ -114,7 +114,7 @@ class WALWriterHarness:
             self.wal,
             self.thread,
             aio=self.kernel if kernel else None,
-            loop=self.loop,  # type: ignore[arg-type]
+            loop=self.loop,
         )
         self.results: list[Any] = []
         self.index = 0

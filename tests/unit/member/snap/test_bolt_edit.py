@@ -62,7 +62,7 @@ def test_edit_is_atomic(
             if remaining == 0:
                 raise SimulatedCrashError
             remaining -= 1
-            return function(*args)  # type: ignore[operator]
+            return function(*args)
 
         return wrapper
 

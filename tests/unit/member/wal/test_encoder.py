@@ -103,7 +103,7 @@ def test_checksums_use_minimal_varint_encoding(tmp_path: Path) -> None:
     content = path.read_bytes()
     for record in records:
         frame = content[record.offset : record.end]
-        assert frame == encode_frame(record.kind, record.crc, record.data)  # type: ignore[arg-type]
+        assert frame == encode_frame(record.kind, record.crc, record.data)
 
 
 @pytest.mark.parametrize(

@@ -373,7 +373,7 @@ def test_undecodable_record_is_rejected(
     encoder = Encoder(b"one")
     content = encode_segment_header(encoder)
     crc = reference_wal_parser.crc32c(encoder.crc, data)
-    write_segment(directory, content + encode_frame(kind, crc, data))  # type: ignore[arg-type]
+    write_segment(directory, content + encode_frame(kind, crc, data))
     with pytest.raises(CorruptLogError, match=message):
         open_log(directory)
     assert not repair_torn_tail(directory)  # no record is torn, so there is nothing to repair

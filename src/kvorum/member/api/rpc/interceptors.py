@@ -36,7 +36,7 @@ _DATA_METHOD_PREFIXES: Final = (
     "/v3lockpb.",
     "/v3electionpb.",
 )
-"""The methods that `RepairService.rejection_error` applies to. Operators still need the others."""
+"""The methods that `DataHealth.rejection_error` applies to. Operators still need the others."""
 
 
 class InterceptorChain:

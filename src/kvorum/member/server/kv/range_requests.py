@@ -32,7 +32,6 @@ from kvorum.pb import mvccpb
 from kvorum.pb.varint import encode_varint
 from kvorum.pb.wire_encoding import encode_int64_field
 
-NO_RANGE_END: Final = b""
 MORE_FIELD: Final = b"\x18\x01"
 """The field ``more`` of a RangeResponse, set to true."""
 _COUNT_OF_ONE: Final = encode_int64_field(4, 1)

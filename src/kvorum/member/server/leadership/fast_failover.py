@@ -5,7 +5,7 @@ then forgets its leader, so that it grants pre-votes, and campaigns. Followers w
 ignore it (thesis, section 4.2.3), so the leader is replaced only if a majority has lost it.
 
 A firewall can produce the same evidence while the leader is running. That is safe, because neither
-reads nor leases depend on how long an election takes (see `leader_tracker`).
+reads nor leases depend on how long an election takes (see `LeaderTracker`).
 """
 
 from __future__ import annotations

@@ -36,7 +36,7 @@ def clients(
     etcd_client, kvorum_client = (GatewayClient(member.client_port) for member in servers)
     for client in (etcd_client, kvorum_client):
         # Each server sets its storage version asynchronously, after the cluster version.
-        wait_for(lambda client=client: has_storage_version(client), "the storage version")  # type: ignore[misc]
+        wait_for(lambda client=client: has_storage_version(client), "the storage version")
     return etcd_client, kvorum_client
 
 
