@@ -1,4 +1,8 @@
 # The checks that take too long for every push. docs/evaluate/how-kvorum-is-tested.md describes them.
+# Random tests choose new seeds in each run, and print them.
+#
+# `make kubelet` cannot run here: it needs cgroup v1, and GitHub's runners only have v2. To run it
+# every week, set the repository variable KUBELET_RUNNER to the label of a self-hosted runner.
 name: scheduled
 
 on:
@@ -66,6 +70,27 @@ jobs:
           - name: fast-failover
             needs-root: true
             command: sudo -E env "PATH=$PATH" make etcd37 test ARGS="--long tests/e2e/chaos/test_fast_failover.py"
+          - name: sim
+            command: make sim
+          - name: sim-bugs
+            command: make .venv/.ready && .venv/bin/python -m sim --bugs
+          - name: lifecycle-bugs
+            command: make .venv/.ready && .venv/bin/python -m sim.lifecycle --bugs
+          - name: fuzz
+            command: make fuzz
+          - name: fuzz-bugs
+            command: make .venv/.ready && .venv/bin/python -m fuzz --bugs
+          - name: crash
+            command: make crash
+          - name: corruption
+            command: make corruption ARGS="--seed $GITHUB_RUN_NUMBER"
+          - name: chaos
+            needs-root: true
+            command: sudo -E env "PATH=$PATH" make etcd37 chaos
+          - name: client-chaos
+            command: make client-chaos
+          - name: torch
+            command: make torch
           - name: image
             command: sudo -E env "PATH=$PATH" make test-image
     steps:
@@ -109,3 +134,14 @@ jobs:
             build/results
             build/conformance-*/*/*.log
             build/kubernetes/**/*.log
+
+  kubelet:
+    if: vars.KUBELET_RUNNER != ''
+    runs-on: ${{ vars.KUBELET_RUNNER }}
+    timeout-minutes: 60
+    steps:
+      - uses: actions/checkout@v6
+        with:
+          persist-credentials: false
+          fetch-depth: 0
+      - run: sudo -E env "PATH=$PATH" make kubelet

@@ -104,7 +104,7 @@ def _get_sampling_marker(config: pytest.Config) -> str | None:
     """Return the ``-m`` option of this run, if it is one with fewer Hypothesis examples."""
     if _is_quick_run(config):
         return "quick"
-    return "not scheduled" if config.option.markexpr == "not scheduled" else None
+    return "not scheduled" if config.option.markexpr.endswith("not scheduled") else None
 
 
 def _configure_hypothesis(examples: int) -> None:
