@@ -92,7 +92,8 @@ arm: $(VENV)/.ready ## Test on emulated ARM: a mixed cluster, then the quick tes
 	scripts/build_arm.sh $(BIN)
 	$(PYTEST) tests/e2e/platforms/test_arm_cluster.py --arm-venv=build/arm/venv
 	INSTALLED=1 KVORUM_NO_EXTENSIONS= build/arm/venv/bin/python -m pytest -n 0 -m quick -k "not ($(NOT_EMULATED))" $(ARGS)
-# docs/operations/support.md says why these cannot run under QEMU.
+# qemu-user ignores RLIMIT_AS, leaves most of /proc/self/stat at zero, and cannot send SIGRTMAX. The last test starts
+# ruff, which would need its own emulator. The tests of asynchronous I/O skip themselves.
 arm: NOT_EMULATED = fit_address_space_limit or hidden_from_process_list or process_metrics_are_accurate \
 	or cluster_has_complete_reports or same_signals_as_etcd or blocking_client_is_up_to_date
 soak: setup ## Watch memory, file sizes and latency under a mixed load (MINUTES=)

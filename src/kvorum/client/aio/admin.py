@@ -46,11 +46,15 @@ class _AdminBase:
 
 
 class AsyncAuth(_AdminBase):
-    """Users, roles and permissions. The methods correspond to `etcdctl user` and `etcdctl role`."""
+    """Users, roles and permissions. The methods correspond to `etcdctl user` and `etcdctl role`.
+
+    They raise InvalidRequest if a user or role that they name does not exist, and AccessDenied if
+    they need the role ``root`` and the client's user lacks it.
+    """
 
     async def enable(self) -> None:
         """Enable authentication, so that every client needs a user. First, create a user named
-        ``root`` with the role ``root``."""
+        ``root`` with the role ``root``, or this raises InvalidRequest."""
         await self._call(rpc_methods.AUTH_ENABLE, pb.AuthEnableRequest())
         # The client may not have a token yet, because none was needed until now.
         self._view.session.auth.token.invalidate()
@@ -65,7 +69,7 @@ class AsyncAuth(_AdminBase):
 
     async def add_user(self, name: str, *, password: str | None) -> None:
         """Create a user. If `password` is None, the user can only authenticate with a client
-        certificate."""
+        certificate. Raises InvalidRequest if the user exists."""
         request = pb.AuthUserAddRequest(name=check_str("name", name))
         if password is None:
             request.options.no_password = True
@@ -94,7 +98,7 @@ class AsyncAuth(_AdminBase):
         return list((await self._call(rpc_methods.USER_GET, request)).roles)
 
     async def add_role(self, name: str) -> None:
-        """Create a role, which has no permissions yet."""
+        """Create a role, which has no permissions yet. Raises InvalidRequest if it exists."""
         await self._call(rpc_methods.ROLE_ADD, pb.AuthRoleAddRequest(name=check_str("name", name)))
 
     async def delete_role(self, name: str) -> None:
@@ -111,7 +115,7 @@ class AsyncAuth(_AdminBase):
         await self._call(rpc_methods.USER_GRANT, request)
 
     async def revoke_role(self, user: str, role: str) -> None:
-        """Take a role away from a user."""
+        """Take a role away from a user. Raises InvalidRequest if the user does not have it."""
         request = pb.AuthUserRevokeRoleRequest(
             name=check_str("user", user), role=check_str("role", role)
         )
@@ -176,7 +180,7 @@ class AsyncAuth(_AdminBase):
         end: StrOrBytes | OmittedArgumentType | None = MISSING,
     ) -> None:
         """Revoke a permission. Specify the same key, `prefix`, or `start` and `end` as when it was
-        granted."""
+        granted, or this raises InvalidRequest."""
         range_start, range_end = self._view.namespace.resolve_range(key, prefix, start, end)
         request = pb.AuthRoleRevokePermissionRequest(
             role=check_str("role", role), key=range_start, range_end=range_end
@@ -202,7 +206,8 @@ def _permission_from_proto(namespace: KeyNamespace, permission: authpb.Permissio
 
 class AsyncCluster(_AdminBase):
     """The cluster's members and their maintenance. The methods correspond to etcdctl's commands.
-    Members are identified by their IDs, which `members` returns."""
+    Members are identified by their IDs, which `members` returns. An unknown ID raises
+    InvalidRequest."""
 
     async def members(self) -> list[Member]:
         """Return all members of the cluster."""
@@ -213,13 +218,16 @@ class AsyncCluster(_AdminBase):
 
     async def add_member(self, *peer_urls: str, learner: bool = False) -> Member:
         """Add a member that other members can reach at `peer_urls`, and return it. Then start the
-        new server. A `learner` receives all data, but cannot vote until you promote it."""
+        new server. A `learner` receives all data, but cannot vote until you promote it.
+
+        Raises InvalidRequest if another member has one of these URLs."""
         urls = [check_str("a peer URL", url) for url in peer_urls]
         request = pb.MemberAddRequest(peerURLs=urls, isLearner=learner)
         return _member_from_proto((await self._call(rpc_methods.MEMBER_ADD, request)).member)
 
     async def promote_member(self, member: int) -> None:
-        """Turn a learner into a voting member."""
+        """Turn a learner into a voting member. Raises InvalidRequest if the member is not a
+        learner, or has not caught up with the leader yet. In the latter case, try again later."""
         await self._call(
             rpc_methods.MEMBER_PROMOTE, pb.MemberPromoteRequest(ID=_check_member_id(member))
         )
@@ -263,7 +271,9 @@ class AsyncCluster(_AdminBase):
         ]
 
     async def compact(self, revision: int) -> None:
-        """Delete the history before `revision`. The current value of each key is kept."""
+        """Delete the history before `revision`. The current value of each key is kept. Raises
+        Compacted if the history has already been compacted at this revision or a later one, and
+        InvalidRequest if the revision is in the future."""
         await self._call(
             rpc_methods.COMPACT, pb.CompactionRequest(revision=check_int("revision", revision))
         )
