@@ -56,7 +56,7 @@ def run_in_terminal(command: Sequence[str]) -> str:
             while data := os.read(master, 4096):
                 output += data
     os.close(master)
-    return output.decode()
+    return re.sub(r" *(?=\r\x1b\[K)|\x1b\[[\d;]*m", "", output.decode())  # padding and colors
 
 
 def run_in_pipe(command: Sequence[str]) -> subprocess.CompletedProcess[str]:
@@ -69,7 +69,8 @@ def test_line_appears_late_keeps_ticking_and_gives_way_to_other_output() -> None
     assert "Quick" not in output
     assert "0:00" not in re.findall(r"\[K(\d:\d\d) ", output)
     assert f"{ERASE}0:01  Waiting{ERASE}{{" in output, "the log line must start on an empty line"
-    assert output.endswith(f"[##########..........]  50%  Copying{ERASE}done\r\n")
+    assert "━" * 10 in output
+    assert output.endswith(f" 50%  Copying{ERASE}done\r\n")
 
 
 @pytest.mark.parametrize("is_bolt", [False, True])

@@ -13,7 +13,7 @@ from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext, suppress
 from time import monotonic
-from typing import Final, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from kvorum.cli.ctl.async_helpers import ClusterConnections, run_with_connections
 from kvorum.cli.ctl.connection import TlsFlags, parse_endpoint_url
@@ -31,10 +31,15 @@ from kvorum.common.stdio import escape_for_terminal
 from kvorum.pb import etcdserverpb as pb
 from kvorum.pb import insightpb
 
+if TYPE_CHECKING:
+    from rich.console import RenderableType
+    from rich.live import Live
+
 _MIN_INTERVAL_SECONDS: Final = 0.1
 _MAX_TRACKED_PREFIXES: Final = 10_000
 """Maximum number of key prefixes that are counted at the same time, to limit memory use."""
 _MAX_SHOWN_PREFIXES: Final = 10
+_UNLIMITED_COLUMNS: Final = 1 << 24
 FSYNC_METRIC: Final = "etcd_disk_wal_fsync_duration_seconds"
 _COMMIT_METRIC: Final = "etcd_disk_backend_commit_duration_seconds"
 ALARM_PATTERN: Final = re.compile(r"memberID:(\d+) +alarm:(\w+)")
@@ -69,21 +74,20 @@ def run_top(invocation: Invocation) -> int:
     if invocation["interval"] < _MIN_INTERVAL_SECONDS:
         raise CommandError(f"--interval must be at least {_MIN_INTERVAL_SECONDS:g}s", EXIT_BAD_ARGS)
     is_live = sys.stdout.isatty() and not invocation["once"]
-    with _use_alternate_screen() if is_live else nullcontext(), suppress(KeyboardInterrupt):
+    with _open_screen() if is_live else nullcontext() as screen, suppress(KeyboardInterrupt):
         run_with_connections(
-            invocation,
-            lambda connections: _run_refresh_loop(invocation, connections, is_live=is_live),
+            invocation, lambda connections: _run_refresh_loop(invocation, connections, screen)
         )
     return 0
 
 
 async def _run_refresh_loop(
-    invocation: Invocation, connections: ClusterConnections, *, is_live: bool
+    invocation: Invocation, connections: ClusterConnections, screen: Live | None
 ) -> None:
     writes = PrefixWriteCounter(connections)
     watch_task = asyncio.ensure_future(writes.watch_writes())
     quit_requested = asyncio.Event()
-    if is_live:
+    if screen is not None:
         loop = asyncio.get_running_loop()
         loop.add_reader(sys.stdin, lambda: _on_keypress(quit_requested))
     sampler = MemberMetricsSampler(invocation, connections)
@@ -96,11 +100,9 @@ async def _run_refresh_loop(
                     await quit_requested.wait()
                     return
             await sampler.sample_all()
-            page = [*map(escape_for_terminal, sampler.format_table()), "", *writes.format_table()]
-            if not is_live:
-                sys.stdout.write("\n".join(page) + "\n")
+            _draw_page([*sampler.format_table(), "", writes.format_table()], screen)
+            if screen is None:
                 return
-            _draw_screen(page)
     finally:
         watch_task.cancel()
 
@@ -169,15 +171,13 @@ class MemberMetricsSampler:
             return error
         return MemberMetricsSample(monotonic(), status, metrics)
 
-    def format_table(self) -> Iterator[str]:
+    def format_table(self) -> Iterator[RenderableType]:
         samples = [sample for sample in self.latest.values() if not isinstance(sample, Error)]
         revision = max((sample.status.header.revision for sample in samples), default=0)
         yield f"{len(samples)} of {len(self.latest)} members responding, revision {revision:,}"
         yield ""
         committed = max((sample.status.raftIndex for sample in samples), default=0)
-        yield from align_columns(
-            [_TABLE_HEADERS, *(self._make_row(url, committed) for url in self.latest)]
-        )
+        yield _make_table(_TABLE_HEADERS, [self._make_row(url, committed) for url in self.latest])
         # Every member reports all alarms.
         names = {str(member.ID): member.name for member in self.members}
         errors = {error.strip() for sample in samples for error in sample.status.errors}
@@ -261,17 +261,17 @@ class PrefixWriteCounter:
             if prefix in self._counts or len(self._counts) < _MAX_TRACKED_PREFIXES:
                 self._counts[prefix] += 1
 
-    def format_table(self) -> list[str]:
+    def format_table(self) -> RenderableType:
         """Return a table of the busiest prefixes since the last call."""
         seconds = monotonic() - self._since
         counts, self._counts, self._since = self._counts, Counter(), monotonic()
         if self._error:
-            return [escape_for_terminal(self._error)]
+            return self._error
         rows = [
             (prefix, f"{count / seconds:,.1f}")
             for prefix, count in counts.most_common(_MAX_SHOWN_PREFIXES)
         ]
-        return align_columns([("BUSIEST KEYS", "WRITES/s"), *(rows or [("none", "0")])])
+        return _make_table(("BUSIEST KEYS", "WRITES/s"), rows or [("none", "0")])
 
 
 def get_key_prefix(key: bytes) -> str:
@@ -282,43 +282,53 @@ def get_key_prefix(key: bytes) -> str:
     return escape_for_terminal(start + b"/".join(parts[:2]) + ending)
 
 
-def align_columns(rows: list[tuple[str, ...]]) -> list[str]:
-    """Format rows as lines with aligned columns: the first column to the left, the others to the
-    right."""
-    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
-    lines = []
-    for first, *rest in rows:
-        cells = (f"{cell:>{width}}" for cell, width in zip(rest, widths[1:], strict=True))
-        lines.append("  ".join([f"{first:<{widths[0]}}", *cells]).rstrip())
-    return lines
+# --- the terminal. `doctor` also imports this module, so rich is imported only when it is needed.
 
 
-# --- the terminal -------------------------------------------------------------------------------
+def _make_table(headers: tuple[str, ...], rows: list[tuple[str, ...]]) -> RenderableType:
+    from rich.table import Table
+    from rich.text import Text
+
+    table = Table(box=None, pad_edge=False)
+    for header in headers:
+        table.add_column(header, justify="right" if table.columns else "left")
+    for row in rows:
+        table.add_row(*(Text(escape_for_terminal(cell)) for cell in row))
+    return table
 
 
 @contextmanager
-def _use_alternate_screen() -> Iterator[None]:
+def _open_screen() -> Iterator[Live]:
     """Switch to the terminal's alternate screen, which preserves the previous content, and read
     keys without waiting for Enter."""
     import termios
     import tty
 
+    from rich.live import Live
+
     terminal = sys.stdin.fileno()
     before = termios.tcgetattr(terminal)
-    sys.stdout.write("\x1b[?1049h\x1b[?25l")
     try:
         tty.setcbreak(terminal)
-        yield
+        with Live(screen=True, auto_refresh=False) as screen:
+            yield screen
     finally:
         termios.tcsetattr(terminal, termios.TCSADRAIN, before)
-        sys.stdout.write("\x1b[?25h\x1b[?1049l")
-        sys.stdout.flush()
 
 
-def _draw_screen(page: list[str]) -> None:
-    width, height = os.get_terminal_size()
-    lines = [*page[: height - 2], "", "q: quit"]
-    # Overwrite each line in place. Clearing the page first would make it flicker.
-    sys.stdout.write("\x1b[H" + "".join(f"{line[:width]}\x1b[K\n" for line in lines[:-1]))
-    sys.stdout.write(f"{lines[-1]}\x1b[J")
-    sys.stdout.flush()
+def _draw_page(page: list[RenderableType], screen: Live | None) -> None:
+    """Print the page, or draw it on the screen. That cuts off what does not fit, because numbers
+    that were shortened to fit would be misread."""
+    from rich.console import Console, Group
+    from rich.text import Text
+
+    # Names come from clients, so they must be neither control codes nor rich's markup.
+    parts = [Text(escape_for_terminal(part)) if isinstance(part, str) else part for part in page]
+    console = Console(width=_UNLIMITED_COLUMNS)
+    with console.capture() as capture:
+        console.print(Group(*parts))
+    if screen is None:
+        sys.stdout.write(capture.get())
+    else:
+        text = Text.from_ansi(f"{capture.get()}\nq: quit", no_wrap=True, overflow="crop")
+        screen.update(text, refresh=True)

@@ -12,17 +12,19 @@ import threading
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from time import monotonic
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from kvorum.common.gocompat.text_format import format_byte_size
 from kvorum.common.progress import PHASE_LISTENER, Measure
+
+if TYPE_CHECKING:
+    from rich.table import Table
 
 DELAY_SECONDS: Final = 1.0
 """Seconds after the start, or after other output, until the line appears."""
 _BAR_WIDTH: Final = 20
 _REDRAW_INTERVAL_SECONDS: Final = 0.1
 """Seconds between two updates of the line."""
-_DEFAULT_COLUMNS: Final = 80
 _ERASE_LINE: Final = "\r\x1b[K"
 
 _running_bars: Final[list[ProgressBar]] = []
@@ -84,26 +86,42 @@ class ProgressBar:
             start_thread("progress", self._draw_until_closed, on_failure=keep_running)
 
     def _draw_until_closed(self) -> None:
+        if self._closed.wait(DELAY_SECONDS):
+            return
+        from rich.console import Console  # quick commands never need it
+
+        console = Console(stderr=True)
         while not self._closed.wait(_REDRAW_INTERVAL_SECONDS):
-            # A line that wraps could not be erased.
-            line = self.format_line(monotonic())[: _get_columns() - 1]
+            with console.capture() as capture:
+                # A line that wraps could not be erased.
+                console.print(self._render(monotonic()), width=console.width - 1)
+            line = capture.get().rstrip()
             with self._lock:
                 if monotonic() >= self._hidden_until and not self._closed.is_set():
                     self._is_drawn = True
                     _write(f"{_ERASE_LINE}{line}")
 
-    def format_line(self, now: float) -> str:
+    def _render(self, now: float) -> Table:
         """Return the line for a time on the monotonic clock."""
+        from rich import progress_bar
+        from rich.table import Table
+        from rich.text import Text
+
         if (phase := self._phase) is not None:
             text, measure = phase
             fraction = measure() if measure else None
         else:
             text, fraction = self._describe_count(now - self._counting_since)
         minutes, seconds = divmod(int(now - self._started_at), 60)
-        if fraction is None:
-            return f"{minutes}:{seconds:02}  {text}"
-        bar = ("#" * int(fraction * _BAR_WIDTH)).ljust(_BAR_WIDTH, ".")
-        return f"{minutes}:{seconds:02}  [{bar}] {fraction:4.0%}  {text}"
+        line = Table.grid(padding=(0, 2))
+        cells: list[Text | progress_bar.ProgressBar] = [Text(f"{minutes}:{seconds:02}")]
+        if fraction is not None:
+            bar = progress_bar.ProgressBar(1, fraction, width=_BAR_WIDTH)
+            cells += bar, Text(f"{fraction:4.0%}")
+        for _ in cells:
+            line.add_column(no_wrap=True)  # only the label is shortened
+        line.add_row(*cells, Text(text, no_wrap=True, overflow="ellipsis"))
+        return line
 
     def _describe_count(self, elapsed: float) -> tuple[str, float | None]:
         done, remaining = self.done, self._remaining
@@ -161,12 +179,6 @@ def _erase_before_log_lines() -> None:
     # Subclasses write to files.
     if [type(sink) for sink in core.sinks] == [StdioLogSink]:
         core.sinks = [_ErasingLogSink(), *core.sinks]
-
-
-def _get_columns() -> int:
-    with suppress(OSError):
-        return os.get_terminal_size(2).columns or _DEFAULT_COLUMNS
-    return _DEFAULT_COLUMNS
 
 
 def _write(text: str) -> None:

@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import os
+import sys
 import time
 from collections.abc import Iterator
 from typing import Final
@@ -40,6 +41,7 @@ _SEVERITY_LABELS: Final = {
     pb.FAILING: "FAILING",
     pb.UNKNOWN: "unknown",
 }
+_LABEL_STYLES: Final = {"ok": "green", "WARNING": "bold yellow", "FAILING": "bold red"}
 _LABEL_WIDTH: Final = 9
 
 
@@ -59,10 +61,27 @@ def run_doctor(invocation: Invocation) -> int:
     if output_format == "json":
         print_json(message_to_dict(response))
     else:
-        write_stdout(
-            "".join(f"{escape_for_terminal(line)}\n" for line in format_diagnosis(response))
-        )
+        _print_lines(map(escape_for_terminal, format_diagnosis(response)))
     return compute_exit_code(response)
+
+
+def _print_lines(lines: Iterator[str]) -> None:
+    """In a terminal, color the labels, and wrap the text beside them."""
+    if not sys.stdout.isatty():
+        write_stdout("".join(f"{line}\n" for line in lines))
+        return
+    from rich.console import Console
+    from rich.text import Text
+
+    console = Console()
+    for line in lines:
+        label, text = line[:_LABEL_WIDTH], Text(line[_LABEL_WIDTH:])
+        # Commands have no label. A line break would end up in the shell when one is copied.
+        if label.strip():
+            wrapped = text.wrap(console, max(console.width - _LABEL_WIDTH, 20))
+            text = Text("\n" + " " * _LABEL_WIDTH).join(wrapped)
+        style = _LABEL_STYLES.get(label.strip(), "")
+        console.print(Text.assemble((label, style), text), soft_wrap=True)
 
 
 def compute_exit_code(response: pb.DiagnoseResponse) -> int:
