@@ -10,7 +10,7 @@ import os
 import re
 import sys
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, nullcontext, suppress
 from time import monotonic
 from typing import TYPE_CHECKING, Final, NamedTuple
@@ -285,7 +285,7 @@ def get_key_prefix(key: bytes) -> str:
 # --- the terminal. `doctor` also imports this module, so rich is imported only when it is needed.
 
 
-def _make_table(headers: tuple[str, ...], rows: list[tuple[str, ...]]) -> RenderableType:
+def _make_table(headers: tuple[str, ...], rows: Sequence[tuple[str, ...]]) -> RenderableType:
     from rich.table import Table
     from rich.text import Text
 
