@@ -73,7 +73,7 @@ class MemberMetricsSample(NamedTuple):
 def run_top(invocation: Invocation) -> int:
     if invocation["interval"] < _MIN_INTERVAL_SECONDS:
         raise CommandError(f"--interval must be at least {_MIN_INTERVAL_SECONDS:g}s", EXIT_BAD_ARGS)
-    is_live = sys.stdout.isatty() and not invocation["once"]
+    is_live = not invocation["once"] and _has_screen()
     with _open_screen() if is_live else nullcontext() as screen, suppress(KeyboardInterrupt):
         run_with_connections(
             invocation, lambda connections: _run_refresh_loop(invocation, connections, screen)
@@ -297,6 +297,13 @@ def _make_table(headers: tuple[str, ...], rows: Sequence[tuple[str, ...]]) -> Re
     return table
 
 
+def _has_screen() -> bool:
+    from rich.console import Console
+
+    console = Console()
+    return sys.stdout.isatty() and console.is_terminal and not console.is_dumb_terminal
+
+
 @contextmanager
 def _open_screen() -> Iterator[Live]:
     """Switch to the terminal's alternate screen, which preserves the previous content, and read
@@ -324,11 +331,12 @@ def _draw_page(page: list[RenderableType], screen: Live | None) -> None:
 
     # Names come from clients, so they must be neither control codes nor rich's markup.
     parts = [Text(escape_for_terminal(part)) if isinstance(part, str) else part for part in page]
-    console = Console(width=_UNLIMITED_COLUMNS)
+    console = Console(width=_UNLIMITED_COLUMNS, height=1, force_terminal=screen is not None)
     with console.capture() as capture:
         console.print(Group(*parts))
     if screen is None:
         sys.stdout.write(capture.get())
     else:
-        text = Text.from_ansi(f"{capture.get()}\nq: quit", no_wrap=True, overflow="crop")
+        lines = capture.get().splitlines()[: screen.console.height - 2]
+        text = Text.from_ansi("\n".join([*lines, "", "q: quit"]), no_wrap=True, overflow="crop")
         screen.update(text, refresh=True)

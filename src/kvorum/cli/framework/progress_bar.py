@@ -25,6 +25,7 @@ DELAY_SECONDS: Final = 1.0
 _BAR_WIDTH: Final = 20
 _REDRAW_INTERVAL_SECONDS: Final = 0.1
 """Seconds between two updates of the line."""
+_DEFAULT_COLUMNS: Final = 80
 _ERASE_LINE: Final = "\r\x1b[K"
 
 _running_bars: Final[list[ProgressBar]] = []
@@ -92,9 +93,10 @@ class ProgressBar:
 
         console = Console(stderr=True)
         while not self._closed.wait(_REDRAW_INTERVAL_SECONDS):
+            # A line that wraps could not be erased. rich would trust $COLUMNS over the terminal.
+            console.size = _get_columns() - 1, 1
             with console.capture() as capture:
-                # A line that wraps could not be erased.
-                console.print(self._render(monotonic()), width=console.width - 1)
+                console.print(self._render(monotonic()))
             line = capture.get().rstrip()
             with self._lock:
                 if monotonic() >= self._hidden_until and not self._closed.is_set():
@@ -119,8 +121,8 @@ class ProgressBar:
             bar = progress_bar.ProgressBar(1, fraction, width=_BAR_WIDTH)
             cells += bar, Text(f"{fraction:4.0%}")
         for _ in cells:
-            line.add_column(no_wrap=True)  # only the label is shortened
-        line.add_row(*cells, Text(text, no_wrap=True, overflow="ellipsis"))
+            line.add_column(no_wrap=True, overflow="crop")  # only the label is shortened
+        line.add_row(*cells, Text(text, no_wrap=True, overflow="crop"))
         return line
 
     def _describe_count(self, elapsed: float) -> tuple[str, float | None]:
@@ -179,6 +181,12 @@ def _erase_before_log_lines() -> None:
     # Subclasses write to files.
     if [type(sink) for sink in core.sinks] == [StdioLogSink]:
         core.sinks = [_ErasingLogSink(), *core.sinks]
+
+
+def _get_columns() -> int:
+    with suppress(OSError):
+        return os.get_terminal_size(2).columns or _DEFAULT_COLUMNS
+    return _DEFAULT_COLUMNS
 
 
 def _write(text: str) -> None:

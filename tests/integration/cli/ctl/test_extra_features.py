@@ -296,7 +296,19 @@ def test_tables_and_hints_appear_only_on_terminal(server: MemberProcess) -> None
     assert piped.code == 1
 
 
-def test_top_runs_full_screen_until_quit(server: MemberProcess) -> None:
+def test_top_prints_one_complete_page_on_dumb_terminal(
+    server: MemberProcess, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("TERM", "dumb")
+    output = run_in_terminal("--endpoints", server.endpoint, "top", "--interval", "100ms", width=60)
+    assert "REQUESTS/s" in output
+    assert "\x1b" not in output
+
+
+def test_top_runs_full_screen_until_quit(
+    server: MemberProcess, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("TERM", "xterm")
     args = ("--endpoints", server.endpoint, "top", "--interval", "100ms")
     output = run_in_terminal(*args, quit_after=b"q: quit")
     assert "1 of 1 members responding" in output
