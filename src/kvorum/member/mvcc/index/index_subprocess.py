@@ -15,7 +15,6 @@ import gc
 from collections.abc import Callable
 from functools import cache
 from itertools import islice
-from pathlib import Path
 from typing import Any, Concatenate, Final, ParamSpec, TypeVar
 
 from kvorum.common.worker_processes import Worker
@@ -117,13 +116,13 @@ class MemtableWriter:
 
 
 @cache
-def _open_writer(path: Path) -> MemtableWriter:
+def _open_writer(path: Any) -> MemtableWriter:
     gc.disable()  # it would check thousands of rows again and again without finding a cycle
     return MemtableWriter(KeyIndexFile(path, None, lambda error: None))
 
 
 def _run_job(
-    path: Path,
+    path: Any,
     job: Callable[Concatenate[MemtableWriter, P], T],
     /,
     *args: P.args,
