@@ -294,7 +294,8 @@ def test_watch_guarantees_hold_under_random_operations(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     rng = random.Random(seed)
-    end_steps_at_random(monkeypatch, rng, cold_share)
+    # With its own generator, because compiled code counts faults only when a step has been slow.
+    end_steps_at_random(monkeypatch, random.Random(seed), cold_share)
     model = WatchModelChecker(WatchHarness(store, SMALL_LIMITS), rng)
     steps = list(OPERATION_WEIGHTS)
     for step in rng.choices(steps, weights=[OPERATION_WEIGHTS[s] for s in steps], k=600):
