@@ -1,5 +1,5 @@
 # The checks that take too long for every push. docs/evaluate/how-kvorum-is-tested.md describes them.
-# Random tests choose new seeds in each run, and print them.
+# Random tests get new seeds in each run, except those that search for planted bugs.
 #
 # `make kubelet` cannot run here: it needs cgroup v1, and GitHub's runners only have v2. To run it
 # every week, set the repository variable KUBELET_RUNNER to the label of a self-hosted runner.

@@ -324,13 +324,13 @@ def _open_screen() -> Iterator[Live]:
 
 
 def _draw_page(page: list[RenderableType], screen: Live | None) -> None:
-    """Print the page, or draw it on the screen. That cuts off what does not fit, because numbers
-    that were shortened to fit would be misread."""
+    """Print the page, or draw as much of it as fits on the screen."""
     from rich.console import Console, Group
     from rich.text import Text
 
     # Names come from clients, so they must be neither control codes nor rich's markup.
     parts = [Text(escape_for_terminal(part)) if isinstance(part, str) else part for part in page]
+    # With the real width, rich would shorten the numbers in every column.
     console = Console(width=_UNLIMITED_COLUMNS, height=1, force_terminal=screen is not None)
     with console.capture() as capture:
         console.print(Group(*parts))
