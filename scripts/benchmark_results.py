@@ -127,6 +127,7 @@ def render_headline(reports: Reports) -> str:
         "When idle or at ordinary rates, Kvorum needs"
         f" {format_ratio_range(everyday, 'member_percent')}"
         f" times etcd's CPU time and {format_ratio_range(everyday, 'member_mib')} times its memory."
+        "\nThe highest memory ratio is that of an empty store."
     )
 
 

@@ -127,12 +127,12 @@ def render_expected_failures() -> str:
     rows = [
         [
             format_tests(failure["tests"]),
-            " and ".join(SERVERS[server] for server in failure.get("servers", ["kvorum"])),
             f"{' '.join(failure['reason'].split())} [Details]({failure['link']})",
         ]
         for failure in tomllib.loads(EXPECTED_FAILURES_PATH.read_text())["failure"]
+        if "kvorum" in failure.get("servers", ["kvorum"])
     ]
-    return format_table(["tests", "fail with", "reason"], rows)
+    return format_table(["tests", "reason"], rows)
 
 
 def build_bug_row(name: str, result: Result | None) -> list[str]:
