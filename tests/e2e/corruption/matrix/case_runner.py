@@ -251,6 +251,8 @@ class _CaseRunner:
             self.outcomes.add(RecoveryOutcome.WAITED)
             self._start_stopped_members()
             return
+        if "remove them first" in output:
+            return  # the other corrupt member is a voter, and has to be replaced before this one
         if survivor := re.search(r"restart (\w+) once with --force-new-cluster", output):
             self._force_new_cluster(next(peer for peer in self.nodes if peer.name == survivor[1]))
         elif "To replace this member" in output:
@@ -303,7 +305,8 @@ class _CaseRunner:
     def _recover_with_loss(self, output: str) -> None:
         commands = re.findall(r"`((?:kvorum|mv )[^`]+)`", output)
         assert commands, f"the member has exited without advice: {output[-900:]}"
-        command = commands[0]
+        # The backup is newer than a database that was rolled back.
+        command = commands[-1 if "The database is an earlier version" in output else 0]
         if "salvage" in command:
             self.outcomes.add(RecoveryOutcome.SALVAGED)
             self.workload.history.stop()
