@@ -8,6 +8,7 @@ import sys
 from pathlib import Path
 
 import grpc
+import pytest
 
 from kvorum.pb import etcdserverpb as pb
 
@@ -68,7 +69,10 @@ LAZY_MODULES = (
 )
 
 
-def test_puts_and_gets_import_no_rarely_used_modules(tmp_path: Path) -> None:
+def test_puts_and_gets_import_no_rarely_used_modules(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.delenv("COVERAGE_PROCESS_CONFIG", raising=False)  # coverage imports some of them
     command = [sys.executable, "-c", MEMBER_SCRIPT, str(tmp_path / "data")]
     with subprocess.Popen(command, stdin=-1, stdout=-1, text=True) as member:
         assert member.stdin is not None
