@@ -175,7 +175,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     """
     only_quick = _is_quick_run(config)
     quick_paths = tuple(config.getini("testpaths"))
-    scheduled = re.compile("|".join(read_scheduled_patterns()))
+    shares = _read_ci_shares()
     selected: list[pytest.Item] = []
     deselected: list[pytest.Item] = []
     for item in items:
@@ -187,7 +187,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         is_quick = item.nodeid.startswith(quick_paths) and not marks & NON_QUICK_MARKERS
         if is_quick:
             item.add_marker("quick")
-        elif scheduled.match(item.nodeid):
+        elif not _runs_in_ci(item.nodeid, shares):
             item.add_marker("scheduled")
         if item.nodeid.startswith(COMPILED_PACKAGE_TESTS):
             item.add_marker("compiled_package")
@@ -206,10 +206,23 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     )
 
 
-def read_scheduled_patterns() -> list[str]:
-    """Return the lines of `SCHEDULED_FILE` as regular expressions for test IDs."""
-    lines = (line for line in SCHEDULED_FILE.read_text().splitlines() if line and line[0] != "#")
-    return [re.escape(f"tests/{line}").replace(r"\*", ".*") for line in lines]
+def _read_ci_shares() -> dict[re.Pattern[str], float]:
+    """Return the patterns of `SCHEDULED_FILE`, each with the share of its tests that CI runs."""
+    shares: dict[re.Pattern[str], float] = {}
+    for line in SCHEDULED_FILE.read_text().splitlines():
+        if line and not line.startswith("#"):
+            percent, _, prefix = line.rpartition("% ")
+            pattern = re.escape(f"tests/{prefix}").replace(r"\*", ".*")
+            shares[re.compile(pattern)] = int(percent or 0) / 100
+    return shares
+
+
+def _runs_in_ci(test_id: str, shares: dict[re.Pattern[str], float]) -> bool:
+    """The choice depends only on the seed and the ID, so all workers agree on it, and so does the
+    command that repeats a failed test."""
+    share = next((share for pattern, share in shares.items() if pattern.match(test_id)), 1)
+    seed = f"{random_seeds.get_session_seed()} sample {test_id}"
+    return share == 1 or random.Random(seed).random() < share
 
 
 def _get_fixture_names(item: pytest.Item) -> list[str]:
