@@ -27,6 +27,7 @@ class ExpectedFailure(NamedTuple):
     reason: str
     link: str
     servers: tuple[str, ...] = ("kvorum",)
+    may_pass: bool = False
 
 
 class Outcome(NamedTuple):
@@ -88,8 +89,8 @@ def evaluate_output(
             problems.append(f"{name} failed, but its output lacks {failure.output!r}")
     problems += [
         f"{name} is listed as an expected failure, but did not fail"
-        for name in reasons
-        if is_within(name, test) and statuses.get(name) != "FAIL"
+        for name, failure in reasons.items()
+        if is_within(name, test) and statuses.get(name) != "FAIL" and not failure.may_pass
     ]
     if not any(is_within(name, test) for name in statuses):
         problems.append(f"{test} does not exist or did not finish")

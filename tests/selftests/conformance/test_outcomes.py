@@ -32,6 +32,14 @@ def test_listed_failure_needs_its_cause(listed: str) -> None:
     assert evaluate(output, 1, listed).result == "failed"
 
 
+def test_failure_that_may_pass_still_needs_its_cause() -> None:
+    listed = [ExpectedFailure(["e2e/TestA"], CAUSE, "", "", may_pass=True)]
+    passed, failed = format_statuses("PASS"), format_statuses("FAIL")
+    assert evaluate_output("e2e/TestA", passed, 0, listed).result == "passed"
+    assert evaluate_output("e2e/TestA", CAUSE + failed, 1, listed).result == "expected failure"
+    assert evaluate_output("e2e/TestA", failed, 1, listed).result == "failed"
+
+
 def test_entry_does_not_cover_longer_names() -> None:
     output = CAUSE + format_statuses("FAIL", x="FAIL", xy="FAIL")
     assert evaluate(output, 1, "TestA/x", "TestAB").problems == ["e2e/TestA/xy failed"]
