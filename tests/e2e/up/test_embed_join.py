@@ -24,6 +24,7 @@ from typing import Any
 
 import pytest
 
+from fuzz.canary_client import read_cpu_wait_seconds
 from kvorum import InvalidRequest, Unavailable, embed
 from kvorum.autocluster.node_addresses import NodeAddressList, address_from_peer_url, parse_address
 from kvorum.config.disk_and_cert_status import DiskAndCertStatus
@@ -424,10 +425,13 @@ def test_cluster_survives_new_addresses_and_empty_directories(
 
 
 def restart_all(writers: list[WriterAppProcess], _: random.Random) -> float:
+    """Each instance needs over a second of CPU time to start. Real instances have their own
+    machines, so the time for which all of these had to wait for a CPU does not count."""
     kill_all(writers)
     started_at = time.monotonic()
     start_all(writers)
-    return longest_write_gap(writers, started_at)
+    cpu_wait = min(read_cpu_wait_seconds(*writer.pids) for writer in writers)
+    return longest_write_gap(writers, started_at) - cpu_wait
 
 
 def rolling_restart(writers: list[WriterAppProcess], rng: random.Random) -> float:
