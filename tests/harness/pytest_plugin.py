@@ -255,6 +255,8 @@ def pytest_runtest_makereport(
                 lines = [line.rstrip()[:500] for line in deque(log, MAX_LOG_LINES)]
             report.sections.append((str(path), "\n".join(lines)))
         command = f"pytest '{item.nodeid}' --seed {random_seeds.get_session_seed()}"
+        if item.config.getoption("long"):
+            command += " --long"
         if marker := _get_sampling_marker(item.config):
             command += f" -m '{marker}'"  # use the same number of Hypothesis examples
         prefix = "" if os.environ["KVORUM_NO_EXTENSIONS"] else "KVORUM_NO_EXTENSIONS= "
