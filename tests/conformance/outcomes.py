@@ -87,11 +87,10 @@ def evaluate_output(
             problems.append(f"{name} failed")
         elif not re.search(failure.output, output):
             problems.append(f"{name} failed, but its output lacks {failure.output!r}")
-    problems += [
-        f"{name} is listed as an expected failure, but did not fail"
-        for name, failure in reasons.items()
-        if is_within(name, test) and statuses.get(name) != "FAIL" and not failure.may_pass
-    ]
+    for name, failure in reasons.items():
+        allowed = ("FAIL", "PASS") if failure.may_pass else ("FAIL",)
+        if is_within(name, test) and statuses.get(name) not in allowed:
+            problems.append(f"{name} is listed as an expected failure, but did not fail")
     if not any(is_within(name, test) for name in statuses):
         problems.append(f"{test} does not exist or did not finish")
     elif exit_code and not failed and _LEAK_AFTER_PASS not in output:

@@ -38,6 +38,7 @@ def test_failure_that_may_pass_still_needs_its_cause() -> None:
     assert evaluate_output("e2e/TestA", passed, 0, listed).result == "passed"
     assert evaluate_output("e2e/TestA", CAUSE + failed, 1, listed).result == "expected failure"
     assert evaluate_output("e2e/TestA", failed, 1, listed).result == "failed"
+    assert evaluate_output("e2e/TestA", format_statuses("SKIP"), 0, listed).result == "failed"
 
 
 def test_entry_does_not_cover_longer_names() -> None:
