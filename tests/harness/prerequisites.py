@@ -15,8 +15,8 @@ def is_in_ci() -> bool:
 
 
 def require_prerequisite(present: bool, reason: str) -> None:
-    """Skip the test if ``present`` is false. In CI, fail the test instead, because CI must run
-    every test."""
+    """Skip the test if ``present`` is false. In CI, fail the test instead, because nobody would
+    notice the skip."""
     if present:
         return
     if is_in_ci():
