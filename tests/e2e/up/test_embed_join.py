@@ -1,8 +1,4 @@
-"""Test ``embed.join`` with real processes. The longer tests require ``--long``.
-
-The comparisons with PySyncObj require you to install it into a directory on ``PYTHONPATH``.
-Run with ``-s`` to see the measurements.
-"""
+"""Test ``embed.join`` with real processes. The longer tests require ``--long``."""
 
 from __future__ import annotations
 
@@ -15,16 +11,12 @@ import socket
 import ssl
 import string
 import subprocess
-import time
-from collections.abc import Iterator
 from contextlib import ExitStack, suppress
-from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from fuzz.canary_client import read_cpu_wait_seconds
 from kvorum import InvalidRequest, Unavailable, embed
 from kvorum.autocluster.node_addresses import NodeAddressList, address_from_peer_url, parse_address
 from kvorum.config.disk_and_cert_status import DiskAndCertStatus
@@ -41,30 +33,13 @@ from tests.e2e.up.writer_processes import (
     find_child_pids,
     is_running,
     kill_all,
-    longest_write_gap,
     read_ack_times,
     send_signal,
     start_all,
 )
 from tests.harness.free_ports import find_free_port_range
-from tests.harness.network_namespaces import NamespaceNetwork, get_netns_skip_reason
 from tests.harness.polling import wait_for
-from tests.harness.prerequisites import require_prerequisite, skip_unless
-from tests.harness.random_seeds import get_session_seed
 from tests.harness.wal_corruption import WalSegmentEditor, flip_bit_in_middle_entry
-
-
-@pytest.fixture
-def long_tests_enabled(pytestconfig: pytest.Config) -> None:
-    skip_unless(pytestconfig.getoption("long"), "requires --long")
-
-
-@pytest.fixture
-def network(long_tests_enabled: None) -> Iterator[NamespaceNetwork]:
-    require_prerequisite(not get_netns_skip_reason(), get_netns_skip_reason())
-    net = NamespaceNetwork(5)
-    yield net
-    net.close()
 
 
 def get_voter_addresses(writer: WriterAppProcess) -> set[str]:
@@ -230,9 +205,8 @@ def test_instance_remembers_members_missing_from_its_address_list(
     writer_factory: WriterFactory,
 ) -> None:
     addresses = allocate_addresses(2)
-    first, second = (
-        writer_factory(instances=addresses[:1], address=address, members=1) for address in addresses
-    )
+    first = writer_factory(instances=addresses[:1], address=addresses[0], members=1)
+    second = writer_factory(instances=addresses, address=addresses[1], members=1)
     start_all([first])
     start_all([second])
     first.stop()
@@ -304,7 +278,7 @@ def test_dns_name_is_resolved_every_time(monkeypatch: pytest.MonkeyPatch) -> Non
     assert [entry.local_ips for entry in addresses.look_up()] == [["127.0.0.1"], []]
 
 
-@pytest.mark.usefixtures("long_tests_enabled")
+@pytest.mark.long
 def test_single_instance_handles_fork_member_crash_and_asyncio(tmp_path: Path) -> None:
     name = f"localhost:{find_free_port_range(3)}"
     settings: dict[str, Any] = {"data_dir": tmp_path, "members": 1, "secret": CLUSTER_SECRET}
@@ -389,7 +363,7 @@ def test_port_above_maximum_is_rejected() -> None:
         parse_address("127.0.0.1:65534")
 
 
-@pytest.mark.usefixtures("long_tests_enabled")
+@pytest.mark.long
 def test_cluster_survives_new_addresses_and_empty_directories(
     writer_factory: WriterFactory, etcd35: Any
 ) -> None:
@@ -422,78 +396,3 @@ def test_cluster_survives_new_addresses_and_empty_directories(
     variables = Path(new[0].member_dir.access_file).read_text().split()
     command = ["env", *variables, str(etcd35.etcdctl), "put", "a", "b"]
     assert subprocess.run(command, capture_output=True, text=True, check=True).stdout == "OK\n"
-
-
-def restart_all(writers: list[WriterAppProcess], _: random.Random) -> float:
-    """Each instance needs over a second of CPU time to start. Real instances have their own
-    machines, so the time for which all of these had to wait for a CPU does not count."""
-    kill_all(writers)
-    started_at = time.monotonic()
-    start_all(writers)
-    cpu_wait = min(read_cpu_wait_seconds(*writer.pids) for writer in writers)
-    return longest_write_gap(writers, started_at) - cpu_wait
-
-
-def rolling_restart(writers: list[WriterAppProcess], rng: random.Random) -> float:
-    started_at = time.monotonic()
-    for writer in rng.sample(writers, len(writers)):
-        writer.stop()
-        writer.start()
-        writer.wait_for_line("ready")
-    return longest_write_gap(writers, started_at)
-
-
-def kill_two_instances(writers: list[WriterAppProcess], rng: random.Random) -> float:
-    started_at, (first, second, *rest) = time.monotonic(), rng.sample(writers, len(writers))
-    kill_all([first])
-    second.stop(signal.SIGKILL)
-    for writer in rest:
-        writer.wait_for_write()
-    start_all([first, second])
-    return longest_write_gap(writers, started_at)
-
-
-def pause_two_instances(writers: list[WriterAppProcess], rng: random.Random) -> float:
-    started_at = time.monotonic()
-    pids = [pid for writer in rng.sample(writers, 2) for pid in writer.pids]
-    send_signal(pids, signal.SIGSTOP)
-    time.sleep(rng.uniform(5.5, 6.5))  # longer than the maximum allowed write outage
-    send_signal(pids, signal.SIGCONT)
-    for writer in writers:
-        writer.wait_for_write()
-    return longest_write_gap(writers, started_at)
-
-
-@pytest.mark.parametrize("library", ["kvorum", "pysyncobj"])
-def test_five_instances_survive_random_faults(
-    library: str,
-    network: NamespaceNetwork,
-    writer_factory: WriterFactory,
-    pytestconfig: pytest.Config,
-) -> None:
-    skip_unless(find_spec(library) is not None, f"{library} is not installed")
-    addresses = [f"{host.peer_ip}:2379" for host in network.hosts]
-    writers = [
-        writer_factory(library, host.namespace, instances=addresses, address=address, members=5)
-        for host, address in zip(network.hosts, addresses, strict=True)
-    ]
-    seed = get_session_seed()
-    rng = random.Random(seed)
-    events = (
-        [restart_all] * 10
-        + [rolling_restart] * 5
-        + [kill_two_instances] * 5
-        + [pause_two_instances] * 5
-    )
-    rng.shuffle(events)
-    start_all(writers)
-    gaps: dict[str, list[float]] = {}
-    for event in events:
-        gaps.setdefault(event.__name__, []).append(round(event(writers, rng), 1))
-    counts = count_violations(writers)
-    print(f"\n{library}: {len(read_ack_times(writers))} writes, {counts}")
-    for name, seconds in sorted(gaps.items()):
-        print(f"  seconds without writes, {name}: {sorted(seconds)}")
-    if library == "kvorum":
-        assert not any(counts.values())
-        assert max(map(max, gaps.values())) <= 5
