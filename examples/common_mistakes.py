@@ -5,11 +5,6 @@ from collections.abc import Callable
 from kvorum import Client, Error, Key
 
 
-def acquire_lock_twice(db: Client) -> None:
-    with db.lock("door"), db.lock("door"):
-        pass
-
-
 def use_condition_as_bool(db: Client) -> None:
     if Key("door").missing:  # pyright: ignore[reportGeneralTypeIssues]
         pass
@@ -21,12 +16,11 @@ mistakes: list[Callable[[Client], object]] = [
     lambda db: db.delete(prefix=""),
     lambda db: Client("localhost:http"),
     lambda db: Client("localhost", cacert="missing.pem"),
-    acquire_lock_twice,
     use_condition_as_bool,
 ]
 with Client() as db:
     for mistake in mistakes:
         try:
             mistake(db)
-        except (TypeError, ValueError, RuntimeError, Error) as error:
+        except (TypeError, ValueError, Error) as error:
             print(f"{type(error).__name__}: {error}")

@@ -160,7 +160,6 @@ def test_common_mistakes(run_example: ExampleRunner, db: Client) -> None:
         "ValueError",
         "ValueError",
         "InvalidRequest",
-        "RuntimeError",
         "TypeError",
     ]
     assert db.count() == 0

@@ -8,8 +8,10 @@ from __future__ import annotations
 import os
 import signal
 from pathlib import Path
+from typing import TYPE_CHECKING
 
-from kvorum.testing import Cluster
+if TYPE_CHECKING:  # `lazy_imports.py` counts the imported modules in the same process
+    from kvorum.testing import Cluster
 
 
 def test_pytest_is_killed_while_member_is_paused(kvorum_cluster: Cluster) -> None:
