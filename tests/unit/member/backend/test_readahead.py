@@ -150,7 +150,8 @@ def test_scan_keeps_what_was_cached_before(cold: Path) -> None:
         read_view(cold)
         with measure_reads() as reads:
             os.pread(file.fileno(), half, half)
-    assert reads.bytes == 0
+    # A kernel with proactive reclaim (DAMON) evicts a few pages even if nothing else runs.
+    assert reads.bytes < half / 20
 
 
 @pytest.mark.slow
