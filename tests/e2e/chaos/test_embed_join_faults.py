@@ -60,7 +60,9 @@ def restart_all(writers: list[WriterAppProcess], _: random.Random) -> float:
     started_at = time.monotonic()
     start_all(writers)
     cpu_wait = min(read_cpu_wait_seconds(*writer.pids) for writer in writers)
-    return longest_write_gap(writers, started_at) - cpu_wait
+    gap = longest_write_gap(writers, started_at)
+    print(f"restart_all: {gap:.1f} s without writes, of which {cpu_wait:.1f} s do not count")
+    return gap - cpu_wait
 
 
 def rolling_restart(writers: list[WriterAppProcess], rng: random.Random) -> float:
@@ -94,6 +96,7 @@ def pause_two_instances(writers: list[WriterAppProcess], rng: random.Random) -> 
 
 
 @pytest.mark.long
+@pytest.mark.root
 @pytest.mark.parametrize("library", ["kvorum", "pysyncobj"])
 def test_five_instances_survive_random_faults(
     library: str, writers: list[WriterAppProcess]

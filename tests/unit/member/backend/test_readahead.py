@@ -150,7 +150,7 @@ def test_scan_keeps_what_was_cached_before(cold: Path) -> None:
         read_view(cold)
         with measure_reads() as reads:
             os.pread(file.fileno(), half, half)
-    # A kernel with proactive reclaim (DAMON) evicts a few pages even if nothing else runs.
+    # A kernel with proactive reclaim (DAMON) evicts a few pages by itself.
     assert reads.bytes < half / 20
 
 
