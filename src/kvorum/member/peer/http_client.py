@@ -9,6 +9,7 @@ connection, a timeout (``TimeoutError``), or an invalid response (``HttpClientEr
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import AsyncIterable, Callable, Iterable, Mapping
 from contextlib import suppress
 from functools import lru_cache
@@ -117,6 +118,15 @@ class HttpClient:
         pool = self._pools.get(_parse_url_cached(url))
         return 0 if pool is None else pool.count_dials()
 
+    def estimate_queued_dials(self, url: str) -> float:
+        """Return how many of `count_dials` wait for a busy machine, instead of for the network.
+
+        As in TCP Vegas (Brakmo and Peterson, 1995), the fastest dial so far is taken as the
+        network's share of the time, and the rest of the latest one as time in a queue.
+        """
+        pool = self._pools.get(_parse_url_cached(url))
+        return 0.0 if pool is None else pool.estimate_queued_dials()
+
     async def close(self) -> None:
         """Close all connections. Requests that wait for a response fail."""
         self._closed = True
@@ -160,6 +170,8 @@ class _ConnectionPool:
         """Connections with a request in progress."""
         self._dials: dict[asyncio.Timeout, None] = {}
         """The means to interrupt each request that is opening a connection. The newest is last."""
+        self._fastest_dial_seconds = math.inf
+        self._latest_dial_seconds = 0.0
         self._loop = asyncio.get_running_loop()
         self._closed = False
 
@@ -198,6 +210,11 @@ class _ConnectionPool:
     def count_dials(self) -> int:
         return len(self._dials)
 
+    def estimate_queued_dials(self) -> float:
+        if not self._latest_dial_seconds:
+            return 0.0
+        return len(self._dials) * (1 - self._fastest_dial_seconds / self._latest_dial_seconds)
+
     def _pop_idle_connection(self) -> HttpConnection | None:
         if not self.count_idle_connections():
             return None
@@ -222,7 +239,10 @@ class _ConnectionPool:
         return conn, True
 
     async def _connect(self) -> HttpConnection:
+        started_at = self._loop.time()
         conn = await self._dialer.connect(self._url, lambda: HttpConnection(self._loop))
+        self._latest_dial_seconds = self._loop.time() - started_at
+        self._fastest_dial_seconds = min(self._fastest_dial_seconds, self._latest_dial_seconds)
         # The client was closed while connecting.
         if self._closed:
             conn.abort()

@@ -11,6 +11,8 @@ from functools import partial
 from typing import TypeVar
 from unittest.mock import patch
 
+import pytest
+
 from kvorum.common import errors
 from kvorum.member.membership import ClusterMember
 from kvorum.member.peer.http_client import HttpClient
@@ -21,7 +23,7 @@ from kvorum.member.server.cluster.leader_forward import (
     ConnectionPacer,
 )
 from kvorum.net.dialer import Dialer
-from kvorum.net.urls import URL
+from kvorum.net.urls import URL, parse_url
 from tests.harness.async_runner import poll_until
 from tests.unit.member.server.membership_harness import (
     LOCAL_ID,
@@ -152,6 +154,44 @@ async def test_handshakes_wait_for_a_busy_leader() -> None:
         results.put_nowait(ConnectionResetError())
     await finished
     assert dials == len(requests)
+
+
+@pytest.mark.parametrize(
+    ("durations", "limit"),
+    [((8, 8), CONNECT_BURST), ((8, 16), 8), ((8, 4096), 5), ((8, 4096, 8), CONNECT_BURST)],
+)
+@run_in_new_loop
+async def test_fewer_handshakes_start_while_they_are_slower_than_before(
+    durations: tuple[int, ...], limit: int
+) -> None:
+    """Busy members need their CPU time for the requests. A leader that is only distant does not."""
+    loop = asyncio.get_running_loop()
+    now, remaining = float(int(loop.time())), list(durations)
+
+    class TimedDialer(Dialer):
+        async def connect(self, url: URL, protocol_factory: Callable[[], P]) -> P:
+            nonlocal now
+            if not remaining:
+                await asyncio.Event().wait()
+            now += remaining.pop(0) / 1024
+            return protocol_factory()
+
+    with patch.object(loop, "time", lambda: now):
+        http = HttpClient(TimedDialer())
+        for _ in durations:
+            await http._get_pool(parse_url(TLS_URL))._connect()
+        pacer = ConnectionPacer(http, TLS_URL, loop)
+        attempt = partial(http.request, "POST", path="/", timeout=None)
+        requests = [loop.create_task(pacer.run(attempt, "a")) for _ in range(2 * CONNECT_BURST)]
+        for _ in range(4 * CONNECT_BURST):
+            now += 2 * CONNECT_INTERVAL_SECONDS
+            for _ in range(3):  # for the timer, the turn and the dial
+                await asyncio.sleep(0)
+        dials = http.count_dials(TLS_URL)
+        for request in requests:
+            request.cancel()
+        await asyncio.gather(*requests, return_exceptions=True)
+    assert dials == limit
 
 
 @run_in_new_loop

@@ -33,6 +33,9 @@ CONNECT_INTERVAL_SECONDS: Final = 0.002
 CONNECT_BURST: Final = 32
 """Number of connections without TLS that can be opened without waiting for that interval, and of
 TLS handshakes that can be in progress."""
+MAX_QUEUED_HANDSHAKES: Final = 4
+"""Number of these that can wait for the CPU of either member. More would not finish sooner, and
+would slow down the requests on the open connections."""
 
 T = TypeVar("T")
 
@@ -56,8 +59,8 @@ class ConnectionPacer:
     round trip require. Clients that have to wait take turns.
 
     A request needs an idle connection, or a token for a new one. A token is added every
-    `CONNECT_INTERVAL_SECONDS`. A TLS handshake costs the leader milliseconds, so new ones also wait
-    for earlier ones. A busy leader then gets its requests over fewer connections.
+    `CONNECT_INTERVAL_SECONDS`. A TLS handshake costs both members milliseconds, so new ones also
+    wait for earlier ones. Busy members then use fewer connections.
     """
 
     def __init__(self, http: HttpClient, url: str, loop: asyncio.AbstractEventLoop) -> None:
@@ -114,7 +117,10 @@ class ConnectionPacer:
                 turn.set_result(None)
 
     def _can_dial(self) -> bool:
-        if self._is_tls and self._http.count_dials(self._url) >= CONNECT_BURST:
+        if self._is_tls and (
+            self._http.count_dials(self._url) >= CONNECT_BURST
+            or self._http.estimate_queued_dials(self._url) >= MAX_QUEUED_HANDSHAKES
+        ):
             return False
         # Rounded, because the refill for one interval can be slightly less than 1.
         return round(self._tokens) >= 1
