@@ -411,6 +411,9 @@ class SimTransport:
         status = self._peers.get(member)
         return status.active_since if status is not None and status.has_working_stream() else None
 
+    def runs_etcd(self, member: MemberID) -> bool:
+        return False
+
     def on_peer_connected(self, member: MemberID) -> None:
         """Mark a peer as active when its first message arrives, or when messages resume after a
         timeout."""

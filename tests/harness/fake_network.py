@@ -145,6 +145,9 @@ class FakePeerTransport:
     def remove_peer(self, member: MemberID) -> None:
         self.peers.pop(member, None)
 
+    def runs_etcd(self, member: MemberID) -> bool:
+        return False
+
     def active_since(self, member: MemberID) -> float | None:
         if member not in self.peers or not self._network.can_reach(member, self._id):
             return None

@@ -23,4 +23,7 @@ class NullTransport:
     def active_since(self, member: MemberID) -> float | None:
         return None
 
+    def runs_etcd(self, member: MemberID) -> bool:
+        return False
+
     async def close(self) -> None: ...

@@ -180,12 +180,16 @@ class RaftHttpTransport:
         if peer is None or not (peer.is_down and peer.state.is_kvorum):
             return
         # An etcd leader's lease renewals are safe only if elections take their usual time.
-        if all(other.state.is_kvorum is not False for other in self.peers.values()):
+        if not any(map(self.runs_etcd, self.peers)):
             self.ctx.host.report_down(member)
 
     def active_since(self, member: MemberID) -> float | None:
         peer = self.peers.get(member)
         return None if peer is None else peer.state.status.active_since
+
+    def runs_etcd(self, member: MemberID) -> bool:
+        peer = self.peers.get(member)
+        return peer is not None and peer.state.is_kvorum is False
 
     async def close(self) -> None:
         """Stop exchanging messages with all members. Streams that peers have opened here are ended

@@ -52,6 +52,9 @@ class Transport(Protocol):
         """Return the loop time since which the connection to the member has been working, or None
         if it is down."""
 
+    def runs_etcd(self, member: MemberID) -> bool:
+        """Return whether the member ran etcd when it last opened a stream. False if unknown."""
+
     async def close(self) -> None:
         """Stop exchanging messages with all members. Queued messages are dropped."""
 

@@ -159,6 +159,7 @@ class MembershipHarness:
         self.raft.transport = self
         self.applier = SimpleNamespace(index=Index(0))
         self.connected_since: dict[MemberID, float] = {}
+        self.etcd_members: set[MemberID] = set()
         self.http = FakeHttpClient()
         self.confirms_reads = True
         self.proposer = Proposer(
@@ -200,6 +201,9 @@ class MembershipHarness:
 
     def active_since(self, member: MemberID) -> float | None:
         return self.connected_since.get(member)
+
+    def runs_etcd(self, member: MemberID) -> bool:
+        return member in self.etcd_members
 
     def mark_connected(self, *members: MemberID, seconds: float = 60.0) -> None:
         """Pretend that the given members connected ``seconds`` seconds ago."""
