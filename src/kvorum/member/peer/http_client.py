@@ -119,10 +119,11 @@ class HttpClient:
         return 0 if pool is None else pool.count_dials()
 
     def estimate_queued_dials(self, url: str) -> float:
-        """Return how many of `count_dials` wait for a busy machine, instead of for the network.
+        """Return how many of `count_dials` seem to wait in a queue, such as that of a busy CPU.
 
-        As in TCP Vegas (Brakmo and Peterson, 1995), the fastest dial so far is taken as the
-        network's share of the time, and the rest of the latest one as time in a queue.
+        As in TCP Vegas (Brakmo and Peterson, 1995), the fastest dial is taken as the network's
+        share of the time, and the rest of the latest one as time in a queue. Only the current burst
+        of dials counts, because the network path may have changed since the previous one.
         """
         pool = self._pools.get(_parse_url_cached(url))
         return 0.0 if pool is None else pool.estimate_queued_dials()
@@ -226,6 +227,8 @@ class _ConnectionPool:
     async def _acquire_connection(self) -> tuple[HttpConnection, bool]:
         """Return a connection, and whether it has been used before."""
         while (conn := self._pop_idle_connection()) is None:
+            if not self._dials:  # a new burst
+                self._fastest_dial_seconds, self._latest_dial_seconds = math.inf, 0.0
             interrupt = asyncio.timeout(None)
             try:
                 async with interrupt:

@@ -5,11 +5,11 @@ from __future__ import annotations
 import asyncio
 import socket
 import time
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Iterable
 from contextlib import asynccontextmanager, closing, suppress
 from functools import partial
 from typing import TypeVar
-from unittest.mock import patch
+from unittest.mock import Mock, patch
 
 import pytest
 
@@ -23,7 +23,7 @@ from kvorum.member.server.cluster.leader_forward import (
     ConnectionPacer,
 )
 from kvorum.net.dialer import Dialer
-from kvorum.net.urls import URL, parse_url
+from kvorum.net.urls import URL
 from tests.harness.async_runner import poll_until
 from tests.unit.member.server.membership_harness import (
     LOCAL_ID,
@@ -156,42 +156,57 @@ async def test_handshakes_wait_for_a_busy_leader() -> None:
     assert dials == len(requests)
 
 
-@pytest.mark.parametrize(
-    ("durations", "limit"),
-    [((8, 8), CONNECT_BURST), ((8, 16), 8), ((8, 4096), 5), ((8, 4096, 8), CONNECT_BURST)],
-)
-@run_in_new_loop
-async def test_fewer_handshakes_start_while_they_are_slower_than_before(
-    durations: tuple[int, ...], limit: int
-) -> None:
-    """Busy members need their CPU time for the requests. A leader that is only distant does not."""
-    loop = asyncio.get_running_loop()
-    now, remaining = float(int(loop.time())), list(durations)
+class SlowDialer(Dialer):
+    """Each dial takes `seconds` of a fake clock, and gives a connection that is never released."""
 
-    class TimedDialer(Dialer):
-        async def connect(self, url: URL, protocol_factory: Callable[[], P]) -> P:
-            nonlocal now
-            if not remaining:
-                await asyncio.Event().wait()
-            now += remaining.pop(0) / 1024
-            return protocol_factory()
+    def __init__(self) -> None:
+        super().__init__()
+        self.now = asyncio.get_running_loop().time()
+        self.seconds = 0.0
 
-    with patch.object(loop, "time", lambda: now):
-        http = HttpClient(TimedDialer())
-        for _ in durations:
-            await http._get_pool(parse_url(TLS_URL))._connect()
-        pacer = ConnectionPacer(http, TLS_URL, loop)
+    async def connect(self, url: URL, protocol_factory: Callable[[], P]) -> P:
+        await asyncio.sleep(self.seconds)
+        return Mock()
+
+    async def count_dials_in_burst(self, http: HttpClient, phases: Iterable[float]) -> int:
+        """Forward requests while dials take each of these times. Return how many dials overlap."""
+        pacer = ConnectionPacer(http, TLS_URL, asyncio.get_running_loop())
         attempt = partial(http.request, "POST", path="/", timeout=None)
-        requests = [loop.create_task(pacer.run(attempt, "a")) for _ in range(2 * CONNECT_BURST)]
-        for _ in range(4 * CONNECT_BURST):
-            now += 2 * CONNECT_INTERVAL_SECONDS
-            for _ in range(3):  # for the timer, the turn and the dial
+        requests = [asyncio.create_task(pacer.run(attempt, "client")) for _ in range(500)]
+        for self.seconds in phases:
+            end, dials = self.now + 3 * self.seconds, 0
+            while self.now < end:
+                self.now += CONNECT_INTERVAL_SECONDS
                 await asyncio.sleep(0)
-        dials = http.count_dials(TLS_URL)
+                if self.now > end - self.seconds / 2:
+                    dials = max(dials, http.count_dials(TLS_URL))
         for request in requests:
             request.cancel()
         await asyncio.gather(*requests, return_exceptions=True)
-    assert dials == limit
+        return dials
+
+
+@pytest.mark.parametrize(
+    ("bursts", "least", "most"),
+    [
+        pytest.param([[1]], CONNECT_BURST, CONNECT_BURST + 1, id="distant"),
+        pytest.param([[1, 2]], 7, 9, id="busy"),
+        pytest.param([[0.1, 2]], 4, 6, id="overloaded"),
+        pytest.param([[1, 2, 1]], CONNECT_BURST, CONNECT_BURST + 1, id="recovered"),
+        pytest.param([[0.1], [1]], CONNECT_BURST, CONNECT_BURST + 1, id="longer_path"),
+    ],
+)
+@run_in_new_loop
+async def test_fewer_handshakes_start_while_they_get_slower(
+    bursts: list[list[float]], least: int, most: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Busy members need their CPU time for the requests. A leader that is only distant does not."""
+    monkeypatch.setattr(leader_forward, "resource", Mock(getrlimit=lambda _: (0, 0)))
+    dialer = SlowDialer()
+    http = HttpClient(dialer)
+    with patch.object(asyncio.get_running_loop(), "time", lambda: dialer.now):
+        dials = [await dialer.count_dials_in_burst(http, phases) for phases in bursts]
+    assert least <= dials[-1] <= most
 
 
 @run_in_new_loop

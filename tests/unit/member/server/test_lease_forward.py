@@ -167,27 +167,26 @@ async def test_etcd_leader_gets_single_renewals_until_it_is_replaced() -> None:
     assert harness.http.requests[-1].path == BATCH_PATH
 
 
-@pytest.mark.parametrize("is_elected", [True, False])
 @run_in_new_loop
-async def test_member_known_to_run_etcd_gets_no_batch(is_elected: bool) -> None:
+async def test_leader_known_to_run_etcd_gets_no_batch() -> None:
     harness = make_follower()
     harness.etcd_members.add(SECOND_ID)
     harness.http.handler = respond_like_etcd
-    if not is_elected:
-        harness.set_leader(MemberID(0))
-    renewal = harness.leases.renew(LEASE_ID)
-    harness.set_leader(SECOND_ID)
-    assert await renewal == LEASE_ID
+    assert await harness.leases.renew(LEASE_ID) == LEASE_ID
     assert [request.path for request in harness.http.requests] == ["/leases"]
 
 
+@pytest.mark.parametrize("leader", [SECOND_ID, MemberID(0)], ids=["elected", "during_election"])
 @run_in_new_loop
-async def test_kvorum_leader_gets_batches_beside_etcd_member() -> None:
+async def test_kvorum_leader_gets_batches_beside_etcd_member(leader: MemberID) -> None:
     harness = make_follower()
     harness.cluster.add(make_member(THIRD_ID))
     harness.etcd_members.add(THIRD_ID)
     harness.http.handler = respond_like_kvorum
-    assert await harness.leases.renew(LEASE_ID) == LEASE_ID
+    harness.set_leader(leader)
+    renewal = harness.leases.renew(LEASE_ID)
+    harness.set_leader(SECOND_ID)
+    assert await renewal == LEASE_ID
     assert [request.path for request in harness.http.requests] == [BATCH_PATH]
 
 

@@ -123,18 +123,13 @@ class LeaseForwarder:
 
     @property
     def uses_batches(self) -> bool:
-        """Whether the leader accepts batches, as far as this member knows. Without a leader,
-        whether every member does.
+        """Whether the leader accepts batches, as far as this member knows.
 
         A 404 from etcd would come too late. Until then, streams may queue thousands of renewals,
         and etcd's client repeats each one twice per second. Sent one by one, they would time out.
         """
         raft = self.leadership.raft
-        if self._term_without_batches == raft.term:
-            return False
-        if raft.leader:
-            return not raft.transport.runs_etcd(raft.leader)
-        return not any(map(raft.transport.runs_etcd, self.leadership.cluster.members))
+        return self._term_without_batches != raft.term and not raft.transport.runs_etcd(raft.leader)
 
     def renew(self, lease: LeaseID, client: object = None) -> asyncio.Future[int]:
         """Start to renew a lease for a client of this member, wherever the leader is. The result is
