@@ -23,7 +23,8 @@ async def test_exit_is_reported_unless_there_is_etcd_member(
         await poll_until(lambda: peers[victim.id].state.was_dialed_directly)
         if etcd_member:
             peers[etcd_member].state.is_kvorum = False
-        assert set(filter(observer.transport.runs_etcd, peers)) == {etcd_member} - {None}
+        for member in peers:
+            assert observer.transport.runs_etcd(member) == (member == etcd_member)
         await victim.close()
         await poll_until(lambda: peers[victim.id].is_down)
         await asyncio.sleep(0)

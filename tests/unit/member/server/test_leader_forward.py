@@ -169,16 +169,18 @@ class SlowDialer(Dialer):
         return Mock()
 
     async def count_dials_in_burst(self, http: HttpClient, phases: Iterable[float]) -> int:
-        """Forward requests while dials take each of these times. Return how many dials overlap."""
+        """Forward requests while dials take each of these times. Return how many dials overlap
+        at the end."""
         pacer = ConnectionPacer(http, TLS_URL, asyncio.get_running_loop())
         attempt = partial(http.request, "POST", path="/", timeout=None)
         requests = [asyncio.create_task(pacer.run(attempt, "client")) for _ in range(500)]
-        for self.seconds in phases:
-            end, dials = self.now + 3 * self.seconds, 0
+        for seconds in phases:
+            self.seconds = seconds
+            end, dials = self.now + 3 * seconds, 0
             while self.now < end:
                 self.now += CONNECT_INTERVAL_SECONDS
                 await asyncio.sleep(0)
-                if self.now > end - self.seconds / 2:
+                if self.now > end - seconds / 2:  # the limit has adapted by now
                     dials = max(dials, http.count_dials(TLS_URL))
         for request in requests:
             request.cancel()
@@ -201,6 +203,7 @@ async def test_fewer_handshakes_start_while_they_get_slower(
     bursts: list[list[float]], least: int, most: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Busy members need their CPU time for the requests. A leader that is only distant does not."""
+    # The machine's limit on file descriptors must not end the burst.
     monkeypatch.setattr(leader_forward, "resource", Mock(getrlimit=lambda _: (0, 0)))
     dialer = SlowDialer()
     http = HttpClient(dialer)
