@@ -94,7 +94,7 @@ jobs:
           - name: auth-histories
             command: make etcd37 test ARGS="--long tests/interop/differential/test_auth_histories.py"
           - name: archive
-            command: make test ARGS="--long tests/integration/sidecar/backup/test_random_archive.py"
+            command: make test ARGS="--long tests/integration/backup/test_random_archive.py"
           - name: chaos
             needs-root: true
             command: sudo -E env "PATH=$PATH" make etcd37 chaos

@@ -33,7 +33,7 @@ from tests.harness.s3_server import (
     run_in_background,
 )
 from tests.harness.server_binaries import EtcdBinaries
-from tests.integration.sidecar.backup.archive_fixture import ArchiveFixture
+from tests.integration.backup.archive_fixture import ArchiveFixture
 
 SAMPLED_REVISION_COUNT: Final = 20
 KVORUMCTL, KVORUMUTL = (Path(sys.executable).parent / name for name in ("kvorumctl", "kvorumutl"))

@@ -22,7 +22,7 @@ from tests.harness.grpc_client import GrpcClient
 from tests.harness.member_process import KVORUM_BINARY
 from tests.harness.polling import wait_for
 from tests.harness.seccomp import make_filter_prefix
-from tests.integration.sidecar.backup.archive_fixture import ArchiveFixture
+from tests.integration.backup.archive_fixture import ArchiveFixture
 
 FEW_ENTRIES = "--snapshot-count=40"
 

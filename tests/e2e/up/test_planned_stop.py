@@ -25,7 +25,7 @@ from tests.e2e.up.writer_processes import (
 )
 from tests.harness.s3_server import ProxiedS3Bucket
 from tests.harness.simulated_hosts import SimulatedHostFactory
-from tests.integration.sidecar.backup.archive_fixture import ArchiveFixture
+from tests.integration.backup.archive_fixture import ArchiveFixture
 
 
 def test_longest_stop_fits_the_grace_period_of_kubernetes() -> None:

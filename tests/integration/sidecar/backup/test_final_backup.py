@@ -27,8 +27,8 @@ from tests.harness.embedded_member import async_test, run_member_with_config, wa
 from tests.harness.grpc_client import LEASE_GRANT, LEASE_REVOKE, ROLE_ADD
 from tests.harness.inprocess_sidecar_accessor import get_sidecar_insight
 from tests.harness.inprocess_socket_cluster import ThreeMemberCluster, run_three_member_cluster
-from tests.integration.sidecar.backup.archive_fixture import ArchiveFixture
-from tests.integration.sidecar.backup.random_writer import RandomWriter, assert_revisions_restorable
+from tests.integration.backup.archive_fixture import ArchiveFixture
+from tests.integration.backup.random_writer import RandomWriter, assert_revisions_restorable
 from tests.integration.sidecar.backup.test_scheduler import make_backup_config
 
 pytestmark = pytest.mark.realtime

@@ -49,8 +49,8 @@ from tests.harness.async_runner import poll_until
 from tests.harness.embedded_member import async_test, make_member_config, run_member_with_config
 from tests.harness.grpc_client import COMPACT, LEASE_GRANT, LEASE_REVOKE, ROLE_ADD
 from tests.harness.inprocess_sidecar_accessor import get_sidecar_insight
-from tests.integration.sidecar.backup.archive_fixture import ArchiveFixture
-from tests.integration.sidecar.backup.random_writer import RandomWriter, assert_revisions_restorable
+from tests.integration.backup.archive_fixture import ArchiveFixture
+from tests.integration.backup.random_writer import RandomWriter, assert_revisions_restorable
 
 pytestmark = pytest.mark.realtime
 

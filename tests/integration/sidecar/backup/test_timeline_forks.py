@@ -18,7 +18,7 @@ from kvorum.provisioning.errors import SetupError
 from tests.harness.embedded_member import async_test, run_member_with_config
 from tests.harness.grpc_client import COMPACT, TXN
 from tests.harness.inprocess_sidecar_accessor import get_sidecar_insight
-from tests.integration.sidecar.backup.archive_fixture import ArchiveFixture
+from tests.integration.backup.archive_fixture import ArchiveFixture
 from tests.integration.sidecar.backup.test_final_backup import (
     get_service,
     only_final_backups,  # noqa: F401

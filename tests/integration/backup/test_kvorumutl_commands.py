@@ -22,8 +22,8 @@ from kvorum.backup.object_names import (
 from kvorum.backup.signing import SigningKey
 from kvorum.bolt.reader import BoltFile
 from kvorum.pb import mvccpb
+from tests.integration.backup.synthetic_history import START_TIME, SyntheticHistory
 from tests.integration.cli.utl_runners import KvorumutlRunner
-from tests.integration.sidecar.backup.synthetic_history import START_TIME, SyntheticHistory
 
 HISTORY = SyntheticHistory(12)
 KEY = SigningKey(Ed25519PrivateKey.generate())

@@ -20,8 +20,8 @@ from kvorum.backup.object_names import (
 )
 from kvorum.backup.restore_point import parse_revision_or_time
 from tests.harness.random_seeds import get_session_seed
-from tests.integration.sidecar.backup.archive_fixture import ArchiveFixture
-from tests.integration.sidecar.backup.synthetic_history import START_TIME, SyntheticHistory
+from tests.integration.backup.archive_fixture import ArchiveFixture
+from tests.integration.backup.synthetic_history import START_TIME, SyntheticHistory
 
 
 @pytest.fixture

@@ -28,7 +28,7 @@ from kvorum.member.mvcc.revision import (
 from kvorum.member.snap.bolt_writer import write_bolt_file
 from kvorum.pb import insightpb as pb
 from kvorum.sidecar.backup.service import MemberBackupService
-from tests.integration.sidecar.backup.hostile_store import VirtualTimeLoop
+from tests.integration.backup.hostile_store import VirtualTimeLoop
 
 CLUSTER: Final = 0xC1
 URL: Final = "s3://bucket/prod"

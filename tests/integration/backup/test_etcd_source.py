@@ -27,8 +27,8 @@ from tests.harness.async_runner import poll_until
 from tests.harness.embedded_member import MemberClient, async_test
 from tests.harness.grpc_client import COMPACT, LEASE_GRANT
 from tests.harness.member_process import FAST_ELECTION_FLAGS, MemberFactory, MemberProcess
-from tests.integration.sidecar.backup.archive_fixture import ArchiveFixture
-from tests.integration.sidecar.backup.random_writer import RandomWriter, assert_revisions_restorable
+from tests.integration.backup.archive_fixture import ArchiveFixture
+from tests.integration.backup.random_writer import RandomWriter, assert_revisions_restorable
 
 
 @pytest.fixture

@@ -18,8 +18,8 @@ from kvorum.backup.timelines import Timeline, group_into_timelines
 from kvorum.backup.verify import download_and_hash, write_corruption_markers
 from kvorum.cli.ctl.backup_commands import format_backup_list
 from kvorum.pb import insightpb as pb
-from tests.integration.sidecar.backup.archive_fixture import ArchiveFixture
-from tests.integration.sidecar.backup.synthetic_history import START_TIME, SyntheticHistory
+from tests.integration.backup.archive_fixture import ArchiveFixture
+from tests.integration.backup.synthetic_history import START_TIME, SyntheticHistory
 
 HISTORY = SyntheticHistory(12)
 FULL, CHANGES = BackupObjectKind.FULL, BackupObjectKind.CHANGES

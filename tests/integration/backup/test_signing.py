@@ -28,7 +28,7 @@ from kvorum.backup.scheduler import BackupSchedule, BackupScheduler
 from kvorum.backup.signing import SigningKey
 from kvorum.cli.framework import runner
 from kvorum.cli.utl.main import ROOT_COMMAND
-from tests.integration.sidecar.backup.synthetic_history import START_TIME, SyntheticHistory
+from tests.integration.backup.synthetic_history import START_TIME, SyntheticHistory
 
 REAL_HISTORY, FORGED_HISTORY = SyntheticHistory(21), SyntheticHistory(22, revisions=80)
 FORGED_HISTORY.timeline = generate_timeline_name(START_TIME + 1)

@@ -17,8 +17,8 @@ from kvorum.backup.object_names import BackupObjectKind, format_time, generate_t
 from kvorum.backup.signing import SigningKey
 from kvorum.provisioning.archive_restore import plan_restore
 from kvorum.provisioning.errors import SetupError
-from tests.integration.sidecar.backup.archive_fixture import ArchiveFixture
-from tests.integration.sidecar.backup.synthetic_history import START_TIME, SyntheticHistory
+from tests.integration.backup.archive_fixture import ArchiveFixture
+from tests.integration.backup.synthetic_history import START_TIME, SyntheticHistory
 
 CLUSTER = 0xC1
 

@@ -17,7 +17,7 @@ from kvorum.backup.restore_point import parse_revision_or_time
 from kvorum.cli.framework.backup_archives import BackupArchiveReader
 from kvorum.member.backend import Bucket
 from kvorum.member.mvcc.offline_reader import read_last_revision, read_live_records
-from tests.integration.sidecar.backup.synthetic_history import SyntheticHistory
+from tests.integration.backup.synthetic_history import SyntheticHistory
 
 
 def open_reader(

@@ -24,9 +24,9 @@ from kvorum.member.mvcc.offline_reader import hash_at_revision
 from kvorum.member.snap.bolt_backend_reader import BoltView
 from kvorum.member.snap.bolt_writer import write_bolt_file
 from tests.harness.embedded_member import async_test, run_member_with_config
-from tests.integration.sidecar.backup.archive_fixture import ArchiveFixture
-from tests.integration.sidecar.backup.synthetic_history import SyntheticHistory
-from tests.integration.sidecar.backup.test_archive_summary import load_timeline
+from tests.integration.backup.archive_fixture import ArchiveFixture
+from tests.integration.backup.synthetic_history import SyntheticHistory
+from tests.integration.backup.test_archive_summary import load_timeline
 from tests.integration.sidecar.backup.test_scheduler import (
     get_backup_report,
     make_backup_config,

@@ -8,7 +8,7 @@ from tests.harness.compressible_values import make_compressible_value
 from tests.harness.embedded_member import MemberClient
 from tests.harness.grpc_client import DELETE_RANGE, LEASE_REVOKE
 from tests.harness.random_seeds import make_rng
-from tests.integration.sidecar.backup.archive_fixture import ArchiveFixture
+from tests.integration.backup.archive_fixture import ArchiveFixture
 
 
 class RandomWriter:

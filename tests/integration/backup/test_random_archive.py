@@ -39,9 +39,9 @@ from kvorum.member.mvcc.offline_reader import read_live_records
 from kvorum.provisioning.archive_restore import plan_restore
 from kvorum.provisioning.errors import SetupError
 from kvorum.sidecar.backup import member_source
-from tests.integration.sidecar.backup.archive_fixture import open_reader
-from tests.integration.sidecar.backup.hostile_store import FAULTS, HostileStore, VirtualTimeLoop
-from tests.integration.sidecar.backup.model_cluster import (
+from tests.integration.backup.archive_fixture import open_reader
+from tests.integration.backup.hostile_store import FAULTS, HostileStore, VirtualTimeLoop
+from tests.integration.backup.model_cluster import (
     CLUSTER,
     URL,
     ModelCluster,
