@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import hashlib
 import time
-import zlib
 from dataclasses import dataclass
 from functools import cache
 from pathlib import Path
@@ -181,10 +180,9 @@ class ForgedBackupCase:
         forged = backup._replace(
             last=backup.last + self.revisions_ahead,
             time=int(now),
-            crc=zlib.crc32(content),
             size=len(content),
             timeline=backup.timeline if self.same_timeline else generate_timeline_name(now),
-            digest=encode_digest(hashlib.sha256(content)) if self.signed else "",
+            digest=encode_digest(hashlib.sha256(content)),
         ).with_new_name()
         name, dot, suffix = forged.name.partition(".")
         if self.signed:

@@ -579,6 +579,9 @@ interface BackupTimeline {
   changes_size?: string;
   unsigned?: boolean;
   broken?: boolean;
+  keys?: (string)[];
+  cluster?: string;
+  status?: string;
 }
 
 interface BackupsRequest {

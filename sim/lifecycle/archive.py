@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from kvorum.backup import lineage
-from kvorum.backup.lineage import Ancestor, ArchivedCluster, Lineage, Verdict
+from kvorum.backup.lineage import Ancestor, ArchivedCluster, Choice, Lineage
 from kvorum.provisioning.archive_restore import RestorePlan
 from kvorum.provisioning.errors import SetupError
 from sim.lifecycle.world import Log, MemberData, World
@@ -19,6 +19,7 @@ class Archive:
         self.writes_at_plan: dict[RestorePlan, int] = {}
         self.lineages: dict[int, Lineage] = {}
         """What each new cluster records with its first backup."""
+        self._choice = Choice()
         self._backups: dict[tuple[int, int], Log] = {}
 
     def list_clusters(self) -> list[ArchivedCluster]:
@@ -27,41 +28,49 @@ class Archive:
         return list(self.clusters.values())
 
     def upload(self, data: MemberData) -> None:
-        now, revision, old = (
-            int(self._world.now),
-            data.log.revision,
-            self.clusters.get(data.cluster),
-        )
+        now, revision = int(self._world.now), data.log.revision
+        old = self.clusters.get(data.cluster)
         if not self.is_reachable or (old and old.last_revision >= revision):
             return
         recorded = old.lineage if old else self.lineages.get(data.cluster, Lineage())
         created = old.created if old else now
         self.clusters[data.cluster] = ArchivedCluster(
-            data.cluster, created, now, revision, revision, recorded
+            data.cluster, created, now, revision, 0, revision, recorded
         )
         self._backups[data.cluster, revision] = data.log
         self.writes |= data.log.writes
 
+    def _find_lines(self) -> list[ArchivedCluster]:
+        return lineage.find_lines(self.list_clusters(), self._choice, has_key=True)
+
     def plan_restore(self, *_: object, remembered: int) -> RestorePlan | None:
-        decision = lineage.decide_restore(self.list_clusters(), remembered)
-        if decision.verdict is Verdict.EMPTY:
+        if not (clusters := self.list_clusters()):
+            if remembered:
+                raise SetupError("the archive has no backups of the remembered cluster")
             return None
-        if decision.verdict is not Verdict.RESTORE:
-            raise SetupError(f"the archive's verdict is {decision.verdict.name}")
-        (line,) = decision.lines
-        plan = RestorePlan(0, line.id, "", line.last_revision, 0, 0, decision.first_revision, "")
+        if len(lines := self._find_lines()) != 1:
+            raise SetupError(f"the archive has {len(lines)} lines of history")
+        (line,) = lines
+        if remembered and remembered not in line.family:
+            raise SetupError("the archive does not continue the remembered cluster")
+        first = lineage.find_highest_revision(clusters, self._choice) + lineage.REVISION_BUMP
+        plan = RestorePlan(line.id, "", line.last_revision, 0, 0, first, "")
         self.writes_at_plan[plan] = self.writes
         return plan
 
     def download(self, plan: RestorePlan, successor: int) -> Log:
-        source = Ancestor(plan.cluster, plan.revision)
-        self.lineages[successor] = lineage.record_restore(self.list_clusters(), source)
-        return self._backups[source]
+        self.list_clusters()  # this fails if the archive is down
+        self.record_successor(successor, Ancestor(plan.cluster, plan.revision))
+        return self._backups[plan.cluster, plan.revision]
+
+    def record_successor(self, successor: int, source: Ancestor) -> None:
+        former = self.clusters.get(source.cluster)
+        inherited = former.lineage if former else self.lineages.get(source.cluster, Lineage())
+        self.lineages[successor] = lineage.merge_lineages(inherited, Lineage((source,)))
 
     def choose_line(self) -> Log:
         """Resolve a fork, and return the newest backup of the line that was chosen."""
-        clusters = self.list_clusters()
-        chosen = self._world.rng.choice(lineage.decide_restore(clusters).lines)
-        records = chosen.lineage, lineage.record_choice(clusters, chosen)
-        self.clusters[chosen.id] = chosen._replace(lineage=lineage.merge_lineages(records))
+        chosen = self._world.rng.choice(self._find_lines())
+        clusters, now = self.list_clusters(), self._world.now
+        self._choice = lineage.choose_cluster(clusters, self._choice, chosen, now)
         return self._backups[chosen.id, chosen.last_revision]

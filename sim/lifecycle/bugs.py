@@ -50,7 +50,9 @@ BUGS: Final = {
     ),
     "rename-on-stale-dns": Bug(identity, "choose_address", _trust_one_lookup, "renamed itself"),
     "match-by-address": Bug(identity, "locate", lambda member, *_: member, "return by itself"),
-    "restore-newest-cluster": Bug(lineage, "_find_lines", lambda found: found[-1:], "archived"),
+    "restore-newest-cluster": Bug(
+        lineage, "find_lines", lambda found, *_, **__: found[-1:], "archived"
+    ),
     "no-staggered-restore": Bug(
         standby, "find_blocker", _never_restore_known_cluster, "restore by"
     ),

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from types import SimpleNamespace
 from typing import Any
 
-from kvorum.backup.lineage import Ancestor, record_recovery
+from kvorum.backup.lineage import Ancestor
 from kvorum.common.types import MemberID
 from kvorum.member.bootstrap.initial_cluster import InitialCluster, build_initial_cluster
 from kvorum.member.membership import ClusterMember
@@ -135,9 +135,7 @@ class MemberIO:
             world.rng.getrandbits(48), own.id, log, has_served=False, recovered_as=token
         )
         self._volume.data, self._volume.discarded = new, old
-        clusters, survivor = (
-            list(self._archive.clusters.values()),
-            Ancestor(former, old.log.revision),
-        )
-        self._archive.lineages[new.cluster] = record_recovery(clusters, survivor, int(world.now))
+        archived = self._archive.clusters.get(former)
+        given_up = max(old.log.revision, archived.last_revision if archived else 0)
+        self._archive.record_successor(new.cluster, Ancestor(former, given_up))
         self._checker.on_recovery(old, new, was_serving=was_serving)

@@ -123,7 +123,7 @@ class Operator:
         actions: dict[str, Callable[..., object]] = {
             r"duplicate.*empty directory": self._remove_copies,
             r"mount it": self._mount_volumes,
-            r"verdict is FORK": self._choose_line,
+            r"lines of history": self._choose_line,
             r"move /volume/data to another place": self._move_data,
             r"replaced this one, move /volume away": self._keep_one_cluster,
             r"keep the old one instead, move /volume away": self._keep_old_cluster,

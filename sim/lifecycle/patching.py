@@ -45,7 +45,7 @@ _CACHED: Final = {
 }
 """Parsing addresses would take most of the time."""
 _IGNORED: Final = (
-    *("install_ca", "TlsCredentials", "TlsConfig", "open_archives"),
+    *("install_ca", "TlsCredentials", "TlsConfig"),
     *("prepare_for_new_member", "monitor_backups", "_print", "_describe_loss"),
 )
 

@@ -27,7 +27,7 @@ RESULT_IS_READ = {
     "proxy/call_coalescing.py": 1,
     "proxy/grpc_service.py": 1,
     "backup/client_source.py": 1,
-    "backup/scheduler.py": 5,
+    "backup/scheduler.py": 6,
     "backup/upload.py": 1,
     "sidecar/insight/cached_result.py": 1,
     "sidecar/insight/handlers/diagnose.py": 1,

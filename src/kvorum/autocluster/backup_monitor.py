@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import time
 from typing import Final, NoReturn
 
@@ -57,11 +56,10 @@ def monitor_backups(node: LocalNode) -> NoReturn:
     """Report each change in the errors of this node's member."""
     while not node.is_serving:
         time.sleep(POLL_SECONDS)
-    must_sign, reported = len(node.credentials) > 1, list[str]()
+    reported = list[str]()
     with FixedEndpointClient(node.access, [node.address]) as client:
         while True:
-            errors = _sign_lineages(node) if must_sign else []
-            must_sign = bool(errors)
+            errors = list[str]()
             try:
                 response = client.cluster._call(_BACKUPS, pb.BackupsRequest(local=True))
             except Error:
@@ -80,18 +78,3 @@ def _describe(errors: list[str]) -> str:
     if errors:
         return f"the backups need attention: {'; '.join(errors)}"
     return "this instance no longer has a problem with the backups"
-
-
-def _sign_lineages(node: LocalNode) -> list[str]:
-    """Keep the archive's records valid through a change of the secret, and return the errors. The
-    member cannot do this, because it only has the current key."""
-    from kvorum.backup.archive import Archive
-    from kvorum.backup.errors import BackupError
-    from kvorum.backup.lineage_records import sign_lineages_again
-
-    signers = [credentials.signing_key for credentials in node.credentials]
-    try:
-        asyncio.run(sign_lineages_again(Archive(node.options.backup_to), signers))
-    except BackupError as error:
-        return [f"change of the secret: {error}"]
-    return []

@@ -2,8 +2,8 @@
 
 This is a two-phase commit, and the node with the first address is its coordinator:
 
-1. If all listed nodes are empty and see the same list and the same backups, the coordinator
-   prepares a proposal.
+1. If all listed nodes are empty and see the same list and backups of the same cluster, the
+   coordinator prepares a proposal.
 2. Each of the others prepares the same proposal, if it is empty and still sees that list.
 3. Once all are prepared, the coordinator commits. The others commit when they see that any has.
 
@@ -18,6 +18,7 @@ all known members say that they have no data. The result is a successor, like th
 
 from __future__ import annotations
 
+import json
 from collections.abc import Iterable, Mapping, Sequence
 from enum import StrEnum
 from typing import Final, NamedTuple
@@ -52,7 +53,7 @@ class BootstrapProposal(NamedTuple):
     members: int
     """How many of the first nodes become members."""
     backup: str = ""
-    """Describes the backups that the members start with; empty for an empty cluster."""
+    """The `RestorePlan` that the members start with, as JSON; empty for an empty cluster."""
     password_hash: str = ""
     """What restored members store for the machines' user. Their own secrets may differ."""
 
@@ -227,8 +228,8 @@ def advance_bootstrap(
             token = make_successor_token(latest, token[: 2 * RECOVERY_ID_BYTES])
         return _prepare(state, BootstrapProposal(token, nodes, own.members, own.backup)), ""
     proposal = listed[0].state.proposal
-    terms = proposal and (proposal.nodes, proposal.members, proposal.backup)
-    if proposal and terms == (nodes, own.members, own.backup):
+    terms = proposal and (proposal.nodes, proposal.members, get_source(proposal.backup))
+    if proposal and terms == (nodes, own.members, get_source(own.backup)):
         return _prepare(state, proposal), ""
     return state, f"{own.view[0]} has not proposed a cluster yet"
 
@@ -299,6 +300,12 @@ def _find_remaining_data(own: NodeStatusMessage, statuses: PeerStatuses) -> str:
     return ""
 
 
+def get_source(backup: str) -> int:
+    """Return the cluster that a `BootstrapProposal.backup` restores, or 0. Nodes must only agree on
+    that, because each sees other backups of a cluster that is still running."""
+    return json.loads(backup)[0] if backup else 0
+
+
 def _compare_backups(own: NodeStatusMessage, listed: list[NodeStatusMessage]) -> str:
     """Return why the nodes would not start with the right data; empty if they would."""
     if own.state.cluster and not own.backup:
@@ -306,10 +313,10 @@ def _compare_backups(own: NodeStatusMessage, listed: list[NodeStatusMessage]) ->
     for other in (own, *listed):
         if other.backup == BACKUP_UNKNOWN:
             return f"{other.address} has not listed the backups yet"
-        if other.backup != own.backup:
+        if get_source(other.backup) != get_source(own.backup):
             return (
                 f"{other.address} sees different backups. Give all instances the same restore_from"
-                " and secrets, and stop all members of the old cluster"
+                " and secrets"
             )
     return ""
 
@@ -339,9 +346,9 @@ def _advance_prepared(
             return aborted, ""
         return state, f"{coordinator.address} is creating the cluster"
     # There may be newer backups or settings by now, or a volume may have returned.
-    if (own.backup, own.members) != (proposal.backup, proposal.members) or find_blocker(
-        own, others
-    ):
+    has_changed = (own.backup, own.members) != (proposal.backup, proposal.members)
+    listed = [peer for peer in participants if peer is not None]
+    if has_changed or find_blocker(own, others) or _compare_backups(own, listed):
         return aborted, ""
     if all(peer is not None and peer.state.proposal == proposal for peer in participants):
         return _commit(own, proposal), ""

@@ -23,20 +23,16 @@ from kvorum.provisioning.errors import SetupError
 from kvorum.provisioning.member_certificate import load_member_config
 
 if TYPE_CHECKING:
-    from kvorum.backup.archive import Archive
+    from kvorum.provisioning.archive_restore import RestoreSource
 
 STORING_FIRST_BACKUP: Final = "this instance is storing the cluster's first backup in backup_to"
-_KEY_ADVICE: Final = (
-    "If they were taken with another secret, pass it in fallback_secrets. To start an empty"
-    " cluster, choose another archive"
-)
 
 
 def choose_backup(node: LocalNode) -> str:
     """Return the `BootstrapProposal.backup` for the archive as it is now. Raises `SetupError`."""
     from kvorum.provisioning.archive_restore import plan_restore
 
-    plan = plan_restore(_open_archives(node), _KEY_ADVICE, remembered=node.known.id)
+    plan = plan_restore(_make_source(node), node.member_dir.path, remembered=node.known.id)
     return "" if plan is None else json.dumps(plan)
 
 
@@ -51,13 +47,14 @@ def complete_proposal(node: LocalNode, state: PersistentNodeState) -> Persistent
     return state._replace(proposal=proposal._replace(password_hash=password_hash))
 
 
-def _open_archives(node: LocalNode) -> list[Archive]:
-    from kvorum.provisioning.archive_restore import open_archives
+def _make_source(node: LocalNode) -> RestoreSource:
+    from kvorum.backup.advice import Caller
+    from kvorum.provisioning.archive_restore import RestoreSource
 
     if not node.options.restore_from:
         raise SetupError("this instance has agreed to restore a backup: pass restore_from again")
     keys = [credentials.signing_key.public_key for credentials in node.credentials]
-    return open_archives(node.options.restore_from, node.options.backup_to, keys)
+    return RestoreSource(Caller.JOIN, node.options.restore_from, node.options.backup_to, keys)
 
 
 def found_cluster(node: LocalNode, proposal: BootstrapProposal) -> bool:
@@ -111,7 +108,7 @@ def _restore(node: LocalNode, proposal: BootstrapProposal, cluster: InitialClust
     if not node.member_dir.has_wal():
         node.begin("this instance is restoring the backups")
         restore(
-            _open_archives(node),
+            _make_source(node),
             plan,
             cluster,
             node.member_dir.data_dir,

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import os
 import secrets
 import socket
@@ -25,6 +24,7 @@ from kvorum.autocluster.bootstrap_protocol import (
     follow_successor,
     found_from_local_store,
     get_directory_id,
+    get_source,
     is_successor,
     list_responses,
 )
@@ -319,10 +319,8 @@ class LocalNode:
         if (proposal := self.state.proposal) and proposal.token == state.cluster:
             if not proposal.backup:
                 return self.known._replace(id=build_proposed_cluster(proposal).cluster_id)
-            from kvorum.provisioning.archive_restore import RestorePlan
-
             # The restored cluster may be lost before it has backups of its own.
-            return self.known._replace(id=RestorePlan(*json.loads(proposal.backup)).cluster)
+            return self.known._replace(id=get_source(proposal.backup))
         own = NodeStatusMessage(self.address, state, known_members=self.known.members)
         return identity.learn_cluster(own, self._statuses)
 

@@ -148,6 +148,8 @@ class Standby:
         if not (is_needed and node.options.restore_from):
             node.backup = BACKUP_UNKNOWN if node.options.restore_from else ""
             self._listed_at, self._archive_problem = -math.inf, ""
+        elif node.state.proposal and node.state.proposal.backup == node.backup:
+            pass  # otherwise, the next backup of a running cluster would abort every proposal
         elif time.monotonic() > self._listed_at + _LISTING_INTERVAL_SECONDS:
             if node.backup == BACKUP_UNKNOWN and not self._archive_problem:
                 node.apps.report_waiting("this instance is listing the backups in restore_from")

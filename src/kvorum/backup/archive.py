@@ -9,9 +9,8 @@ import os
 import re
 import secrets
 import time
-import zlib
 from collections import Counter
-from collections.abc import AsyncIterator, Callable, Collection, Iterator, Sequence
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from functools import cached_property
 from io import BytesIO
@@ -28,7 +27,7 @@ from kvorum.backup.compression_encryption import (
 from kvorum.backup.errors import ArchiveAccessError, BackupError, CorruptBackupError
 from kvorum.backup.object_names import ENCRYPTED_SUFFIX, BackupObject
 from kvorum.backup.object_store import describe_error, open_store
-from kvorum.backup.signing import SigningKey, encode_digest
+from kvorum.backup.signing import NO_KEY, SigningKey, encode_digest
 from kvorum.backup.upload import upload
 from kvorum.common.fsync import durable_rename, fsync_directory
 
@@ -67,7 +66,6 @@ class Archive:
     Args:
         recipient: the age public key to encrypt everything for.
         identity: the file with the age private key for reading encrypted backups.
-        signed_by: the public keys to trust. By default, the oldest key in the archive is trusted.
         create: create the directory of a ``file://`` archive if it does not exist.
 
     Raises:
@@ -81,17 +79,14 @@ class Archive:
         *,
         recipient: str = "",
         identity: str = "",
-        signed_by: Collection[str] = (),
         create: bool = False,
     ) -> None:
         self.url = url
-        self._signed_by = frozenset(signed_by)
         self.signer: SigningKey | None = None
-        """Signs everything that is written. Only tests write unsigned objects."""
-        self.verified_name_hashes = frozenset[int]()
-        """Hashes of the names whose signatures the last listing verified."""
+        self.verified = set[int]()
+        """Hashes of the signatures that listings have verified."""
         self._recipient = recipient
-        self._identity = identity
+        self.identity = identity
         self._unverified: dict[BackupObject, BackupObject] = {}
         """Objects that were written but not yet read back, by the backup that was to be saved."""
         self._timeouts = Counter[Path]()
@@ -108,9 +103,12 @@ class Archive:
         return open_store(self.url, self._directory, for_uploads=True)
 
     @property
-    def trusted_keys(self) -> frozenset[str]:
-        """The trusted public keys: those that were passed in, and the key of `signer`."""
-        return self._signed_by | {self.signer.public_key} if self.signer else self._signed_by
+    def key(self) -> str:
+        """The public key of `signer`, which signs everything that is written, or `NO_KEY`."""
+        return self.signer.public_key if self.signer else NO_KEY
+
+    def sign(self, name: str) -> str:
+        return self.signer.sign_name(name) if self.signer else name
 
     async def list_cluster_ids(self) -> list[int]:
         """Return the ids of the clusters that have backups in this archive."""
@@ -128,12 +126,13 @@ class Archive:
         self, directory: str, after: str = ""
     ) -> AsyncIterator[list[StoredObjectInfo]]:
         """List everything in a directory, a few hundred objects at a time. Names up to ``after``
-        may be left out."""
+        are left out."""
         import obstore
 
         with self._wrap_store_errors("cannot be listed"):
             if self._directory is not None:
                 files = _walk_local_files(self._directory, directory)
+                files = (info for info in files if info.name > after)
                 while batch := await asyncio.to_thread(
                     lambda: list(islice(files, _LIST_PAGE_SIZE))
                 ):
@@ -169,7 +168,7 @@ class Archive:
             backup, source
         )
         try:
-            # `_read_and_verify` verifies the checksum. The content itself is not needed, so ``len``
+            # `_read_and_verify` verifies the digest. The content itself is not needed, so ``len``
             # discards it.
             await self._read_and_verify(written, len)
         except ArchiveAccessError:
@@ -190,7 +189,8 @@ class Archive:
     async def _upload_file(
         self, backup: BackupObject, source: Path, suffix: str = ""
     ) -> BackupObject:
-        named = await asyncio.to_thread(self._name_backup_from_file, backup, source, suffix)
+        with source.open("rb") as file:
+            named = await asyncio.to_thread(self._name_backup, backup, file, suffix)
         with self._wrap_store_errors("cannot be written"), source.open("rb") as file:
             attempt = self._timeouts.pop(source, 0)
             try:
@@ -219,43 +219,21 @@ class Archive:
             await upload(store, name, file, attempt)
             self._upload_store = store
 
-    def _name_backup_from_file(
-        self, backup: BackupObject, source: Path, suffix: str
-    ) -> BackupObject:
-        checksums = ChecksumAccumulator()
-        with source.open("rb") as file:
-            while chunk := file.read(1 << 20):
-                checksums.update(chunk)
-        return self._name_and_sign_backup(backup, checksums, suffix)
-
-    def _name_and_sign_backup(
-        self, backup: BackupObject, checksums: ChecksumAccumulator, suffix: str = ""
-    ) -> BackupObject:
+    def _name_backup(self, backup: BackupObject, file: IO[bytes], suffix: str = "") -> BackupObject:
         """Return a backup with the name for an object with this content."""
-        digest = encode_digest(checksums.sha256) if self.signer else ""
-        named = backup._replace(
-            size=checksums.size, crc=checksums.crc, digest=digest
-        ).with_new_name()
-        named = named._replace(name=named.name + suffix)
-        return self.signer.sign_backup(named) if self.signer else named
+        digest = encode_digest(hashlib.file_digest(file, "sha256"))  # type: ignore[arg-type]
+        named = backup._replace(size=file.seek(0, os.SEEK_END), digest=digest).with_new_name()
+        return named._replace(name=self.sign(named.name + suffix), signer=self.key)
 
     async def write_json_marker(self, backup: BackupObject, fields: dict[str, int]) -> None:
         """Write a small object that contains no secrets."""
-        data, checksums = json.dumps(fields).encode(), ChecksumAccumulator()
-        checksums.update(data)
-        await self.write_object(self._name_and_sign_backup(backup, checksums).name, data)
+        data = json.dumps(fields).encode()
+        await self.write_object(self._name_backup(backup, BytesIO(data)).name, data)
 
     async def write_object(self, name: str, data: bytes) -> None:
-        """Write a small object, whose name determines its content, unless it exists."""
-        if await self.has_object(name):
-            return
-        try:
-            with self._wrap_store_errors("cannot be written"):
-                await self._write(name, BytesIO(data))
-        except ArchiveAccessError:
-            # Another member may have been faster, and some stores refuse to overwrite.
-            if not await self.has_object(name):
-                raise
+        """Write a small object with a new name."""
+        with self._wrap_store_errors("cannot be written"):
+            await self._write(name, BytesIO(data))
 
     async def read_object(self, name: str, size: int) -> bytes:
         """Return the first ``size`` bytes of a small object, or nothing if it is gone."""
@@ -276,7 +254,7 @@ class Archive:
         if backup.name.endswith(ENCRYPTED_SUFFIX):
             decrypted = target.with_name(f"{target.name}.plain")
             try:
-                await asyncio.to_thread(decrypt_file, target, decrypted, self._identity)
+                await asyncio.to_thread(decrypt_file, target, decrypted, self.identity)
             except ValueError as error:
                 raise CorruptBackupError(backup, str(error)) from None
             decrypted.replace(target)
@@ -285,19 +263,16 @@ class Archive:
         self, backup: BackupObject, on_chunk: Callable[[Any], object]
     ) -> None:
         """Call ``on_chunk`` with each chunk, in a thread. Raises CorruptBackupError at the end if
-        the content does not match the checksums in the name."""
-        checksums = ChecksumAccumulator()
+        the content does not match the digest in the name."""
+        sha256 = hashlib.sha256()
 
         def consume_chunk(chunk: Any) -> None:
             on_chunk(chunk)
-            checksums.update(chunk)
+            sha256.update(chunk)
 
         async for chunk in self._read_chunks(backup):
             await asyncio.to_thread(consume_chunk, chunk)
-        if checksums.crc != backup.crc or backup.digest not in (
-            "",
-            encode_digest(checksums.sha256),
-        ):
+        if encode_digest(sha256) != backup.digest:
             raise CorruptBackupError(backup, "its content has changed since it was written")
 
     async def _read_chunks(self, backup: BackupObject) -> AsyncIterator[Any]:
@@ -335,6 +310,8 @@ class Archive:
             for name in names:
                 with suppress(FileNotFoundError):  # another member deleted it first
                     await obstore.delete_async(self._store, name)
+        if self._directory is not None:
+            await asyncio.to_thread(_remove_empty_directories, self._directory, names)
 
     @contextmanager
     def _wrap_store_errors(self, problem: str) -> Iterator[None]:
@@ -370,6 +347,15 @@ def _rename_local_file(archive: Path, temporary: str, name: str) -> None:
     durable_rename(archive / temporary, archive / name)
 
 
+def _remove_empty_directories(archive: Path, deleted: Sequence[str]) -> None:
+    """An empty directory would count as a cluster, unlike in a bucket."""
+    directories = {parent for name in deleted for parent in Path(name).parents[:-1]}
+    directories |= {Path(one.parts[0], _TEMPORARY_DIRECTORY) for one in directories}
+    for directory in sorted(directories, reverse=True):
+        with suppress(OSError):
+            (archive / directory).rmdir()
+
+
 # The library cannot list a directory that contains a loop of symbolic links, or a name that is not
 # valid UTF-8. Anyone who can add files could create one, and stop all backups and restores.
 
@@ -380,12 +366,15 @@ def _list_subdirectories(archive: Path) -> list[str]:
 
 
 def _walk_local_files(archive: Path, directory: str) -> Iterator[StoredObjectInfo]:
-    """List the files in a directory of an archive, except symbolic links. Their time is the
-    system's ctime, because owners can set the modification time freely."""
+    """List the files in a directory of an archive, except symbolic links. Owners can date a file
+    ahead, but not its ctime."""
     pending = [directory]
     while pending:
         parent = pending.pop()
-        with suppress(FileNotFoundError), os.scandir(archive / parent) as entries:
+        with (
+            suppress(FileNotFoundError, NotADirectoryError),
+            os.scandir(archive / parent) as entries,
+        ):
             for entry in entries:
                 name = f"{parent}/{entry.name}"
                 if entry.is_dir(follow_symlinks=False):
@@ -394,7 +383,9 @@ def _walk_local_files(archive: Path, directory: str) -> Iterator[StoredObjectInf
                 elif entry.is_file(follow_symlinks=False):
                     with suppress(FileNotFoundError):  # deleted meanwhile
                         stat = entry.stat(follow_symlinks=False)
-                        yield StoredObjectInfo(name, stat.st_size, stat.st_ctime)
+                        yield StoredObjectInfo(
+                            name, stat.st_size, min(stat.st_mtime, stat.st_ctime)
+                        )
 
 
 def _parse_file_url(url: str) -> Path:
@@ -415,15 +406,3 @@ def _check_or_create_directory(url: str, directory: Path, create: bool) -> None:
             raise BackupError(f"cannot create {url}: {error.strerror}") from None
     elif not directory.is_dir():
         raise ArchiveAccessError(f"{url}: the directory does not exist")
-
-
-class ChecksumAccumulator:
-    """The size and checksums of the data added so far."""
-
-    def __init__(self) -> None:
-        self.size = self.crc = 0
-        self.sha256 = hashlib.sha256()
-
-    def update(self, data: Any) -> None:
-        self.size, self.crc = self.size + len(data), zlib.crc32(data, self.crc)
-        self.sha256.update(data)

@@ -3,10 +3,20 @@
 from __future__ import annotations
 
 from bisect import bisect_left
+from contextlib import suppress
 from itertools import accumulate
+from pathlib import Path
 from typing import Final
 
+from kvorum.backup.advice import Advice, Caller
+from kvorum.backup.archive import Archive
+from kvorum.backup.catalog import list_public_keys, read_catalog
+from kvorum.backup.errors import BackupError
+from kvorum.backup.forks import is_abandoned
+from kvorum.backup.lineage import find_lines
 from kvorum.backup.listing import BackupListing
+from kvorum.backup.restore_point import History
+from kvorum.backup.signing import NO_KEY
 from kvorum.backup.timelines import (
     Timeline,
     exclude_future_backups,
@@ -16,31 +26,65 @@ from kvorum.backup.timelines import (
 )
 from kvorum.pb import insightpb as pb
 
-MAX_UNSIGNED: Final = 1000
-"""Maximum number of unsigned timelines and full backups to show. Anyone with write access can add
-more."""
+_MAX_UNTRUSTED_SHOWN: Final = 100
+"""Anyone with write access can add more timelines."""
 
 
 def summarize_timelines(listing: BackupListing, now: float) -> list[pb.BackupTimeline]:
-    """Return the timelines of a cluster, newest first, followed by unsigned ones. Backups dated in
-    the future are left out."""
-    signed, unsigned = (
+    """Return the timelines of a cluster, newest first, followed by the ends of untrusted ones.
+    Backups dated in the future are left out."""
+    trusted, untrusted = (
         sorted(
             exclude_future_backups(group_into_timelines(backups), now),
             key=lambda timeline: (timeline.last_sequence, timeline.end_time),
             reverse=True,
         )
-        for backups in (listing.trusted_backups, listing.unsigned)
+        for backups in (listing.trusted + listing.untrusted_markers, listing.untrusted)
     )
-    summaries, remaining = [_summarize_timeline(timeline) for timeline in signed], MAX_UNSIGNED
-    for timeline in unsigned:
-        remaining -= 1 + len(timeline.fulls)
-        if remaining < 0:
-            break
-        summary = _summarize_timeline(timeline)
-        summary.unsigned = True
-        summaries.append(summary)
+    return [
+        *map(_summarize_timeline, trusted),
+        *map(_summarize_end, untrusted[:_MAX_UNTRUSTED_SHOWN]),
+    ]
+
+
+async def summarize_archive(
+    archive: Archive, directory: Path, now: float
+) -> list[pb.BackupTimeline]:
+    """Return the timelines of all clusters, line by line, with any key that the archive has.
+    ``directory`` is for downloads. Raises BackupError."""
+    catalog = await read_catalog([archive], {NO_KEY, *await list_public_keys([archive])})
+    lines = find_lines(catalog.clusters, catalog.choice, has_key=False)
+    advice, summaries = Advice([archive], catalog, Caller.TOOL), list[pb.BackupTimeline]()
+    ends = {id: line.id for line in lines for id in line.family} | {one.id: one.id for one in lines}
+    clusters = sorted(catalog.clusters, key=lambda one: ends.get(one.id, 0))
+    for cluster in reversed(clusters):
+        history = History(advice, cluster.id, directory)
+        with suppress(BackupError):  # encrypted backups cannot be compared
+            await history.compare(with_abandoned=True)
+        candidates = {one.name for one in history.find_candidates()}
+        trusted = history.list_branches()
+        for timeline in reversed(history.list_branches(with_untrusted=True)):
+            if cluster.id not in ends or is_abandoned(timeline.name, catalog.choice.timelines):
+                status = "abandoned"
+            elif ends[cluster.id] != cluster.id:
+                status = f"an ancestor of cluster {ends[cluster.id]:x}"
+            elif len(lines) > 1 or timeline.name in candidates:
+                status = "one of several lines of history"
+            elif "." in timeline.name and (candidates or timeline != trusted[-1]):
+                continue
+            else:
+                status = "part of the current line of history"
+            is_trusted = timeline in trusted
+            for shown in exclude_future_backups([timeline], now):
+                summary = _summarize_timeline(shown) if is_trusted else _summarize_end(shown)
+                summary.cluster, summary.status = f"{cluster.id:x}", status
+                summaries.append(summary)
     return summaries
+
+
+def _summarize_end(timeline: Timeline) -> pb.BackupTimeline:
+    ended, last = timeline.end_time * 1000, timeline.last_revision
+    return pb.BackupTimeline(name=timeline.name, ended=ended, last=last, unsigned=True)
 
 
 def _summarize_timeline(timeline: Timeline) -> pb.BackupTimeline:
@@ -53,6 +97,7 @@ def _summarize_timeline(timeline: Timeline) -> pb.BackupTimeline:
         last=timeline.last_revision,
         changes=len(timeline.changes),
         changes_size=sizes[-1],
+        keys=sorted({backup.signer for backup in timeline.data_backups} - {NO_KEY}),
     )
     usable = timeline.with_damaged(corrupt)
     if usable.intact_fulls:
@@ -98,4 +143,4 @@ def _find_restorable_window(timeline: Timeline) -> tuple[int, int, int]:
         if not is_damaged:
             earliest = min(earliest, backup.after)
     start_time = min(full.time for full in fulls if full.last >= earliest or full is chain.full)
-    return start_time, max(backup.time for backup in (chain.full, *chain.changes)), last
+    return start_time, chain.end_time, last

@@ -24,7 +24,12 @@ from kvorum.backup.increment_codec import (
     ChangeBatch,
     compute_revision_crc,
 )
-from kvorum.backup.source import HistoryGapError, LastArchivedRevision
+from kvorum.backup.source import (
+    DivergedError,
+    HistoryGapError,
+    LastArchivedRevision,
+    find_replaced_by_snapshot,
+)
 from kvorum.backup.timelines import Timeline
 from kvorum.bolt.reader import BoltFile
 from kvorum.client.aio import snapshot
@@ -58,6 +63,8 @@ PROGRESS_TIMEOUT_SECONDS: Final = 10.0
 """Seconds to wait for the watch to make progress on changes that were already written."""
 PROGRESS_INTERVAL_SECONDS: Final = 0.5
 """Seconds between two progress requests to the watch."""
+LATE_EVENT_SECONDS: Final = 2.0
+"""Seconds to wait for an event that may have been compacted."""
 MAX_CACHED_LEASES: Final = 100_000
 """Number of leases to remember, so that their TTL is not requested again."""
 _TTL_REQUEST_CONCURRENCY: Final = 16
@@ -136,7 +143,8 @@ class ClientBackupSource:
                 f" {current}"
             )
         # The last revision is read again to check that the cluster still has the same history.
-        self._watch_revision = self._last_revision - 1
+        # If nothing is left of it, its checksum is 0, as in `MemberBackupSource`.
+        self._watch_revision, self._revision_crc = self._last_revision - 1, 0
         watch = WatchStream(self._transport, self._view, _ALL_KEYS, after=self._watch_revision)
         watch.on_response = self._on_watch_response
         self._watch = watch
@@ -146,16 +154,17 @@ class ClientBackupSource:
             raise _translate_watch_error(error) from None
         self._read_task = asyncio.create_task(self._read_watch_loop(watch))
         await self._wait_for_revision(self._last_revision)
-        start = bisect_left(
-            self._items, rev_lower_bound(self._last_revision + 1), key=lambda item: item[0]
-        )
-        # If nothing is left of a revision, its checksum is 0, as in `MemberBackupSource`.
-        self._revision_crc = compute_revision_crc(*self._items[0]) if start else 0
+        # Early releases of etcd 3.5 report progress before they have sent the events.
+        with suppress(TimeoutError):
+            async with asyncio.timeout(LATE_EVENT_SECONDS):
+                while self._watch_revision < self._last_revision > 1 and not self._read_task.done():
+                    self._response_received.clear()
+                    await self._response_received.wait()
         if end is not None and self._revision_crc != end.revision_crc:
-            raise HistoryGapError(
+            is_certain = self._revision_crc and end.revision_crc
+            raise (DivergedError if is_certain else HistoryGapError)(
                 f"revision {self._last_revision} in the cluster differs from the one in the backups"
             )
-        del self._items[:start]
 
     def stop_collecting(self) -> None:
         if self._read_task is not None:
@@ -201,9 +210,12 @@ class ClientBackupSource:
                 item = encode_rev_key(main, sub), kv.SerializeToString(deterministic=True)
                 if kv.lease not in self._seen_leases:
                     self._new_leases.setdefault(kv.lease, main)
-            self._items.append(item)
-            self._pending_bytes += len(item[1])
             self._watch_revision = main
+            if main > self._last_revision:
+                self._items.append(item)
+                self._pending_bytes += len(item[1])
+            elif not sub:
+                self._revision_crc = compute_revision_crc(*item)
         if self._pending_bytes >= FLUSH_THRESHOLD_BYTES:
             self.flush_needed.set()
         if self._pending_bytes >= MAX_PENDING_BYTES:
@@ -217,7 +229,8 @@ class ClientBackupSource:
     async def find_diverged(self, timelines: list[Timeline]) -> set[str]:
         """Only the revisions are compared, because a watch reads one of them at a time."""
         revision = await self._fetch_revision()
-        return {timeline.name for timeline in timelines if timeline.last_revision > revision}
+        ahead = {timeline.name for timeline in timelines if timeline.last_revision > revision}
+        return ahead | find_replaced_by_snapshot(timelines, revision)
 
     async def take_changes(self) -> ChangeBatch:
         is_complete = await self._wait_for_revision(await self._fetch_revision())

@@ -38,11 +38,5 @@ class BackupConfig(NamedTuple):
                 archive.signer = SigningKey.load(Path(config.backup_signing_key))
         except BackupError as error:
             raise ConfigError(f"--backup-signing-key: {error}") from None
-        schedule = BackupSchedule(
-            config.backup_full,
-            retention,
-            verify=not config.backup_recipient,
-            # Both come from the secret of embed.join. A former secret must not stay trusted.
-            trusts_one_key=bool(config.admin_password_file and config.backup_signing_key),
-        )
+        schedule = BackupSchedule(config.backup_full, retention, verify=not config.backup_recipient)
         return cls(archive, schedule)

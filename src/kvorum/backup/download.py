@@ -66,6 +66,16 @@ class BackupDownloader:
             IncrementalBackupReader(self.local_path(backup), backup).read_metadata
         )
 
+    async def fetch_revision_checksums(self, backup: BackupObject) -> dict[int, int]:
+        """Download one object with changes, and return a checksum of each of its revisions. Raises
+        BackupError."""
+        await self._download_and_verify(backup)
+        reader = IncrementalBackupReader(self.local_path(backup), backup)
+        try:
+            return await asyncio.to_thread(reader.compute_checksums)
+        finally:
+            reader.path.unlink()
+
     @contextmanager
     def open_merged_view(
         self, timeline: Timeline, scope: ViewScope, *, is_newest: bool = False

@@ -28,6 +28,10 @@ class NoMatchingBackupError(BackupError):
     """Raised when no backup contains the requested revision or time."""
 
 
+class EmptyArchiveError(NoMatchingBackupError):
+    """Raised when an archive has no backups at all."""
+
+
 class VerificationError(BackupError):
     """Raised when verification finds that these objects cannot be used for a restore."""
 
@@ -37,7 +41,7 @@ class VerificationError(BackupError):
 
 
 class CorruptBackupError(BackupError):
-    """Raised when an object is missing, or does not match the checksums in its name."""
+    """Raised when an object is missing, or does not match the digest in its name."""
 
     def __init__(self, backup: BackupObject, reason: str) -> None:
         super().__init__(f"{backup.display_name} is damaged: {reason}")

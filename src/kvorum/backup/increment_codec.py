@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
-from itertools import islice, pairwise
+from itertools import chain, islice, pairwise
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -106,7 +106,7 @@ def _split_records_into_messages(batches: Iterable[list[KeyValuePair]]) -> Itera
 class IncrementalBackupReader(NamedTuple):
     """Reads the changes in a file, chunk by chunk to save memory.
 
-    Both methods raise `CorruptBackupError` if the content does not match the file's name.
+    All methods raise `CorruptBackupError` if the content does not match the file's name.
     """
 
     path: Path
@@ -118,6 +118,14 @@ class IncrementalBackupReader(NamedTuple):
         for _ in self.iter_records(metadata):
             pass
         return metadata
+
+    def compute_checksums(self) -> dict[int, int]:
+        """Return a checksum of all records of each revision."""
+        checksums: dict[int, int] = {}
+        for key, record in chain.from_iterable(self.iter_records(pb.Increment())):
+            revision = main_revision(key)
+            checksums[revision] = google_crc32c.extend(checksums.get(revision, 0), key + record)
+        return checksums
 
     def iter_records(self, metadata: pb.Increment) -> Iterator[list[KeyValuePair]]:
         """Yield the records in order, and add everything else to ``metadata``."""

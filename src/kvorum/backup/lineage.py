@@ -9,8 +9,8 @@ Backups without a trusted signature can stop a restore, but never decide what it
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable, Sequence
-from enum import Enum, auto
 from typing import Any, Final, NamedTuple
 
 REVISION_BUMP: Final = 1_000_000_000
@@ -21,28 +21,12 @@ could run out of revisions."""
 
 
 class Ancestor(NamedTuple):
-    """A cluster whose writes up to ``revision`` were restored, or knowingly given up."""
+    """A cluster whose writes up to ``revision`` were restored, or knowingly given up. A backup
+    with a higher ``sequence`` shows that it is still running."""
 
     cluster: int
     revision: int
-
-
-class Choice(NamedTuple):
-    """An operator's decision for one line of history. The highest ``number`` applies."""
-
-    number: int
-    cluster: int
-    abandoned: tuple[int, ...]
-    """The clusters that restores ignore, whatever they write later."""
-    highest_revision: int
-    """The highest revision of any line. A restore may lack the keys to verify the others."""
-
-
-class Divergence(NamedTuple):
-    """The member that wrote ``timeline`` has found writes in ``other`` that its cluster lacks."""
-
-    timeline: str
-    other: str
+    sequence: int = 0
 
 
 class Cutoff(NamedTuple):
@@ -54,14 +38,23 @@ class Cutoff(NamedTuple):
     sequence: int = 0
 
 
-class TimelineChoice(NamedTuple):
-    """An operator's decision between the timelines of a cluster: see `timeline_forks`. For each
-    cluster, the highest ``number`` applies."""
+class Choice(NamedTuple):
+    """An operator's decision for one line of history. The highest ``number`` applies. Restores
+    ignore the *abandoned* ``clusters`` and ``timelines``, whatever they write later."""
 
-    cluster: int
-    number: int
-    abandoned: tuple[str, ...]
+    number: int = 0
+    clusters: tuple[int, ...] = ()
+    timelines: tuple[str, ...] = ()
+    highest_revision: int = 0
+    """The highest revision of any line. A restore may lack the keys to verify the others."""
     cutoff: Cutoff = Cutoff()
+
+
+class Divergence(NamedTuple):
+    """``other`` has writes that the cluster of ``timeline`` lacks: see `forks`."""
+
+    timeline: str
+    other: str
 
 
 class Lineage(NamedTuple):
@@ -69,9 +62,11 @@ class Lineage(NamedTuple):
     a later restore may lack their keys or their archive."""
 
     ancestors: tuple[Ancestor, ...] = ()
-    choices: tuple[Choice, ...] = ()
-    timeline_choices: tuple[TimelineChoice, ...] = ()
+    choice: Choice = Choice()
     divergences: tuple[Divergence, ...] = ()
+    keys: tuple[str, ...] = ()
+    """The line's other keys. The cluster deletes their expired backups, but a restore does not
+    trust them: a key is usually replaced because somebody else may have it."""
 
 
 class ArchivedCluster(NamedTuple):
@@ -79,225 +74,132 @@ class ArchivedCluster(NamedTuple):
 
     id: int
     created: int
-    last_write: int
-    """When it last backed up a new revision."""
+    last_time: int
     last_revision: int
-    """The highest revision in any of its backups, except those of abandoned timelines."""
+    last_sequence: int
+    """These two cover all of its backups, except those of abandoned timelines."""
     trusted_revision: int
     """The highest revision with a trusted signature, or 0."""
     lineage: Lineage = Lineage()
     """Its records with a trusted signature."""
+    has_diverged: bool = False
+    """Whether its own timelines have forked."""
 
-
-class Verdict(Enum):
-    RESTORE = auto()
-    EMPTY = auto()
-    """There are no backups, and no cluster is remembered."""
-    UNTRUSTED = auto()
-    """No backup has a trusted signature."""
-    FORK = auto()
-    NOT_REMEMBERED = auto()
-    """The current cluster, if any, is neither the remembered one nor a successor of it."""
-
-
-class Decision(NamedTuple):
-    verdict: Verdict
-    lines: tuple[ArchivedCluster, ...] = ()
-    """The current cluster or, after a fork, those to choose from."""
-    first_revision: int = 0
-    """The revision at which the restored cluster starts."""
-
-
-def decide_restore(clusters: Sequence[ArchivedCluster], remembered: int = 0) -> Decision:
-    """Decide which cluster to restore. With ``remembered``, only that cluster and its successors
-    qualify."""
-    if not clusters:
-        return Decision(Verdict.NOT_REMEMBERED if remembered else Verdict.EMPTY)
-    if not any(cluster.trusted_revision for cluster in clusters):
-        return Decision(Verdict.UNTRUSTED)
-    lines = _find_lines(clusters)
-    if len(lines) != 1:
-        # There are none if the chosen cluster was deleted, or has an unknown key.
-        return Decision(Verdict.FORK, tuple(lines or clusters))
-    if remembered and remembered not in _find_family(lines[0], clusters):
-        return Decision(Verdict.NOT_REMEMBERED, tuple(lines))
-    return Decision(Verdict.RESTORE, tuple(lines), _find_highest_revision(clusters) + REVISION_BUMP)
-
-
-def record_restore(clusters: Sequence[ArchivedCluster], source: Ancestor) -> Lineage:
-    """Return the lineage of a cluster that is restored from ``source``."""
-    inherited = [
-        ancestor
-        for cluster in clusters
-        if cluster.id == source.cluster
-        for ancestor in _find_ancestors(cluster, clusters)
-    ]
-    recorded = merge_lineages(cluster.lineage for cluster in clusters)
-    return merge_lineages([recorded._replace(ancestors=(source, *inherited), divergences=())])
-
-
-def record_recovery(clusters: Sequence[ArchivedCluster], survivor: Ancestor, time: int) -> Lineage:
-    """Return the lineage of a cluster that was recovered at ``time``. The operator has agreed to
-    lose the writes that the survivor lacked, so only later ones make a fork."""
-    for cluster in clusters:
-        if cluster.id == survivor.cluster and cluster.last_write <= time:
-            # The survivor may be too new to have endorsed the key of these backups.
-            archived = min(_get_revision(cluster), cluster.last_revision)
-            survivor = survivor._replace(revision=max(survivor.revision, archived))
-    return record_restore(clusters, survivor)
-
-
-def record_choice(clusters: Sequence[ArchivedCluster], chosen: ArchivedCluster) -> Lineage:
-    """Return the record that makes ``chosen`` the current cluster. The ancestors that it replaces
-    are not abandoned, so if one of them writes again, that is a new fork."""
-    earlier = _find_latest_choices(clusters)
-    others = {cluster.id for cluster in clusters} - _find_replaced([chosen], clusters)
-    revisions = [
-        one.last_revision for one in clusters if one.last_revision <= _MAX_PLAUSIBLE_REVISION
-    ]
-    choice = Choice(
-        earlier[0].number + 1 if earlier else 1,
-        chosen.id,
-        tuple(sorted((others | find_abandoned(clusters)) - {chosen.id})),
-        max([_find_highest_revision(clusters), *revisions]),
-    )
-    return Lineage(choices=(choice,))
+    @property
+    def family(self) -> set[int]:
+        """The IDs of the cluster and its ancestors."""
+        return {self.id, *(ancestor.cluster for ancestor in self.lineage.ancestors)}
 
 
 def parse_lineage(fields: Any) -> Lineage:
     """Convert a lineage from JSON. Raises KeyError, TypeError and ValueError."""
+    number, clusters, timelines, revision, (timeline, *cutoff) = fields["choice"]
+    cutoff = Cutoff(*_check_texts([timeline]), *_check_numbers(cutoff))
+    number, revision = _check_numbers([number, revision], _MAX_PLAUSIBLE_REVISION)
     return Lineage(
-        tuple(Ancestor(*ancestor) for ancestor in fields["ancestors"]),
-        tuple(
-            Choice(number, cluster, tuple(abandoned), revision)
-            for number, cluster, abandoned, revision in fields["choices"]
-        ),
-        tuple(
-            TimelineChoice(cluster, number, tuple(abandoned), Cutoff(*cutoff))
-            for cluster, number, abandoned, cutoff in fields["timeline_choices"]
-        ),
-        tuple(Divergence(*pair) for pair in fields["divergences"]),
+        tuple(Ancestor(*_check_numbers(ancestor)) for ancestor in fields["ancestors"]),
+        Choice(number, _check_numbers(clusters), _check_texts(timelines), revision, cutoff),
+        tuple(Divergence(*_check_texts(pair)) for pair in fields["divergences"]),
+        _check_texts(fields["keys"]),
     )
 
 
-def merge_lineages(lineages: Iterable[Lineage]) -> Lineage:
+def _check_numbers(values: Any, limit: int = 1 << 64) -> tuple[Any, ...]:
+    if not all(isinstance(value, int) and 0 <= value < limit for value in values):
+        raise ValueError("invalid number")
+    return tuple(values)
+
+
+def _check_texts(values: Any) -> tuple[Any, ...]:
+    if not all(re.fullmatch(r"[\w.-]{0,64}", value, re.ASCII) for value in values):
+        raise ValueError("invalid text")
+    return tuple(values)
+
+
+def merge_lineages(*lineages: Lineage) -> Lineage:
     """Combine records, such as those of several founding members."""
-    ancestors, choices = set[Ancestor](), set[Choice]()
-    timeline_choices, divergences = set[TimelineChoice](), set[Divergence]()
-    for lineage in lineages:
-        ancestors.update(lineage.ancestors)
-        choices.update(lineage.choices)
-        timeline_choices.update(lineage.timeline_choices)
-        divergences.update(lineage.divergences)
-    highest = {ancestor.cluster: ancestor for ancestor in sorted(ancestors)}
-    latest = max((choice.number for choice in choices), default=0)
-    numbers = {one.cluster: one.number for one in sorted(timeline_choices)}
+    ancestors = sorted(ancestor for one in lineages for ancestor in one.ancestors)
     return Lineage(
-        tuple(highest.values()),
-        tuple(sorted(one for one in choices if one.number == latest)),
-        tuple(sorted(one for one in timeline_choices if one.number == numbers[one.cluster])),
-        tuple(sorted(divergences)),
+        tuple({ancestor.cluster: ancestor for ancestor in ancestors}.values()),
+        max((one.choice for one in lineages), default=Choice()),
+        tuple(sorted({pair for one in lineages for pair in one.divergences})),
+        tuple(sorted({key for one in lineages for key in one.keys})),
     )
 
 
-def find_abandoned(clusters: Sequence[ArchivedCluster]) -> set[int]:
-    """Return the clusters that an operator has decided against. If choices were made at the same
-    time, only what they agree on applies."""
-    sets = [set(choice.abandoned) for choice in _find_latest_choices(clusters)]
-    return sets[0].intersection(*sets) if sets else set()
-
-
-def find_abandoned_timelines(lineage: Lineage) -> set[str]:
-    """Like `find_abandoned`, for the timelines of all clusters in a merged lineage."""
-    by_cluster: dict[int, set[str]] = {}
-    for cluster, _, names, _ in lineage.timeline_choices:
-        by_cluster.setdefault(cluster, set(names)).intersection_update(names)
-    return set[str]().union(*by_cluster.values())
-
-
-def find_conflicts(
-    clusters: Sequence[ArchivedCluster], running: int, *, has_secret: bool
+def find_lines(
+    clusters: Sequence[ArchivedCluster], choice: Choice, *, has_key: bool
 ) -> list[ArchivedCluster]:
-    """Return the other lines of a running cluster's history, such as its successors. Unrelated
-    clusters may share the archive, unless they have the same secret of ``embed.join``."""
-    own = next((cluster for cluster in clusters if cluster.id == running), None)
-    if own is None:
-        return []
-    family, abandoned = _find_family(own, clusters), find_abandoned(clusters)
-    kept = [cluster for cluster in clusters if cluster.id not in abandoned]
-    if has_secret:
-        family |= {cluster.id for cluster in kept if cluster.trusted_revision}
-    ignored = {running} | _find_replaced(kept, clusters)
-    return [one for one in kept if one.id not in ignored and family & _find_family(one, clusters)]
-
-
-def _find_lines(clusters: Sequence[ArchivedCluster]) -> list[ArchivedCluster]:
-    abandoned = find_abandoned(clusters)
-    kept = [cluster for cluster in clusters if cluster.id not in abandoned]
-    replaced = _find_replaced([one for one in kept if one.trusted_revision], clusters)
+    """Return the last cluster of each line of history. With ``has_key``, the caller has named the
+    keys to trust, so clusters with other keys that had stopped before are ignored."""
+    kept = [cluster for cluster in clusters if cluster.id not in choice.clusters]
+    replaced = find_replaced([one for one in kept if one.trusted_revision], clusters)
     ends = [cluster for cluster in kept if cluster.id not in replaced]
     trusted = [cluster for cluster in ends if cluster.trusted_revision]
+    if not (has_key and trusted):
+        return ends
     return [
         cluster
         for cluster in ends
-        if cluster.trusted_revision or any(_may_be_newer(cluster, one, clusters) for one in trusted)
+        if cluster in trusted or any(_may_be_related(cluster, one, clusters) for one in trusted)
     ]
 
 
-def _may_be_newer(
+def _may_be_related(
     untrusted: ArchivedCluster, other: ArchivedCluster, clusters: Sequence[ArchivedCluster]
 ) -> bool:
-    """Whether a cluster with an unknown key may be a successor of ``other``, or an ancestor that
-    has continued. Otherwise, it only shares the archive."""
+    """Whether a cluster with an unknown key may have been restored from the line of ``other``, or
+    has run beside it."""
+    family = other.family
     return (
-        untrusted.created > other.created
-        or _is_bumped(untrusted, other)
-        or untrusted.id in _find_family(other, clusters)
+        untrusted.id in family
+        or any(untrusted.last_time >= one.created for one in clusters if one.id in family)
+        or is_bumped(untrusted.last_revision, other.trusted_revision)
     )
 
 
-def _find_replaced(
+def is_bumped(revision: int, earlier: int) -> bool:
+    """Whether a restore lies between two revisions, even if the old cluster has continued."""
+    return revision - earlier > REVISION_BUMP // 2
+
+
+def find_replaced(
     successors: Iterable[ArchivedCluster], clusters: Sequence[ArchivedCluster]
 ) -> set[int]:
-    last_revisions = {cluster.id: cluster.last_revision for cluster in clusters}
+    """Return the ancestors of these clusters that have backed up nothing since."""
+    by_id = {cluster.id: cluster for cluster in clusters if not cluster.has_diverged}
     return {
-        ancestor.cluster
+        id
         for successor in successors
-        for ancestor in _find_ancestors(successor, clusters)
-        if last_revisions.get(ancestor.cluster, 0) <= ancestor.revision
+        for id, revision, sequence in successor.lineage.ancestors
+        if id in by_id
+        and by_id[id].last_revision <= revision
+        and by_id[id].last_sequence <= sequence
     }
 
 
-def _find_family(cluster: ArchivedCluster, clusters: Sequence[ArchivedCluster]) -> set[int]:
-    """Return the IDs of a cluster and its ancestors."""
-    return {cluster.id, *(ancestor.cluster for ancestor in _find_ancestors(cluster, clusters))}
-
-
-def _find_ancestors(
-    cluster: ArchivedCluster, clusters: Sequence[ArchivedCluster]
-) -> tuple[Ancestor, ...]:
-    """Earlier releases and ``kvorumutl restore`` record no ancestors. Then the jump in revisions
-    identifies them, and the times show whether they have continued."""
-    return cluster.lineage.ancestors or tuple(
-        Ancestor(other.id, _get_revision(other) if other.last_write <= cluster.created else 0)
-        for other in clusters
-        if other.created <= cluster.created and _is_bumped(cluster, other)
+def find_highest_revision(
+    clusters: Sequence[ArchivedCluster], choice: Choice, *, with_untrusted: bool = False
+) -> int:
+    """Return the revision above which a restored cluster must start. Untrusted backups count only
+    if an operator has overruled them."""
+    untrusted = [one.last_revision for one in clusters if with_untrusted]
+    return max(
+        choice.highest_revision,
+        *(cluster.trusted_revision for cluster in clusters),
+        *(revision for revision in untrusted if revision <= _MAX_PLAUSIBLE_REVISION),
     )
 
 
-def _is_bumped(cluster: ArchivedCluster, other: ArchivedCluster) -> bool:
-    # Less than the whole bump, because the other cluster may have continued.
-    return _get_revision(cluster) - _get_revision(other) > REVISION_BUMP // 2
-
-
-def _get_revision(cluster: ArchivedCluster) -> int:
-    return cluster.trusted_revision or cluster.last_revision
-
-
-def _find_latest_choices(clusters: Sequence[ArchivedCluster]) -> tuple[Choice, ...]:
-    return merge_lineages(cluster.lineage for cluster in clusters).choices
-
-
-def _find_highest_revision(clusters: Sequence[ArchivedCluster]) -> int:
-    recorded = [choice.highest_revision for choice in _find_latest_choices(clusters)]
-    return max(recorded + [cluster.trusted_revision for cluster in clusters])
+def choose_cluster(
+    clusters: Sequence[ArchivedCluster], earlier: Choice, chosen: ArchivedCluster, now: float
+) -> Choice:
+    """Return the choice that makes ``chosen`` the current cluster. The ancestors that it replaces
+    are not abandoned, so if one of them runs again, that is a new fork."""
+    others = {cluster.id for cluster in clusters} - find_replaced([chosen], clusters)
+    return Choice(
+        max(earlier.number + 1, int(now * 1000)),  # earlier choices may have an unknown key
+        tuple(sorted(others.union(earlier.clusters) - {chosen.id})),
+        earlier.timelines,
+        find_highest_revision(clusters, earlier, with_untrusted=True),
+    )

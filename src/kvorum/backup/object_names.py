@@ -11,13 +11,14 @@ from math import ceil
 from typing import Final, NamedTuple
 
 ENCRYPTED_SUFFIX: Final = ".age"
-DIGEST_LENGTH: Final = 32
-"""Length of the digest in an object's name."""
 SIGNER_LENGTH: Final = 8
 """Number of hexadecimal digits of the signing key in an object's name. They only say which key to
 try. Names must stay below 247 characters, because some stores use them for files, with a suffix."""
 SIGNATURE_LENGTH: Final = 86
-"""Length of a signature in a name."""
+DIGEST_AND_SIGNER: Final = (
+    rf"-([\w-]{{32}})(?:-([0-9a-f]{{{SIGNER_LENGTH}}})-[\w-]{{{SIGNATURE_LENGTH}}})?"
+)
+"""The pattern for the end of a name, before its extension."""
 _MAX_REVISION: Final = (1 << 62) - 1
 """The highest revision allowed in a name. Calculations with higher ones would overflow 64 bits."""
 _TIMESTAMP: Final = r"(?:19|2\d)\d{6}T\d{6}Z"
@@ -25,8 +26,7 @@ _NONCE: Final = r"[0-9a-f]{8}"
 _NAME_PATTERN: Final = re.compile(
     rf"([0-9a-f]{{16}})/({_TIMESTAMP}-{_NONCE})/"
     rf"(?:(full|tests|damaged)/|changes/(\d{{20}})-)(\d{{20}})-(?:([0-9a-f]{{8}})-)?({_TIMESTAMP})"
-    rf"-(\d{{1,15}})-(\d{{1,15}})-[0-9a-f]{{4}}"
-    rf"-([0-9a-f]{{8}})(?:-([\w-]{{{DIGEST_LENGTH}}})-([0-9a-f]{{{SIGNER_LENGTH}}})-[\w-]{{{SIGNATURE_LENGTH}}})?"
+    rf"-(\d{{1,15}})-(\d{{1,15}})-({_NONCE})-[0-9a-f]{{4}}(?:{DIGEST_AND_SIGNER})?"
     r"\.(?:db\.zst|pb\.zst|json)(?:\.age)?",
     re.ASCII,
 )
@@ -46,16 +46,12 @@ class BackupObject(NamedTuple):
 
     Everything up to revision ``last`` was written by ``time``, in seconds since 1970. Changes start
     after revision ``after``. ``revision_crc`` is the checksum of their last revision (MARK in the
-    name), and ``crc`` that of the object as it is stored. Signed objects also have a ``digest``,
-    and ``signer`` is the start of the public key. ``is_signed`` is set once the signature was
-    verified with a trusted key. ``size`` is the size that was written, and ``has_wrong_size`` is
-    set if the store lists another one.
+    name). ``signer`` is the start of the public key, or all of it once the signature is verified.
+    ``size`` is the size that was written, and ``has_wrong_size`` is set if the store lists another
+    one. Files that wait for their upload have no ``digest``.
 
     ``sequence`` orders the objects of a timeline that have the same revisions, because leases and
-    users change without a new revision.
-
-    A corruption marker has the ``last``, ``time`` and ``sequence`` of the corrupt object, and
-    stores that object's ``crc`` in ``revision_crc``.
+    users change without a new revision. All objects of a ``writer`` belong to one history.
     """
 
     cluster: int
@@ -65,33 +61,34 @@ class BackupObject(NamedTuple):
     time: int
     after: int = 0
     revision_crc: int = 0
-    crc: int = 0
+    writer: str = "00000000"
     name: str = ""
     size: int = 0
     digest: str = ""
     signer: str = ""
-    is_signed: bool = False
     sequence: int = 0
     has_wrong_size: bool = False
 
     @property
+    def has_data(self) -> bool:
+        return self.kind in (BackupObjectKind.FULL, BackupObjectKind.CHANGES)
+
+    @property
     def display_name(self) -> str:
-        """The name without its signature, which is enough to find the object."""
+        """The name without its digest and signature, which is enough to find the object."""
         return self.name.partition(f"-{self.digest}")[0] if self.digest else self.name
 
     def with_new_name(self) -> BackupObject:
         """Return the backup with a new, unique name. It is not signed yet."""
         prefix = f"{self.cluster:016x}/{self.timeline}/{self.kind.value}"
         time, nonce = format_compact_timestamp(self.time), secrets.token_hex(2)
-        tail = f"{time}-{self.sequence}-{self.size}-{nonce}-{self.crc:08x}"
+        tail = f"{time}-{self.sequence}-{self.size}-{self.writer}-{nonce}"
         if self.digest:
             tail += f"-{self.digest}"
         if self.kind is BackupObjectKind.CHANGES:
             name = (
                 f"{prefix}/{self.after:020d}-{self.last:020d}-{self.revision_crc:08x}-{tail}.pb.zst"
             )
-        elif self.kind is BackupObjectKind.CORRUPTION_MARKER:
-            name = f"{prefix}/{self.last:020d}-{self.revision_crc:08x}-{tail}.json"
         else:
             suffix = "db.zst" if self.kind is BackupObjectKind.FULL else "json"
             name = f"{prefix}/{self.last:020d}-{tail}.{suffix}"
@@ -104,7 +101,7 @@ def parse_object_name(name: str, stored_size: int | None = None) -> BackupObject
     if match is None:
         return None
     cluster, timeline, kind, after, last, revision_crc, *details = match.groups()
-    time, sequence, size, crc, digest, signer = details
+    time, sequence, size, writer, digest, signer = details
     try:
         timestamp = int(datetime.fromisoformat(time).timestamp())
     except ValueError:
@@ -119,7 +116,7 @@ def parse_object_name(name: str, stored_size: int | None = None) -> BackupObject
         timestamp,
         int(after or 0),
         int(revision_crc or "0", 16),
-        int(crc, 16),
+        writer,
         name,
         int(size),
         digest or "",

@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import re
-from collections import defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from datetime import UTC, datetime
+from math import inf
 from typing import Final, NamedTuple
 
-from kvorum.backup.object_names import BackupObject
-from kvorum.backup.timelines import Timeline, exclude_future_backups
+from kvorum.backup.listing import BackupListing
+from kvorum.backup.object_names import BackupObject, BackupObjectKind
+from kvorum.backup.signing import NO_KEY
+from kvorum.backup.timelines import Timeline, exclude_future_backups, group_into_timelines, is_after
 
 DAY_SECONDS: Final = 86400
 _DURATION_RULE: Final = re.compile(r"(\d{1,6})([hdw])", re.ASCII)
@@ -52,76 +54,62 @@ def parse_retention_policy(text: str) -> RetentionPolicy | None:
 
 
 def find_expired_backups(
-    timelines: Sequence[Timeline], policy: RetentionPolicy, now: float
+    timelines: Sequence[Timeline], policy: RetentionPolicy, now: float, key: str = NO_KEY
 ) -> list[BackupObject]:
-    """Return the backups that the rules do not keep, oldest first. Backups dated in the future are
-    ignored: they are not deleted, and do not count."""
-    timelines = exclude_future_backups(timelines, now)
-    cutoff = now - policy.keep_all_seconds
-    # A corrupt backup must not displace an intact one, so the rules are also applied to the intact
-    # backups alone.
-    intact = list(map(_exclude_corrupt, timelines))
-    retained = {
-        *_select_first_full_per_period(timelines, policy),
-        *_select_first_full_per_period(intact, policy),
-    }
-    for timeline, usable in zip(timelines, intact, strict=True):
-        # If backups stopped long ago, the last ones are more valuable than ever.
-        if timeline.end_time > cutoff or timeline is timelines[-1]:
-            retained.update(
-                _select_needed_since_cutoff(timeline, cutoff),
-                _select_needed_since_cutoff(usable, cutoff),
-            )
-    oldest = min((backup.time for backup in retained), default=cutoff)
-    expired = [
-        backup
-        for timeline in timelines
-        for backup in timeline.data_backups
-        if backup not in retained
-    ]
-    expired += [test for timeline in timelines for test in timeline.tests if test.time < oldest]
-    # A corruption marker has the time of its object. It is deleted after that object, because
-    # sorting is stable.
-    times = {backup.time for backup in expired} - {backup.time for backup in retained}
-    expired += [
-        marker
-        for timeline in timelines
-        for marker in timeline.corruption_markers
-        if marker.time in times
-    ]
-    return sorted(expired, key=lambda backup: backup.time)
+    """Return the data backups that the rules do not keep, oldest first.
 
-
-def _exclude_corrupt(timeline: Timeline) -> Timeline:
-    corrupt = timeline.corrupt_backups
-    return timeline._replace(
-        fulls=tuple(backup for backup in timeline.fulls if backup not in corrupt),
-        changes=tuple(backup for backup in timeline.changes if backup not in corrupt),
-    )
+    ``timelines`` are those of one line of history, the current one last, and ``key`` is the
+    current key. Backups dated in the future are ignored: they are not deleted, and do not count.
+    """
+    current, timelines = timelines[-1].name, exclude_future_backups(timelines, now)
+    cutoff, retained = now - policy.keep_all_seconds, set[BackupObject]()
+    # A corrupt backup must not displace an intact one, nor one with an earlier key, which somebody
+    # else may have, one with the current key. So the rules also apply to the others alone.
+    corrupt = {backup for timeline in timelines for backup in timeline.corrupt_backups}
+    backups = [backup for timeline in timelines for backup in timeline.data_backups]
+    intact = [backup for backup in backups if backup not in corrupt]
+    for subset in (backups, intact, [backup for backup in intact if backup.signer == key]):
+        retained.update(_select_first_full_per_period(subset, policy))
+        for timeline in group_into_timelines(subset):
+            # If backups stopped long ago, the last ones are more valuable than ever.
+            if timeline.end_time > cutoff or timeline.name == current:
+                retained.update(_select_needed_since_cutoff(timeline, cutoff))
+    return sorted((one for one in backups if one not in retained), key=lambda one: one.time)
 
 
 def _select_needed_since_cutoff(timeline: Timeline, cutoff: float) -> Iterator[BackupObject]:
     """Return what is needed to restore any time after ``cutoff``: the last full backup before it,
     and everything since."""
     before = [backup for backup in timeline.fulls if backup.time <= cutoff]
-    first = before[-1].last if before else 0
-    return (backup for backup in timeline.data_backups if backup.last >= first)
+    return (one for one in timeline.data_backups if not before or is_after(one, before[-1]))
 
 
 def _select_first_full_per_period(
-    timelines: Sequence[Timeline], policy: RetentionPolicy
+    backups: Iterable[BackupObject], policy: RetentionPolicy
 ) -> Iterator[BackupObject]:
-    """Return the first full backup of each of the last days, weeks or months that have one.
-    Timelines are treated separately, because they may belong to different clusters."""
-    fulls = sorted(
-        (backup for timeline in timelines for backup in timeline.fulls),
-        key=lambda backup: backup.time,
-    )
+    """Return the first full backup of each of the last days, weeks or months that have one."""
+    fulls = [backup for backup in backups if backup.kind is BackupObjectKind.FULL]
+    fulls.sort(key=lambda backup: (backup.time, backup.name))
     for count, period in policy.periodic:
-        first_by_period: defaultdict[str, dict[str, BackupObject]] = defaultdict(dict)
-        for backup in fulls:
-            name = f"{datetime.fromtimestamp(backup.time, UTC):{period}}"
-            first_by_period[name].setdefault(backup.timeline, backup)
+        first_by_period: dict[str, BackupObject] = {}
+        for full in fulls:
+            first_by_period.setdefault(f"{datetime.fromtimestamp(full.time, UTC):{period}}", full)
         # With a count of 0, the slice would return all of them.
-        for by_timeline in list(first_by_period.values())[-count:] if count else ():
-            yield from by_timeline.values()
+        yield from list(first_by_period.values())[-count:] if count else ()
+
+
+def find_expired_markers(
+    listing: BackupListing, expired: Collection[BackupObject]
+) -> list[BackupObject]:
+    """Return the markers that say nothing about the remaining backups of their timeline."""
+    kept = [backup for backup in listing.trusted if backup.has_data and backup not in expired]
+    times = {(backup.timeline, backup.time) for backup in kept}
+    starts = dict(sorted(times, reverse=True))
+    others = {backup.timeline for backup in listing.untrusted}
+    return [
+        marker
+        for marker in (*listing.trusted, *listing.untrusted_markers)
+        if not marker.has_data and marker.timeline not in others
+        # A full backup may be dated a second after its test has started.
+        if marker.time + 1 < starts.get(marker.timeline, inf)
+    ]

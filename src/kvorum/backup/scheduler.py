@@ -1,23 +1,22 @@
 """Take periodic full backups, and back up changes every few seconds.
 
-Changes are first written to files on this machine. So the cluster never waits for the archive, and
-changes are not lost if they are compacted before the upload. These files have a size limit, and
-survive a restart. If changes are lost nevertheless, a new timeline starts with a full backup, and
-the gap is reported.
+Changes wait for their upload in a `Spool`. If some are lost nevertheless, a new timeline starts
+with a full backup, and the gap is reported.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections import deque
+import secrets
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from math import ceil, inf
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from kvorum.backup.archive import Archive, StoredObjectInfo
-from kvorum.backup.disk_space import get_backlog_limit
+from kvorum.backup.archive import Archive
+from kvorum.backup.catalog import ClusterDirectory
+from kvorum.backup.chain import Chain
 from kvorum.backup.errors import (
     ArchiveAccessError,
     BackupError,
@@ -25,41 +24,23 @@ from kvorum.backup.errors import (
     NoMatchingBackupError,
     VerificationError,
 )
-from kvorum.backup.increment_codec import ChangeBatch, write_increment
-from kvorum.backup.lineage_records import store_divergences
-from kvorum.backup.listing import (
-    BackupListing,
-    has_trusted_signature,
-    list_backups,
-    list_trusted_endorsements,
-    publish_key_endorsement,
-)
-from kvorum.backup.object_names import (
-    BackupObject,
-    BackupObjectKind,
-    generate_timeline_name,
-    parse_object_name,
-)
-from kvorum.backup.record_renewal import RecordRenewal
+from kvorum.backup.increment_codec import ChangeBatch
+from kvorum.backup.lineage import Lineage
+from kvorum.backup.listing import BackupListing, list_backups
+from kvorum.backup.object_names import BackupObject, BackupObjectKind, generate_timeline_name
+from kvorum.backup.recorder import LineageRecorder
 from kvorum.backup.restore_point import IDLE_BACKUP_INTERVAL_SECONDS
-from kvorum.backup.retention import RetentionPolicy, find_expired_backups
-from kvorum.backup.signing import SigningKey
-from kvorum.backup.source import BackupSource, HistoryGapError, LastArchivedRevision
-from kvorum.backup.timelines import (
-    Timeline,
-    detect_cluster_id_conflict,
-    find_restore_chain,
-    group_into_timelines,
-    is_after,
-    sort_for_resuming,
-)
+from kvorum.backup.retention import DAY_SECONDS, RetentionPolicy
+from kvorum.backup.source import BackupSource, DivergedError, HistoryGapError, LastArchivedRevision
+from kvorum.backup.spool import TIMESTAMP_SLACK_SECONDS, Spool
+from kvorum.backup.survey import ArchiveSurvey, SurveyResult
+from kvorum.backup.timelines import Timeline, find_restore_chain, group_into_timelines
 from kvorum.backup.verify import (
     verify_in_subprocess,
     write_corruption_markers,
     write_verification_marker,
 )
 from kvorum.common.backoff import Backoff
-from kvorum.common.fsync import durable_rename
 from kvorum.common.gocompat.text_format import format_byte_size
 from kvorum.common.log import get_logger
 from kvorum.common.supervision import log_failure
@@ -76,34 +57,17 @@ SLOW_ARCHIVE_QUEUE_LENGTH: Final = 3
 efficient."""
 SLOW_ARCHIVE_INTERVAL_SECONDS: Final = 60.0
 """Seconds between two files while the archive is slow."""
-TIMESTAMP_SLACK_SECONDS: Final = 2.0
-"""Maximum seconds between the moment up to which changes are complete and the time in their
-name."""
 CHECK_INTERVAL_SECONDS: Final = 60.0
-"""Seconds between two checks that the archive still has the objects for a restore."""
+"""Seconds between two checks for lost objects, and for those of other clusters."""
 OBJECTS_PER_CHECK: Final = 10_000
 """For each this many objects, a check waits for one more interval. It takes a request per 1,000."""
-DAY_SECONDS: Final = 86400.0
-MAX_UNSIGNED_LISTED: Final = 100_000
-"""Maximum number of unsigned backups to list when deleting old ones. If there are more, all
-unsigned backups are kept."""
-KEY_FILE: Final = "key/signing.key"
-"""It is in a directory, because unknown files here are deleted."""
+
+# The operations that run when they are due or requested, by their names in error reports.
+FULL_BACKUP: Final = "full backup"
+TEST: Final = "test"
+SURVEY: Final = "listing"
 
 lg = get_logger()
-
-
-class PendingUpload(NamedTuple):
-    """Changes waiting to be uploaded. Together with the files before it, this one contains
-    everything that was written before ``complete_until``, which is 0 if more changes were already
-    waiting."""
-
-    backup: BackupObject
-    complete_until: float
-
-
-_OPERATION_NAMES: Final = {BackupObjectKind.FULL: "full backup", BackupObjectKind.TEST: "test"}
-"""The operations that can be triggered on demand, with their names in error reports."""
 
 
 class BackupStatus:
@@ -112,44 +76,28 @@ class BackupStatus:
     def __init__(self) -> None:
         self.complete_until = 0.0
         """Everything written before this time is in the archive."""
-        self.archived_revision = 0
-        """The last revision of the current timeline that is in the archive, or 0 if unknown."""
-        self.last_full_at = 0.0
         self.last_verified_at = 0.0
-        self.pending_bytes = 0
-        """Bytes waiting to be uploaded."""
         self.errors: dict[str, str] = {}
         """Why the last attempt of each operation failed. Failed operations are retried."""
         self.corruption = ""
         """Why the newest backup cannot be restored; empty if it can."""
+        self.fork = ""
+        """Why a restore would not return this cluster's writes; empty if it would."""
 
 
 class BackupSchedule(NamedTuple):
     """``full_interval`` is the time between full backups, in seconds. Without ``retention``,
     nothing is deleted. ``verify`` is false for encrypted backups, because members cannot decrypt
-    them. With ``trusts_one_key``, backups with other keys are ignored: a restore is given the
-    keys to accept, so members do not vouch for each other's."""
+    them."""
 
     full_interval: float = DAY_SECONDS
     retention: RetentionPolicy | None = None
     verify: bool = True
-    trusts_one_key: bool = False
-
-
-def load_machine_key(directory: Path) -> SigningKey:
-    """Return this machine's own signing key, which is created in a scheduler's ``directory``."""
-    path = directory / KEY_FILE
-    path.parent.mkdir(mode=0o700, exist_ok=True)
-    return SigningKey.load_or_create(path)
 
 
 async def always_true() -> bool:
     """Used when only one process takes backups."""
     return True
-
-
-def _last_verification_time(all_timelines: list[Timeline]) -> float:
-    return max((test.time for timeline in all_timelines for test in timeline.tests), default=0)
 
 
 def _log_event(text: str, is_warning: bool) -> None:
@@ -159,9 +107,10 @@ def _log_event(text: str, is_warning: bool) -> None:
 class BackupScheduler:
     """Takes the backups of one cluster.
 
-    ``directory`` holds temporary files. ``should_take_backups`` returns whether this process should
-    take the backups, because only one member of a cluster does. ``on_event`` is called with each
-    user-facing message, and with whether it is a warning.
+    ``directory`` holds temporary files, and ``member_dir`` may have the cluster's origin.
+    ``should_take_backups`` returns whether this process should take the backups, because only one
+    member of a cluster does. ``on_event`` is called with each user-facing message, and with whether
+    it is a warning.
     """
 
     def __init__(
@@ -172,6 +121,7 @@ class BackupScheduler:
         *,
         directory: Path,
         unix_time: Callable[[], float],
+        member_dir: Path | None = None,
         should_take_backups: Callable[[], Awaitable[bool]] = always_true,
         on_event: Callable[[str, bool], None] = _log_event,
     ) -> None:
@@ -179,32 +129,22 @@ class BackupScheduler:
         self.archive = archive
         self.is_active = False
         """Whether this process takes the backups, and has found the end of the newest timeline."""
+        self.chain = Chain()
+        self.spool = Spool(directory)
+        self.recorder = LineageRecorder(archive, source.cluster, member_dir)
         self._source = source
         self._schedule = schedule
-        self._directory = directory
         self._unix_time = unix_time
         self._should_take_backups = should_take_backups
         self._on_event = on_event
-        self._upload_queue: deque[PendingUpload] = deque()
         self._has_uploads = asyncio.Event()
-        self._was_uploaded = asyncio.Event()
-        self.timeline = ""
-        self.diverged: set[str] = set()
-        """The timelines that belong to another history of this cluster."""
-        self._last_increment_at = 0.0
         self._sequence = 0
-        self._pending_full: BackupObject | None = None
-        self._newest_full: BackupObject | None = None
-        self._chain: dict[str, tuple[int, int, str]] = {}
-        """The revision, sequence number and name of that backup and of the changes after it, by
-        their names without signatures."""
-        self._loss = ""
-        """Which of these objects the last check has not found."""
-        self._timelines_with_full = set[str]()
-        self._records = RecordRenewal(archive, source.cluster)
-        self._local_key: SigningKey | None = None
-        self._requested: set[BackupObjectKind] = set()
-        self._wakeups = {kind: asyncio.Event() for kind in _OPERATION_NAMES}
+        self._known_keys: list[str] = []
+        self.diverged = set[str]()
+        """The timelines that belong to another history of this cluster."""
+        self._survey = SurveyResult(0.0, Lineage(), set(), False)
+        self._requested = set[str]()
+        self._wakeups = {name: asyncio.Event() for name in (FULL_BACKUP, TEST, SURVEY)}
 
     async def run(self) -> None:
         """Take backups until cancelled. Failures are reported and retried."""
@@ -216,64 +156,52 @@ class BackupScheduler:
                 # archive has.
                 log_failure(error, restart_after=RESTART_DELAY_SECONDS)
                 self.state.errors["backups"] = repr(error)
-            self._source.stop_collecting()
-            self.is_active = False
+            self._stop_collecting()
             await asyncio.sleep(RESTART_DELAY_SECONDS)
 
     async def _run_tasks(self) -> None:
-        await run_in_thread_to_completion(self._recover_pending_uploads)
-        await run_in_thread_to_completion(self.load_signing_key)
+        await run_in_thread_to_completion(self.spool.recover)
+        await self.remember_keys({self.archive.key})
         self.state.errors.pop("backups", None)
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(self._collect_changes_loop())
             tasks.create_task(self._upload_loop())
             tasks.create_task(self._check_loop())
-            tasks.create_task(
-                self._run_when_due(
-                    BackupObjectKind.FULL, self._is_full_backup_due, self._take_full_backup
-                )
-            )
+            tasks.create_task(self._run_when_due(FULL_BACKUP, self._take_full_backup))
+            tasks.create_task(self._run_when_due(SURVEY, self._survey_archive))
             if self._schedule.verify:
-                tasks.create_task(
-                    self._run_when_due(
-                        BackupObjectKind.TEST, self._is_verification_due, self._verify_newest_backup
-                    )
-                )
+                tasks.create_task(self._run_when_due(TEST, self._verify_newest_backup))
+
+    async def remember_keys(self, keys: set[str]) -> None:
+        """Note keys that members of this cluster sign with. Raises OSError."""
+        if not keys.issubset(self._known_keys):
+            self._known_keys = await run_in_thread_to_completion(self.spool.remember_keys, keys)
+            self.recorder.add_keys(self._known_keys)
+
+    def _stop_collecting(self) -> None:
+        self._source.stop_collecting()
+        self.is_active = False
 
     @property
     def usable_full_name(self) -> str:
         """The name of the full backup that this process's changes continue; empty if there is none,
         or if it cannot be restored."""
-        full = self._newest_full
-        return full.name if full and self.is_active and not self.state.corruption else ""
+        full, is_usable = (
+            self.chain.full,
+            not (self.state.corruption or self.chain.has_foreign_writes),
+        )
+        return full.name if full and self.is_active and is_usable else ""
 
-    @property
-    def has_full_backup(self) -> bool:
-        """Whether a full backup was stored for the current timeline."""
-        return self.timeline in self._timelines_with_full
-
-    async def store_remaining_changes(self, timeline: str) -> None:
-        """After `run` was canceled, add all changes of the source to a timeline."""
-        self.timeline = timeline
-        self._timelines_with_full.add(timeline)
-        while True:
-            batch = await self._source.take_changes()
-            if not batch.is_empty:
-                await self._spool_increment(batch, 0.0)
-                await self.upload_pending()
-            if not batch.has_more:
-                return
-
-    def trigger_now(self, kind: BackupObjectKind) -> None:
+    def trigger_now(self, operation: str) -> None:
         """Request a full backup or a test now. The error of an earlier attempt is cleared, so that
         the caller does not mistake it for the result."""
         if self.is_active:
-            self.state.errors.pop(_OPERATION_NAMES[kind], None)
-            self._request(kind)
+            self.state.errors.pop(operation, None)
+            self._request(operation)
 
-    def _request(self, kind: BackupObjectKind) -> None:
-        self._requested.add(kind)
-        self._wakeups[kind].set()
+    def _request(self, operation: str) -> None:
+        self._requested.add(operation)
+        self._wakeups[operation].set()
 
     async def _run_and_record_error(
         self, operation: str, work: Callable[[], Awaitable[None]]
@@ -297,23 +225,139 @@ class BackupScheduler:
         self.state.errors.pop(operation, None)
         return True
 
-    async def _run_when_due(
-        self,
-        kind: BackupObjectKind,
-        is_due: Callable[[], bool],
-        work: Callable[[], Awaitable[None]],
-    ) -> None:
+    async def _run_when_due(self, operation: str, work: Callable[[], Awaitable[None]]) -> None:
         backoff = Backoff(POLL_INTERVAL_SECONDS, MAX_BACKOFF_SECONDS)
-        delay, wakeup = backoff.next_delay(), self._wakeups[kind]
+        delay, wakeup = backoff.next_delay(), self._wakeups[operation]
         while True:
             with suppress(TimeoutError):
                 async with asyncio.timeout(delay):
                     await wakeup.wait()
             wakeup.clear()
-            if self.is_active and is_due():
-                if await self._run_and_record_error(_OPERATION_NAMES[kind], work):
+            if self.is_active and self._is_due(operation):
+                if await self._run_and_record_error(operation, work):
                     backoff.reset()
                 delay = backoff.next_delay()
+
+    def _is_due(self, operation: str) -> bool:
+        full, is_requested = self.chain.full, operation in self._requested
+        if full is None:
+            return operation == FULL_BACKUP
+        if operation == FULL_BACKUP:
+            return is_requested or self._seconds_since(full.time) >= self._schedule.full_interval
+        if operation == TEST:  # after a failed test, there may be a new backup by now
+            is_old = self._seconds_since(self.state.last_verified_at) >= DAY_SECONDS
+            return is_requested or is_old or bool(self.state.corruption)
+        is_old = self._seconds_since(self._survey.time) >= DAY_SECONDS
+        has_changed = self._survey.lineage != self.recorder.lineage
+        return is_requested or is_old or has_changed or SURVEY in self.state.errors
+
+    def _seconds_since(self, time: float) -> float:
+        """Return the seconds since a time. A time in the future was set by a wrong clock, and
+        counts as long ago."""
+        elapsed = self._unix_time() - time
+        return elapsed if elapsed > -TIMESTAMP_SLACK_SECONDS else inf
+
+    def _make_backup(self, chain: Chain, kind: BackupObjectKind) -> BackupObject:
+        """The sequence number is higher than any that this process has used or listed. It follows
+        the clock, because a member that stops has no time to list the others' backups."""
+        now, cluster = self._unix_time(), self._source.cluster
+        self._sequence = sequence = max(self._sequence + 1, int(now * 1000))
+        return BackupObject(
+            cluster, chain.timeline, kind, 0, ceil(now), writer=chain.writer, sequence=sequence
+        )
+
+    # Timelines
+
+    async def list_timelines(self) -> list[Timeline]:
+        """Return the timelines that this process may continue, the highest first. They have its
+        key, and include the files that wait for their upload."""
+        listing = await self.recorder.list()
+        await self._compare(listing)
+        backups = [one for one in listing.trusted if one.signer == self.archive.key]
+        backups += [upload.backup for upload in self.spool.queue]
+        self._sequence = max([self._sequence, *(backup.sequence for backup in backups)])
+        self._note_tests(listing)
+        timelines = await asyncio.to_thread(
+            group_into_timelines, backups + listing.untrusted_markers
+        )
+        lineage = self.recorder.lineage
+        abandoned = lineage.choice.timelines
+        timelines.sort(key=lambda one: (one.last_revision, one.name not in abandoned))
+        for highest in [one.name for one in timelines if one.name not in self.diverged][-1:]:
+            if highest in abandoned:  # this cluster must not continue the one that was preferred
+                self.diverged |= {name for name, other in lineage.divergences if other == highest}
+        return [one for one in timelines[::-1] if one.name not in {*self.diverged, *abandoned}]
+
+    async def _compare(self, listing: BackupListing) -> None:
+        """Find the timelines with writes that this cluster lacks, whatever their key."""
+        waiting = [upload.backup for upload in self.spool.queue]
+        backups = listing.trusted + listing.untrusted + waiting
+        timelines = await asyncio.to_thread(group_into_timelines, backups)
+        self.diverged |= await self._source.find_diverged(timelines)
+
+    def _note_tests(self, listing: BackupListing) -> None:
+        markers = listing.trusted + listing.untrusted_markers
+        times = [one.time for one in markers if one.kind is BackupObjectKind.TEST]
+        self.state.last_verified_at = max(times, default=0)
+
+    async def _resume_or_start_timeline(self) -> None:
+        """Continue the longest timeline that shares the cluster's history, no matter which member
+        wrote it."""
+        timelines = await self.list_timelines()
+        reason = "the cluster was rolled back, or restored from a backup" if self.diverged else ""
+        # Only changes have the revision checksum that identifies a history.
+        for timeline in [timeline for timeline in timelines if timeline.changes]:
+            end = timeline.changes[-1]
+            try:
+                await self.continue_timeline(
+                    timeline.name, LastArchivedRevision(end.last, end.revision_crc)
+                )
+            except HistoryGapError as error:
+                reason = reason or str(error)
+                if isinstance(error, DivergedError):
+                    self.diverged.add(timeline.name)
+            else:
+                self._resume(timeline)
+                break
+        else:
+            await self.start_new_timeline(reason)
+        self.is_active = True
+        self._wakeups[FULL_BACKUP].set()
+        self._request(SURVEY)
+
+    async def continue_timeline(self, name: str, end: LastArchivedRevision | None) -> None:
+        """Collect the changes after the end of a timeline that has a full backup, or from now on
+        for a new one. Raises HistoryGapError."""
+        await self._source.start_collecting(end)
+        self.chain = Chain(name, secrets.token_hex(4), has_full=end is not None)
+        self.recorder.add_divergences(name, self.diverged)
+        self._has_uploads.set()  # changes may be waiting for a full backup that is now obsolete
+
+    def _resume(self, timeline: Timeline) -> None:
+        end, restorable = timeline.changes[-1], None
+        try:
+            restorable = find_restore_chain(timeline.with_damaged(timeline.corrupt_backups))
+        except NoMatchingBackupError as error:
+            # While the key changes, changes with the other one look like a gap.
+            if timeline.fulls and not self.recorder.lineage.keys:
+                self._report_unrestorable_backup(str(error))
+        self.chain.has_full = bool(timeline.fulls)
+        self.chain.resume(end, restorable)
+        # If a clock was set back, the time in the name may be in the future, and proves nothing.
+        is_past = self._seconds_since(end.time) < inf
+        self.state.complete_until = end.time - TIMESTAMP_SLACK_SECONDS if is_past else 0
+        if self.state.corruption:  # the member that found it may have stopped too soon
+            self._requested.add(FULL_BACKUP)
+        lg.info("taking over the backups", timeline=timeline.name, revision=end.last)
+
+    async def start_new_timeline(self, reason: str) -> None:
+        # Round down, because a restore refuses a cluster that was created in the future.
+        await self.continue_timeline(generate_timeline_name(int(self._unix_time())), None)
+        self._wakeups[FULL_BACKUP].set()
+        if reason:
+            self._on_event(
+                f"Some changes were not backed up: {reason}. A full backup follows.", True
+            )
 
     # Changes
 
@@ -329,37 +373,40 @@ class BackupScheduler:
 
     async def _poll_for_changes(self) -> None:
         if not await self._should_take_backups():
-            self._source.stop_collecting()
-            self.is_active = False
-            self._set_timeline("")
+            self._stop_collecting()
+            self.chain = Chain()
+            self._has_uploads.set()
+            await self.recorder.store_origin()
             return
         try:
             if not self.is_active:
                 await self._resume_or_start_timeline()
+            elif self.chain.has_foreign_writes:
+                await self.start_new_timeline("another cluster writes to the same timeline")
             await self._spool_pending_changes()
         except BaseException:
             # The last changes taken may be lost. Read them again, from the end of the archive.
-            self.is_active = False
-            self._source.stop_collecting()
+            self._stop_collecting()
             raise
 
     async def _spool_pending_changes(self) -> None:
+        spool = self.spool
         while True:
             # Read the time before taking the changes, so that they contain everything written by
-            # then.
-            started_at, elapsed = self._unix_time(), self._seconds_since(self._last_increment_at)
-            flush_needed = self._source.flush_needed.is_set()
+            # then. Another member needs the checksum of changes, even empty ones, to continue.
+            started_at, last = self._unix_time(), self.chain.last_changes
+            elapsed = self._seconds_since(last.time) if last else inf
             if (
-                len(self._upload_queue) >= SLOW_ARCHIVE_QUEUE_LENGTH
-                and not flush_needed
+                len(spool.queue) >= SLOW_ARCHIVE_QUEUE_LENGTH
+                and not self._source.flush_needed.is_set()
                 and elapsed < SLOW_ARCHIVE_INTERVAL_SECONDS
             ):
                 return
-            if self.state.pending_bytes > get_backlog_limit(self._directory):
-                self._was_uploaded.clear()
+            if spool.is_full():
+                spool.has_shrunk.clear()
                 with suppress(TimeoutError):
                     async with asyncio.timeout(POLL_INTERVAL_SECONDS):
-                        await self._was_uploaded.wait()
+                        await spool.has_shrunk.wait()
                     continue
                 return
             try:
@@ -367,410 +414,207 @@ class BackupScheduler:
             except HistoryGapError as error:
                 await self.start_new_timeline(str(error))
                 continue
-            if not batch.is_empty or elapsed >= IDLE_BACKUP_INTERVAL_SECONDS:
-                await self._spool_increment(batch, 0.0 if batch.has_more else started_at)
-            elif not self._upload_queue:
+            is_due = self.chain.needs_changes or elapsed >= IDLE_BACKUP_INTERVAL_SECONDS
+            if is_due or not batch.is_empty:
+                await self._spool_changes(batch, 0.0 if batch.has_more else started_at)
+            elif not spool.queue:
                 # Nothing was written, and everything before is in the archive.
                 self.state.complete_until = started_at
             if not batch.has_more:
                 return
 
-    def _seconds_since(self, time: float) -> float:
-        """Return the seconds since a time. A time in the future was set by a wrong clock, and
-        counts as long ago."""
-        elapsed = self._unix_time() - time
-        return elapsed if elapsed > -TIMESTAMP_SLACK_SECONDS else inf
-
-    async def list_archive(self) -> BackupListing:
-        """List the archive, after making sure that it has an endorsement of the signing key."""
-        cluster, signer = self._source.cluster, self.archive.signer
-        assert signer is not None, "load_signing_key was not called"
-        await publish_key_endorsement(self.archive, cluster, signer.public_key, signer)
-        if (local := self._local_key) is not None:
-            await publish_key_endorsement(self.archive, cluster, signer.public_key, local)
-            await publish_key_endorsement(self.archive, cluster, local.public_key, signer)
-        listing = await list_backups(self.archive, cluster, limit=MAX_UNSIGNED_LISTED)
-        self._records.trusted_keys |= listing.trusted_keys
-        known = [*listing.signed, *(upload.backup for upload in self._upload_queue)]
-        self._sequence = max([self._sequence, *(backup.sequence for backup in known)])
-        return listing
-
-    async def _build_and_check_timelines(self, listing: BackupListing) -> list[Timeline]:
-        """Return the timelines of the cluster, including files waiting to be uploaded."""
-        backups = listing.trusted_backups + [upload.backup for upload in self._upload_queue]
-        # Two days of changes have about 35,000 names, which would block the event loop for 50 ms.
-        all_timelines = await asyncio.to_thread(group_into_timelines, backups)
-        reason = await asyncio.to_thread(
-            detect_cluster_id_conflict, all_timelines, self._unix_time() - DAY_SECONDS
+    async def _spool_changes(self, batch: ChangeBatch, complete_until: float) -> None:
+        chain = self.chain
+        backup = self._make_backup(chain, BackupObjectKind.CHANGES)._replace(
+            after=batch.after, last=batch.last, revision_crc=batch.revision_crc
         )
-        if not (self._schedule.trusts_one_key or await self._is_trusted_by_oldest_key(listing)):
-            reason = reason or (
-                f"this archive has backups signed with the key {listing.oldest_key}, which does"
-                " not belong to this cluster, or has never vouched for its members. A restore"
-                " prefers them unless you pass a key of this cluster as --signed-by"
-            )
-        if reason and "archive" not in self.state.errors:
-            self._on_event(f"Each cluster needs its own archive: {reason}", True)
-        if reason:
-            self.state.errors["archive"] = reason
-        else:
-            self.state.errors.pop("archive", None)
-        return all_timelines
-
-    async def _is_trusted_by_oldest_key(self, listing: BackupListing) -> bool:
-        """Whether a restore that is given no key accepts this cluster's backups, and no others."""
-        trusted = {listing.oldest_key}
-        await list_trusted_endorsements(self.archive, self._source.cluster, trusted)
-        return listing.oldest_key in listing.trusted_keys and self.archive.trusted_keys <= trusted
-
-    async def _resume_or_start_timeline(self) -> None:
-        """Continue the longest timeline that shares the cluster's history, no matter which member
-        wrote it."""
-        listing = await self.list_archive()
-        all_timelines = await self._build_and_check_timelines(listing)
-        self._timelines_with_full = {timeline.name for timeline in all_timelines if timeline.fulls}
-        self.state.last_verified_at = _last_verification_time(all_timelines)
-        self.diverged = await self._source.find_diverged(all_timelines)
-        candidates = sort_for_resuming(all_timelines, self.diverged)
-        reason = "the cluster was rolled back, or restored from a backup" if self.diverged else ""
-        # Only changes have the revision checksum that identifies a history.
-        for timeline in [timeline for timeline in candidates if timeline.changes]:
-            end = timeline.changes[-1]
-            # After a rollback, these may be another history. If their key is vouched for again, a
-            # restore would mix the two.
-            if not self._schedule.trusts_one_key and any(
-                one.timeline == timeline.name and one.last > end.last for one in listing.unsigned
-            ):
-                reason = reason or "later backups are signed with an unknown key"
-                continue
-            try:
-                await self._source.start_collecting(
-                    LastArchivedRevision(end.last, end.revision_crc)
-                )
-            except HistoryGapError as error:
-                reason = reason or str(error)
-                continue
-            await store_divergences(self.archive, timeline.cluster, timeline.name, self.diverged)
-            self._resume_timeline(timeline, has_other_keys=bool(listing.unsigned))
-            break
-        else:
-            await self.start_new_timeline(reason)
-        self.is_active = True
-        self._wakeups[BackupObjectKind.FULL].set()
-
-    def _set_timeline(self, name: str) -> None:
-        self.timeline, self._newest_full, self._chain, self._loss = name, None, {}, ""
-        self.state.last_full_at = 0.0
-        if self._upload_queue:
-            self._has_uploads.set()  # changes may be waiting for a full backup that is now obsolete
-
-    def _resume_timeline(self, timeline: Timeline, *, has_other_keys: bool) -> None:
-        end = timeline.changes[-1]
-        self._set_timeline(timeline.name)
-        # The timeline includes files that have yet to be uploaded.
-        is_uploaded = all(upload.backup.timeline != timeline.name for upload in self._upload_queue)
-        self.state.archived_revision = end.last if is_uploaded else 0
-        self._last_increment_at = end.time
-        # If a clock was set back, the time in the name may be in the future, and proves nothing.
-        is_past = self._seconds_since(end.time) < inf
-        self.state.complete_until = end.time - TIMESTAMP_SLACK_SECONDS if is_past else 0
-        try:
-            chain = find_restore_chain(timeline.with_damaged(timeline.corrupt_backups))
-        except NoMatchingBackupError as error:
-            # While the secret changes, a stopping member may have continued changes that have the
-            # other key. With this key alone, they are a gap, which only calls for a full backup.
-            if timeline.fulls and not (self._schedule.trusts_one_key and has_other_keys):
-                self._report_unrestorable_backup(str(error))
-        else:
-            self._newest_full, self.state.last_full_at = chain.full, chain.full.time
-            for backup in (chain.full, *chain.changes):
-                if backup.is_signed:  # the others are waiting for their upload
-                    self._add_to_chain(backup)
-        if self.state.corruption:
-            # The member that found the corruption may have stopped before it took another full
-            # backup.
-            self._requested.add(BackupObjectKind.FULL)
-        lg.info("taking over the backups", timeline=timeline.name, revision=end.last)
-
-    async def start_new_timeline(self, reason: str) -> None:
-        await self._source.start_collecting(None)
-        # Round down, because a restore refuses a cluster that was created in the future.
-        self._set_timeline(generate_timeline_name(int(self._unix_time())))
-        self.state.archived_revision = 0
-        # Another member needs the revision checksum of changes, even empty ones, to continue.
-        self._last_increment_at = 0.0
-        if reason:
-            self._on_event(
-                f"Some changes were not backed up: {reason}. A full backup follows.", True
-            )
-
-    async def _spool_increment(self, batch: ChangeBatch, complete_until: float) -> None:
-        """Write changes to a local file, and queue it for upload."""
-        time, cluster = ceil(self._unix_time()), self._source.cluster
-        backup = BackupObject(
-            cluster,
-            self.timeline,
-            BackupObjectKind.CHANGES,
-            batch.last,
-            time,
-            batch.after,
-            batch.revision_crc,
-            sequence=self._next_sequence(),
-        )
-        backup = await run_in_thread_to_completion(self._write_increment_file, backup, batch)
-        self._enqueue_upload(PendingUpload(backup, complete_until))
-        self._last_increment_at = time
-
-    def _next_sequence(self) -> int:
-        """Return a higher sequence number than any that this process has used or listed. It follows
-        the clock, because a member that stops has no time to list the others' backups."""
-        self._sequence = max(self._sequence + 1, int(self._unix_time() * 1000))
-        return self._sequence
-
-    def _write_increment_file(self, backup: BackupObject, batch: ChangeBatch) -> BackupObject:
-        temp_path = self._directory / "changes"
-        write_increment(temp_path, backup.cluster, batch)
-        backup = backup._replace(size=temp_path.stat().st_size).with_new_name()
-        # If the process stops while writing, the partial file does not have a backup's name, and
-        # `_recover_pending_uploads` deletes it.
-        durable_rename(temp_path, self._spool_path(backup))
-        return backup
-
-    def _spool_path(self, backup: BackupObject) -> Path:
-        return self._directory / backup.name.replace("/", "+")
-
-    def _enqueue_upload(self, file: PendingUpload) -> None:
-        self._upload_queue.append(file)
-        self.state.pending_bytes += file.backup.size
+        chain.add_collected(await self.spool.add(backup, batch, complete_until))
         self._has_uploads.set()
 
-    def _recover_pending_uploads(self) -> None:
-        """Find files left by an earlier run, so that they can be uploaded."""
-        self._directory.mkdir(mode=0o700, parents=True, exist_ok=True)
-        self._upload_queue.clear()
-        self.state.pending_bytes = 0
-        backups = []
-        for path in self._directory.iterdir():
-            backup = parse_object_name(path.name.replace("+", "/"))
-            if backup is None and path.is_file():
-                path.unlink()
-            elif backup is not None:
-                backups.append(backup)
-        for backup in sorted(backups, key=lambda backup: backup.sequence):
-            self._enqueue_upload(PendingUpload(backup, backup.time - TIMESTAMP_SLACK_SECONDS))
-
-    def load_signing_key(self) -> None:
-        """Use this machine's own signing key, unless another one was configured. In that case, this
-        machine's key, if it exists, endorses the configured one."""
-        if self.archive.signer is None:
-            self.archive.signer = load_machine_key(self._directory)
-            lg.info("signing backups", public_key=self.archive.signer.public_key)
-        elif (self._directory / KEY_FILE).exists():
-            self._local_key = load_machine_key(self._directory)
+    async def store_remaining_changes(self) -> None:
+        """After `run` was canceled, add all changes of the source to the timeline."""
+        while True:
+            batch = await self._source.take_changes()
+            if not batch.is_empty:
+                await self._spool_changes(batch, 0.0)
+                await self.upload_pending()
+            if not batch.has_more:
+                return
 
     async def _upload_loop(self) -> None:
         while True:
-            await self._has_uploads.wait()
-            if not await self._run_and_record_error("upload", self._upload_oldest):
+            # Changes wait for the first full backup of their timeline. So if a restore finds
+            # changes without one, it knows that an object is lost.
+            queue, chain = self.spool.queue, self.chain
+            if not queue or (queue[0].backup.timeline == chain.timeline and not chain.has_full):
+                self._has_uploads.clear()
+                await self._has_uploads.wait()
+            elif not await self._run_and_record_error("upload", self._upload_oldest):
                 await asyncio.sleep(POLL_INTERVAL_SECONDS)
 
     async def upload_pending(self) -> None:
         """After `run` was canceled, upload all waiting files."""
-        while self._upload_queue:
-            await self._upload_oldest(is_stopping=True)
+        while self.spool.queue:
+            await self._upload_oldest()
 
-    async def _upload_oldest(self, *, is_stopping: bool = False) -> None:
-        """Upload the file that has waited the longest, so that the archive never has a gap.
-
-        Changes wait for the first full backup of their timeline. So if a restore finds changes
-        without one, it knows that an object is lost.
-        """
-        backup, complete_until = self._upload_queue[0]
-        if backup.timeline not in self._timelines_with_full and backup.timeline != self.timeline:
-            await self._look_for_full_backup(backup)
-        if backup.timeline in self._timelines_with_full:
-            stored = await self.archive.upload_and_verify(backup, self._spool_path(backup))
-            if backup.timeline == self.timeline:
-                self.state.archived_revision = backup.last
-                self._add_to_chain(stored)
+    async def _upload_oldest(self) -> None:
+        """Upload the file that has waited the longest, so that the archive never has a gap. Drop
+        it if its timeline has no full backup."""
+        (backup, complete_until), chain = self.spool.queue[0], self.chain
+        is_current = backup.timeline == chain.timeline and chain.has_full
+        if is_current or await self._has_full_backup(backup.cluster, backup.timeline):
+            stored = await self.archive.upload_and_verify(backup, self.spool.get_path(backup))
+            if is_current:
+                chain.add_uploaded(stored)
             self.state.complete_until = complete_until or self.state.complete_until
-        elif backup.timeline == self.timeline and not is_stopping:
-            self._has_uploads.clear()
-            return
-        self._spool_path(backup).unlink(missing_ok=True)
-        self._upload_queue.popleft()
-        self.state.pending_bytes -= backup.size
-        self._was_uploaded.set()
-        if not self._upload_queue:
-            self._has_uploads.clear()
+        self.spool.remove_oldest()
 
-    async def _look_for_full_backup(self, changes: BackupObject) -> None:
-        directory = f"{changes.cluster:016x}/{changes.timeline}/{BackupObjectKind.FULL.value}"
-        async for page in self.archive.list_object_pages(directory):
-            if page:
-                self._timelines_with_full.add(changes.timeline)
+    async def _has_full_backup(self, cluster: int, timeline: str) -> bool:
+        directory = f"{cluster:016x}/{timeline}/{BackupObjectKind.FULL.value}"
+        return any([page async for page in self.archive.list_object_pages(directory)])
 
     # Checks
 
-    def _add_to_chain(self, backup: BackupObject) -> None:
-        if self._newest_full is None or is_after(backup, self._newest_full):
-            self._chain[backup.display_name] = backup.last, backup.sequence, backup.name
-
     async def _check_loop(self) -> None:
         while True:
-            await asyncio.sleep(
-                CHECK_INTERVAL_SECONDS * (1 + len(self._chain) // OBJECTS_PER_CHECK)
-            )
+            count = len(self.chain.list_expected())
+            await asyncio.sleep(CHECK_INTERVAL_SECONDS * (1 + count // OBJECTS_PER_CHECK))
             if self.is_active:
                 await self._run_and_record_error("check", self._check_archive)
 
     async def _check_archive(self) -> None:
-        """Check that everything for a restore of the newest revision is still there, with the right
-        size. This only lists names, and starts at the newest full backup."""
-        if (full := self._newest_full) is None:
+        """Check that everything for a restore of the newest revision is still there, and what
+        others have added. This only lists names, and starts at the newest full backup."""
+        chain = self.chain
+        if chain.full is None:
+            await self.recorder.store()  # a divergence must not wait for the full backup
             return
-        unlisted, lost = self._chain.copy(), set[str]()
-        directory = f"{full.cluster:016x}/{full.timeline}"
-        start = min(*unlisted, f"{directory}/{BackupObjectKind.CHANGES.value}/{full.last:020d}")
-        async for page in self.archive.list_object_pages(directory, after=start):
-            for backup in await asyncio.to_thread(self._select_chain_objects, page, full):
-                if self._newest_full is full:
-                    self._add_to_chain(backup)
-                unlisted.pop(backup.display_name, None)
-                if backup.has_wrong_size:
-                    lost.add(backup.display_name)
-        # Some stores list new objects only after a while.
-        for display_name, (_, _, name) in unlisted.items():
-            if display_name in self._chain and not await self.archive.has_object(name):
-                lost.add(display_name)
-                break
-        lost &= self._chain.keys()
-        self._loss = f"{min(lost)} is missing or has the wrong size" if lost else ""
-        if self._loss:
-            self._report_unrestorable_backup(self._loss)
-            self._requested.add(BackupObjectKind.FULL)  # also after an earlier loss
+        expected = chain.list_expected()
+        listing = await self.recorder.list(after=chain.first_name)
+        await self._react_to_others(chain, listing)
+        chain.loss = await self._find_loss(chain, expected, listing)
+        if chain.loss:
+            self._report_unrestorable_backup(chain.loss)
+            self._requested.add(FULL_BACKUP)  # also after an earlier loss
         elif not self._schedule.verify:
             self.state.corruption = ""
-        await self._records.renew(full)
+        chain.needs_changes |= self._survey.has_other_lines
+        if await self._survey.is_outdated(self.archive):
+            self._request(SURVEY)
 
-    def _select_chain_objects(
-        self, page: list[StoredObjectInfo], full: BackupObject
-    ) -> list[BackupObject]:
-        """Return the known objects, and the changes that other members have added as they stopped.
-        Only the latter have a signature to verify."""
-        selected = []
-        for backup in filter(None, (parse_object_name(info.name, info.size) for info in page)):
-            is_later = backup.kind is BackupObjectKind.CHANGES and is_after(backup, full)
-            if backup.display_name in self._chain or (
-                is_later and has_trusted_signature(backup, self._records.trusted_keys)
-            ):
-                selected.append(backup)
-        return selected
+    async def _react_to_others(self, chain: Chain, listing: BackupListing) -> None:
+        await self._compare(listing)
+        chain.has_foreign_writes = chain.timeline in self.diverged
+        if not chain.has_foreign_writes:
+            self.recorder.add_divergences(chain.timeline, self.diverged)
+        await self.recorder.store(listing)
+        # Members that stop add their own changes. Those with another key would stop a restore
+        # until there are newer ones.
+        changes = [one for one in listing.trusted if one.kind is BackupObjectKind.CHANGES]
+        key, last = self.archive.key, chain.last_changes
+        chain.adopt(one for one in changes if (one.timeline, one.signer) == (chain.timeline, key))
+        chain.needs_changes |= last is not None and any(
+            one.signer != key and one.sequence > last.sequence for one in changes
+        )
+
+    async def _find_loss(
+        self, chain: Chain, expected: list[BackupObject], listing: BackupListing
+    ) -> str:
+        listed = {backup.name for backup in listing.trusted}
+        lost = [backup for backup in listing.trusted if backup.has_wrong_size]
+        for backup in expected:
+            # Some stores list new objects only after a while.
+            is_missing = backup.name not in listed and chain.is_expected(backup)
+            if is_missing and not await self.archive.has_object(backup.name):
+                lost.append(backup)
+                break
+        names = [backup.display_name for backup in lost if chain.is_expected(backup)]
+        return f"{min(names)} is missing or has the wrong size" if names else ""
+
+    async def _survey_archive(self) -> None:
+        """Report other lines of history, and delete the backups that the rules do not keep. The
+        cluster keeps serving, because only an operator knows which line is the right one."""
+        self._requested.discard(SURVEY)
+        chain, listing = self.chain, await self.recorder.list()
+        await self._react_to_others(chain, listing)
+        if not self._schedule.verify:
+            self._note_tests(listing)  # encrypted backups are tested elsewhere
+        if chain.has_foreign_writes:
+            return  # the next timeline requests another survey
+        own = ClusterDirectory(self.archive, listing, self.recorder.lineage, self.recorder.damage)
+        survey = await ArchiveSurvey.read(own, chain.timeline, self._unix_time())
+        fork = survey.describe_fork()
+        if fork and not self.state.fork:
+            lg.error("the history in the archive has forked", error=fork)
+        self._survey, self.state.fork = survey.result, fork
+        # Otherwise, a successor would replace this cluster for as long as it is idle.
+        chain.needs_changes |= survey.result.has_other_lines
+        if (policy := self._schedule.retention) and not self.state.corruption:
+            obsolete = self.recorder.find_obsolete(listing)
+            await self._run_and_record_error(
+                "old backups", lambda: survey.delete_expired(policy, obsolete)
+            )
 
     # Full backups
 
-    def _is_full_backup_due(self) -> bool:
-        due = self._seconds_since(self.state.last_full_at) >= self._schedule.full_interval
-        return due or BackupObjectKind.FULL in self._requested
-
     async def _take_full_backup(self) -> None:
+        chain = self.chain
         await self.store_full_backup("full")
+        self._request(SURVEY)
         if self.state.corruption:
             await self._run_and_record_error("check", self._check_archive)
-            if self._loss:
-                raise BackupError(self._loss)  # so that further full backups become rarer
-            self._wakeups[BackupObjectKind.TEST].set()
-        # Deleting is reported separately, because the full backup succeeded even if the archive
-        # does not permit deletions.
-        await self._run_and_record_error("old backups", self._delete_expired_backups)
+            if chain.loss:
+                raise BackupError(chain.loss)  # so that further full backups become rarer
+            self._wakeups[TEST].set()
 
-    async def store_full_backup(self, file_name: str) -> BackupObject:
+    async def store_full_backup(self, file_name: str) -> None:
         """Write a full backup to a temporary file with this name, and upload it."""
-        path = self._directory / file_name
-        # A file made for an earlier timeline is useless, because changes between it and this
-        # timeline are missing.
-        if self._pending_full is None or self._pending_full.timeline != self.timeline:
-            cluster, timeline = self._source.cluster, self.timeline
-            # First, so that a restore never finds the full backup without this record.
-            await store_divergences(self.archive, cluster, timeline, self.diverged)
-            started_at, sequence = self._unix_time(), self._next_sequence()
+        chain, path = self.chain, self.spool.directory / file_name
+        # If the upload has failed, the file is reused.
+        if chain.pending_full is None:
+            full = self._make_backup(chain, BackupObjectKind.FULL)
+            # First, so that a restore never finds the full backup without its key and records.
+            await self.recorder.store(renew=True)
+            started_at = self._unix_time()
             revision = await self._source.save_full_backup(path)
             # The source reads the revision within a second, but may take minutes to write the file.
             time = ceil(min(started_at + 1, self._unix_time()))
-            self._pending_full = BackupObject(
-                cluster, timeline, BackupObjectKind.FULL, revision, time, sequence=sequence
-            )
-        # If the upload fails, the next attempt reuses the file.
-        backup = await self.archive.upload_and_verify(self._pending_full, path)
-        self._pending_full = None
-        await run_in_thread_to_completion(path.unlink)
-        with suppress(ArchiveAccessError):  # the next check tries again, and reports its error
-            await self._records.renew(backup)
-        self._timelines_with_full.add(backup.timeline)
-        if self._upload_queue:
-            self._has_uploads.set()
-        # A new timeline may have started in the meantime. It still needs its own full backup.
-        if backup.timeline == self.timeline:
-            self.state.last_full_at, self._newest_full = backup.time, backup
-            start = backup.last, backup.sequence
-            self._chain = {name: end for name, end in self._chain.items() if end >= start}
-            self._add_to_chain(backup)
-        self._requested.discard(BackupObjectKind.FULL)
-        self._on_event(f"Full backup completed: {format_byte_size(backup.size)}", False)
-        return backup
-
-    async def _delete_expired_backups(self) -> None:
-        """Delete the backups that the rules do not keep."""
-        # List even if nothing is ever deleted, because this also detects other clusters that write
-        # here.
-        retention, listing = self._schedule.retention, await self.list_archive()
-        all_timelines = await self._build_and_check_timelines(listing)
-        if not self._schedule.verify:
-            # Encrypted backups are tested elsewhere, and only the archive shows when.
-            self.state.last_verified_at = _last_verification_time(all_timelines)
-        if retention is None:
+            chain.pending_full = full._replace(last=revision, time=time)
+        if not await self._wait_for_changes(chain, chain.pending_full.last):
+            chain.pending_full = None
+            await run_in_thread_to_completion(path.unlink)
             return
-        # A full backup has just been stored. If this machine's clock is ahead of the store's, use
-        # the store's time, so that backups do not seem older than they are.
-        now = min(self._unix_time(), listing.last_stored_at or inf)
-        expired = await asyncio.to_thread(find_expired_backups, all_timelines, retention, now)
-        # Anyone may have written the unsigned backups. They are treated separately,
-        # so that they never displace signed ones. Backups signed by others are left alone.
-        if not listing.omitted_count:
-            without_signature = [backup for backup in listing.unsigned if not backup.signer]
-            unsigned = await asyncio.to_thread(group_into_timelines, without_signature)
-            expired += await asyncio.to_thread(find_expired_backups, unsigned, retention, now)
-        await self.archive.delete([backup.name for backup in expired])
-        fulls = {full for timeline in all_timelines for full in timeline.fulls}
-        await self._records.delete_copies(fulls.difference(expired))
-        if expired:
-            lg.info("deleted old backups", count=len(expired))
+        chain.add_full(backup := await self.archive.upload_and_verify(chain.pending_full, path))
+        self._has_uploads.set()
+        self._requested.discard(FULL_BACKUP)
+        await run_in_thread_to_completion(path.unlink)
+        self._on_event(f"Full backup completed: {format_byte_size(backup.size)}", False)
+
+    async def _wait_for_changes(self, chain: Chain, revision: int) -> bool:
+        """Return False if the chain ends first. Only changes can be compared with those of a copy,
+        so without them, a restore could add the copy's later writes to a full backup."""
+        while chain.has_full and chain.archived_revision < revision:
+            if chain is not self.chain or not self.is_active:
+                return False
+            if chain.last_changes is None or chain.last_changes.last < revision:
+                self._source.flush_needed.set()
+            await asyncio.sleep(POLL_INTERVAL_SECONDS / 50)
+        return True
 
     # Verification
 
-    def _is_verification_due(self) -> bool:
-        # After a failed test, try again: there may be a new backup by now.
-        due = self._seconds_since(self.state.last_verified_at) >= DAY_SECONDS or bool(
-            self.state.corruption
-        )
-        return self.state.last_full_at > 0 and (due or BackupObjectKind.TEST in self._requested)
-
     async def _verify_newest_backup(self) -> None:
         """Read the newest backup, and compare it with the cluster's data."""
-        if self._loss:
-            raise BackupError(self._loss)  # what is left may look complete
-        cluster = self._source.cluster
-        listing = await list_backups(self.archive, cluster, limit=0)
-        all_timelines = await asyncio.to_thread(group_into_timelines, listing.signed)
-        newest = next(
-            (timeline for timeline in all_timelines if timeline.name == self.timeline), None
-        )
+        chain = self.chain
+        if chain.loss:
+            raise BackupError(chain.loss)  # what is left may look complete
+        listing = await list_backups(self.archive, self._source.cluster, {self.archive.key})
+        newest = next((one for one in listing.timelines if one.name == chain.timeline), None)
         if newest is None:
             self._report_unrestorable_backup("it was deleted")
             raise NoMatchingBackupError("the newest backups were deleted")
         expected = await self._source.fetch_majority_hash(newest.last_revision)
-        directory = self._directory / "test"
-        started_at = self._unix_time()
+        directory, started_at = self.spool.directory / "test", self._unix_time()
         try:
             await verify_in_subprocess(self.archive, newest, expected, directory)
         # If the archive does not respond or the disk is full, this says nothing about the backup.
@@ -782,8 +626,8 @@ class BackupScheduler:
             self._report_unrestorable_backup(str(error))
             raise
         await write_verification_marker(self.archive, newest, expected, started_at)
-        self.state.last_verified_at, self.state.corruption = started_at, self._loss
-        self._requested.discard(BackupObjectKind.TEST)
+        self.state.last_verified_at, self.state.corruption = started_at, chain.loss
+        self._requested.discard(TEST)
         self._on_event("The newest backup was read back and verified", False)
 
     def _report_unrestorable_backup(self, reason: str) -> None:
@@ -791,5 +635,5 @@ class BackupScheduler:
             self._on_event(
                 f"The newest backup cannot be restored: {reason}. A new full backup follows.", True
             )
-            self._request(BackupObjectKind.FULL)
+            self._request(FULL_BACKUP)
         self.state.corruption = reason

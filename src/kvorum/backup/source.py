@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import NamedTuple, Protocol
 
 from kvorum.backup.increment_codec import ChangeBatch
+from kvorum.backup.lineage import is_bumped
 from kvorum.backup.timelines import Timeline
 from kvorum.member.mvcc.hash import KeyValueHash
 
@@ -16,12 +17,25 @@ class HistoryGapError(Exception):
     different histories."""
 
 
+class DivergedError(HistoryGapError):
+    """Raised when a timeline certainly has a write that the cluster lacks."""
+
+
 class LastArchivedRevision(NamedTuple):
     """The last revision of the changes in an archive, with its checksum. That is None if the
     history is already known to be the same."""
 
     revision: int
     revision_crc: int | None = None
+
+
+def find_replaced_by_snapshot(timelines: list[Timeline], revision: int) -> set[str]:
+    """Return all timelines if a cluster at this revision has left them by ``--bump-revision``. That
+    would otherwise look like a gap, although the snapshot may lack their last writes."""
+    latest = max(timelines, key=lambda one: (one.last_sequence, one.end_time), default=None)
+    if latest is None or not is_bumped(revision, latest.last_revision):
+        return set()
+    return {one.name for one in timelines if is_bumped(revision, one.last_revision)}
 
 
 class BackupSource(Protocol):
@@ -39,7 +53,7 @@ class BackupSource(Protocol):
         Raises HistoryGapError."""
 
     async def find_diverged(self, timelines: list[Timeline]) -> set[str]:
-        """Return the names of the timelines that certainly have writes which the cluster lacks."""
+        """Return the names of the timelines that have writes which the cluster lacks."""
 
     async def take_changes(self) -> ChangeBatch:
         """Return the changes since the last call. After `HistoryGapError`, `start_collecting` must

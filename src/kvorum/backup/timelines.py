@@ -4,16 +4,13 @@ gaps."""
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
+from math import inf
 from typing import Final, NamedTuple
 
-from kvorum.backup.errors import BackupError, NoMatchingBackupError
+from kvorum.backup.errors import NoMatchingBackupError
 from kvorum.backup.object_names import BackupObject, BackupObjectKind, format_time
-
-MAX_OVERLAP_SECONDS: Final = 600
-"""Seconds for which two timelines of one cluster may overlap. Members that start at the same time
-each start a timeline, and soon agree on one."""
-
 
 MAX_FUTURE_SKEW_SECONDS: Final = 3600
 """Maximum seconds that a backup may be dated ahead of this machine's clock, because clocks
@@ -30,6 +27,10 @@ class RestoreChain(NamedTuple):
     def last_revision(self) -> int:
         """The newest revision in the chain."""
         return max(backup.last for backup in (self.full, *self.changes))
+
+    @property
+    def end_time(self) -> int:
+        return max(backup.time for backup in (self.full, *self.changes))
 
 
 class Timeline(NamedTuple):
@@ -49,13 +50,13 @@ class Timeline(NamedTuple):
     def corrupt_backups(self) -> frozenset[BackupObject]:
         """The objects that are damaged, or have failed a test."""
         marked = {
-            (marker.last, marker.time, marker.sequence, marker.revision_crc)
+            (marker.last, marker.time, marker.sequence, marker.writer)
             for marker in self.corruption_markers
         }
         return self.damaged.union(
             backup
             for backup in self.data_backups
-            if (backup.last, backup.time, backup.sequence, backup.crc) in marked
+            if (backup.last, backup.time, backup.sequence, backup.writer) in marked
         )
 
     @property
@@ -77,6 +78,10 @@ class Timeline(NamedTuple):
         return max(backup.sequence for backup in self.data_backups)
 
     @property
+    def first_revision(self) -> int:
+        return min(backup.last for backup in self.data_backups)
+
+    @property
     def last_revision(self) -> int:
         """The newest revision in the timeline."""
         return max(backup.last for backup in self.data_backups)
@@ -85,13 +90,21 @@ class Timeline(NamedTuple):
     def intact_fulls(self) -> list[BackupObject]:
         return [full for full in self.fulls if full not in self.damaged]
 
+    def cut(self, revision: float = inf, sequence: float = inf) -> Timeline:
+        """Return the timeline without the data that goes beyond these numbers."""
+        fulls, changes = (
+            tuple(one for one in backups if one.last <= revision and one.sequence <= sequence)
+            for backups in (self.fulls, self.changes)
+        )
+        damaged = self.damaged.intersection((*fulls, *changes))
+        return self._replace(fulls=fulls, changes=changes, damaged=damaged)
+
     def with_damaged(self, backups: Iterable[BackupObject]) -> Timeline:
         return self._replace(damaged=self.damaged.union(backups))
 
 
-def rank_timeline(timeline: Timeline) -> tuple[int, bool, int, int, str]:
-    """Of the timelines of one history, members continue the highest, and restores use it. A later
-    one with fewer revisions is from a member that was behind, or its divergence is recorded."""
+def _get_extent(timeline: Timeline) -> tuple[int, bool, int, int, str]:
+    """How far a timeline goes. This orders the parts of one history, and says nothing about two."""
     return (
         timeline.last_revision,
         is_complete(timeline),
@@ -101,32 +114,16 @@ def rank_timeline(timeline: Timeline) -> tuple[int, bool, int, int, str]:
     )
 
 
-def group_into_timelines(backups: Iterable[BackupObject], cluster: int = 0) -> list[Timeline]:
-    """Return the timelines of a cluster, in the order of `rank_timeline`. ``cluster`` is optional
-    if there is only one.
-
-    Raises BackupError if there are several clusters and ``cluster`` is not given.
-    """
+def group_into_timelines(backups: Iterable[BackupObject]) -> list[Timeline]:
+    """Return the timelines that have data, in the order of `_get_extent`."""
     groups: defaultdict[tuple[int, str], list[BackupObject]] = defaultdict(list)
     for backup in backups:
-        if cluster in (0, backup.cluster):
-            groups[backup.cluster, backup.timeline].append(backup)
-    clusters = sorted({cluster_id for cluster_id, _ in groups})
-    if len(clusters) > 1:
-        names = ", ".join(f"{cluster_id:x}" for cluster_id in clusters)
-        raise BackupError(
-            f"this archive has backups of several clusters: {names}. Choose one with --cluster-id"
-        )
-    return _sort_timelines(_build_timeline(*key, backups) for key, backups in groups.items())
+        groups[backup.cluster, backup.timeline].append(backup)
+    return sort_timelines(build_timeline(*key, backups) for key, backups in groups.items())
 
 
-def _sort_timelines(timelines: Iterable[Timeline]) -> list[Timeline]:
-    return sorted((timeline for timeline in timelines if timeline.data_backups), key=rank_timeline)
-
-
-def sort_for_resuming(timelines: Sequence[Timeline], diverged: Collection[str]) -> list[Timeline]:
-    """Return the timelines that a member may continue, the highest first."""
-    return [timeline for timeline in reversed(timelines) if timeline.name not in diverged]
+def sort_timelines(timelines: Iterable[Timeline]) -> list[Timeline]:
+    return sorted((timeline for timeline in timelines if timeline.data_backups), key=_get_extent)
 
 
 def exclude_future_backups(timelines: Iterable[Timeline], now: float) -> list[Timeline]:
@@ -138,7 +135,7 @@ def exclude_future_backups(timelines: Iterable[Timeline], now: float) -> list[Ti
     def drop_future(backups: Sequence[BackupObject]) -> tuple[BackupObject, ...]:
         return tuple(backup for backup in backups if backup.time <= now + MAX_FUTURE_SKEW_SECONDS)
 
-    return _sort_timelines(
+    return sort_timelines(
         timeline._replace(
             fulls=drop_future(timeline.fulls),
             changes=drop_future(timeline.changes),
@@ -148,27 +145,7 @@ def exclude_future_backups(timelines: Iterable[Timeline], now: float) -> list[Ti
     )
 
 
-def detect_cluster_id_conflict(timelines: Sequence[Timeline], since: float = 0.0) -> str:
-    """Return a description of the problem if two clusters with the same id wrote to this archive
-    after ``since``; otherwise, return an empty string. Clusters have the same id if their peer URLs
-    and tokens are the same, for example in two separate networks."""
-    longest: Timeline | None = None  # the longest of those that started earlier
-    for timeline in sorted(timelines, key=lambda timeline: (timeline.start_time, timeline.name)):
-        if longest is None:
-            longest = timeline
-            continue
-        start, end = timeline.start_time, min(longest.end_time, timeline.end_time)
-        if end > max(start + MAX_OVERLAP_SECONDS, since):
-            return (
-                f"two clusters with the id {timeline.cluster:x} wrote to this archive from"
-                f" {format_time(start)} to {format_time(end)} UTC, in the timelines {longest.name}"
-                f" and {timeline.name}"
-            )
-        longest = max(longest, timeline, key=lambda timeline: timeline.end_time)
-    return ""
-
-
-def _build_timeline(cluster: int, name: str, backups: list[BackupObject]) -> Timeline:
+def build_timeline(cluster: int, name: str, backups: list[BackupObject]) -> Timeline:
     # Changes without a new revision follow those that end at the same revision.
     backups.sort(key=lambda backup: (backup.last, backup.after, backup.sequence, backup.time))
     fulls, changes, tests, markers = (
@@ -271,23 +248,16 @@ def find_last_restorable(timeline: Timeline) -> int:
     return max((chain.last_revision for chain in chains), default=0)
 
 
-def find_timelines_with_revision(timelines: Sequence[Timeline], revision: int) -> list[Timeline]:
-    """Return the timelines from which a revision can be restored. After a rollback, a cluster
-    writes the same revision again.
-
-    Raises NoMatchingBackupError, for the last timeline, if there is none.
-    """
-    found, failure = [], NoMatchingBackupError("there are no backups here")
-    for timeline in timelines:
-        try:
+def find_timeline_by_revision(timelines: Sequence[Timeline], revision: int) -> Timeline:
+    """Return the last timeline from which a revision can be restored. Raises
+    NoMatchingBackupError."""
+    for timeline in reversed(timelines):
+        with suppress(NoMatchingBackupError):
             find_restore_chain(timeline, revision)
-        except NoMatchingBackupError as error:
-            failure = error
-        else:
-            found.append(timeline)
-    if not found:
-        raise failure
-    return found
+            return timeline
+    nearest = next((one for one in timelines if one.last_revision >= revision), timelines[-1])
+    find_restore_chain(nearest, revision)
+    raise AssertionError("this has failed before")
 
 
 def find_timeline_by_time(timelines: Sequence[Timeline], time: float) -> Timeline:
@@ -310,6 +280,7 @@ def find_timeline_by_time(timelines: Sequence[Timeline], time: float) -> Timelin
     if next_start:
         raise NoMatchingBackupError(
             f"the backups do not cover {format_time(time)} UTC: there is a gap from"
-            f" {format_time(before[-1].end_time)} to {format_time(next_start)}"
+            f" {format_time(before[-1].end_time)} to {format_time(next_start)}. Try --at"
+            f" {before[-1].last_revision}"
         )
     return before[-1]

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import shutil
-from collections.abc import Sequence
 from math import ceil
 from pathlib import Path
 from typing import Final
@@ -21,7 +20,7 @@ from kvorum.backup.errors import (
 from kvorum.backup.listing import list_backups
 from kvorum.backup.merged_view import ViewScope
 from kvorum.backup.object_names import BackupObject, BackupObjectKind
-from kvorum.backup.timelines import Timeline, find_restore_chain, group_into_timelines
+from kvorum.backup.timelines import Timeline, find_restore_chain
 from kvorum.bolt.errors import BoltError
 from kvorum.common.log import get_logger
 from kvorum.common.thread_pool import run_in_thread_to_completion
@@ -46,7 +45,7 @@ async def verify_in_subprocess(
     worker = Worker(raises=(BackupError,), niceness=NICENESS, stall_timeout=STALL_TIMEOUT_SECONDS)
     try:
         actual = await worker.call_and_close(
-            _hash_backup, archive.url, list(archive.trusted_keys), timeline, expected, directory
+            _hash_backup, archive.url, archive.key, timeline, expected, directory
         )
     except WorkerStalledError as error:
         raise ArchiveAccessError(str(error)) from None
@@ -58,13 +57,13 @@ async def verify_in_subprocess(
 
 
 def _hash_backup(
-    url: str, keys: Sequence[str], timeline: Timeline, expected: KeyValueHash, directory: Path
+    url: str, key: str, timeline: Timeline, expected: KeyValueHash, directory: Path
 ) -> int:
     """Return the hash of a backup at the revision of ``expected``. Raises BackupError."""
-    archive = Archive(url, signed_by=keys)
+    archive = Archive(url)
     # The caller's list could be out of date, and backups must be found as a restore finds them.
-    listing = asyncio.run(list_backups(archive, timeline.cluster, limit=0))
-    [listed] = [t for t in group_into_timelines(listing.signed) if t.name == timeline.name]
+    listing = asyncio.run(list_backups(archive, timeline.cluster, {key}))
+    [listed] = [t for t in listing.timelines if t.name == timeline.name]
     directory.mkdir(mode=0o700, exist_ok=True)
     downloader = BackupDownloader(archive, directory, keep_free_space=True)
     return download_and_hash(downloader, listed, expected.rev, expected.compact_rev)
@@ -104,21 +103,10 @@ async def write_corruption_markers(
 ) -> None:
     """Record in the archive which objects have failed a test, so that no listing offers them. If
     the archive refuses, only log that: the corruption is the more important error."""
-    already_marked = timeline.corrupt_backups
     try:
-        for backup in failure.backups:
-            if backup not in already_marked:
-                kind = BackupObjectKind.CORRUPTION_MARKER
-                marker = BackupObject(
-                    backup.cluster,
-                    backup.timeline,
-                    kind,
-                    backup.last,
-                    backup.time,
-                    revision_crc=backup.crc,
-                    sequence=backup.sequence,
-                )
-                await archive.write_json_marker(marker, {"size": backup.size})
+        for backup in set(failure.backups) - timeline.corrupt_backups:
+            marker = backup._replace(kind=BackupObjectKind.CORRUPTION_MARKER)
+            await archive.write_json_marker(marker, {"size": backup.size})
     except ArchiveAccessError as error:
         lg.warn("cannot record that a backup is damaged", error=str(error))
 
@@ -128,7 +116,9 @@ async def write_verification_marker(
 ) -> None:
     """Record in the archive that everything up to a revision was read back."""
     kind, last = BackupObjectKind.TEST, int(expected.rev)
-    marker = BackupObject(timeline.cluster, timeline.name, kind, last, ceil(started_at))
+    marker = BackupObject(
+        timeline.cluster, timeline.fulls[0].timeline, kind, last, ceil(started_at)
+    )
     await archive.write_json_marker(
         marker, {"hash": expected.hash, "compacted": expected.compact_rev}
     )

@@ -52,8 +52,8 @@ class BackupSettings:
     backup_recipient: str = setting("", "Public key (age) to encrypt backups for. Kvorum only.")
     backup_signing_key: str = setting(
         "",
-        "File with the Ed25519 key that signs backups. All members must use the same key. By "
-        "default, each member generates its own. Kvorum only.",
+        "File with the Ed25519 key that signs backups. All members must use the same key. Without "
+        "one, anyone who can write to the archive can forge backups. Kvorum only.",
     )
 
 

@@ -97,20 +97,25 @@ def _prepare_and_run(
         from kvorum.daemon.member_runner import create_default_member, run_member
 
     _log_compilation_status()
-    _start_maintenance_tasks(loaded.config)
+    config = _prepare_managed_member(loaded.config)
     create_member = partial(create_default_member, on_unsaved_changes=on_unsaved_changes)
-    return run_member(loaded.config, on_error, create_member)
+    return run_member(config, on_error, create_member)
 
 
-def _start_maintenance_tasks(config: ServerConfig) -> None:
+def _prepare_managed_member(config: ServerConfig) -> ServerConfig:
     """Start the background tasks of a member that ``kvorum up`` or ``embed.join`` created, however
-    it is started."""
-    if (member_dir := find_member_dir_by_data_dir(config.data_dir)) is not None:
-        from kvorum.provisioning.backup_setup import export_backup_credentials
-        from kvorum.provisioning.maintenance import start_maintenance_threads
+    it is started, and complete its settings."""
+    if (member_dir := find_member_dir_by_data_dir(config.data_dir)) is None:
+        return config
+    from kvorum.provisioning.backup_setup import add_signing_key, export_backup_credentials
+    from kvorum.provisioning.maintenance import start_maintenance_threads
 
-        export_backup_credentials(member_dir)
-        start_maintenance_threads(member_dir, config)
+    export_backup_credentials(member_dir)
+    start_maintenance_threads(member_dir, config)
+    try:
+        return add_signing_key(member_dir, config)
+    except OSError as error:
+        lg.fatal("cannot create the key that signs backups", error=error)
 
 
 def _log_compilation_status() -> None:
@@ -142,7 +147,7 @@ def _check_data_dir(config: ServerConfig) -> None:
         _exit_with_data_dir_error("failed to list data directory", config, error)
     for name in names:
         # --auto-tls stores its certificates in ``fixtures``.
-        if name not in ("member", "proxy", "fixtures"):
+        if name not in ("member", "proxy", "fixtures", "backup"):
             lg.warn(
                 "found invalid file under data directory", filename=name, data_dir=config.data_dir
             )

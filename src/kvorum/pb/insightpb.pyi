@@ -818,7 +818,7 @@ class BackupReport(_message.Message):
     damage: _builtins.str
     """why the newest backup cannot be restored"""
     signing_key: _builtins.str
-    """the public key, in hexadecimal"""
+    """the public key, in hexadecimal; empty if backups are not signed"""
     archived: _builtins.int
     """it needs the history after this revision; absent if another member takes the backups"""
     full_name: _builtins.str
@@ -2654,6 +2654,9 @@ class BackupTimeline(_message.Message):
     CHANGES_SIZE_FIELD_NUMBER: _builtins.int
     UNSIGNED_FIELD_NUMBER: _builtins.int
     BROKEN_FIELD_NUMBER: _builtins.int
+    KEYS_FIELD_NUMBER: _builtins.int
+    CLUSTER_FIELD_NUMBER: _builtins.int
+    STATUS_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     begun: _builtins.int
     """any time from here to `ended` can be restored; 0 if none can"""
@@ -2667,9 +2670,17 @@ class BackupTimeline(_message.Message):
     """it is unknown who wrote them"""
     broken: _builtins.bool
     """there are changes after `ended`, but some are damaged or missing"""
+    cluster: _builtins.str
+    """the ID in hexadecimal; only set if all clusters of an archive are listed"""
+    status: _builtins.str
+    """with `cluster`: their place in the archive's history"""
     @_builtins.property
     def fulls(self) -> _containers.RepeatedCompositeFieldContainer[Global___FullBackup]:
         """the newest first"""
+
+    @_builtins.property
+    def keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """the public keys that have signed them"""
 
     def __init__(
         self,
@@ -2683,10 +2694,13 @@ class BackupTimeline(_message.Message):
         changes_size: _builtins.int = ...,
         unsigned: _builtins.bool = ...,
         broken: _builtins.bool = ...,
+        keys: _abc.Iterable[_builtins.str] | None = ...,
+        cluster: _builtins.str = ...,
+        status: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["begun", b"begun", "broken", b"broken", "changes", b"changes", "changes_size", b"changes_size", "ended", b"ended", "fulls", b"fulls", "last", b"last", "name", b"name", "unsigned", b"unsigned"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["begun", b"begun", "broken", b"broken", "changes", b"changes", "changes_size", b"changes_size", "cluster", b"cluster", "ended", b"ended", "fulls", b"fulls", "keys", b"keys", "last", b"last", "name", b"name", "status", b"status", "unsigned", b"unsigned"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

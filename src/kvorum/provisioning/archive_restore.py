@@ -2,8 +2,7 @@
 
 Two rules keep a second loss from going back further, or from using revisions again. The new cluster
 starts above every revision in the archive. And its members only start once the archive has a full
-backup of it (`store_first_backup`). `kvorum.backup.lineage` decides which cluster to
-restore.
+backup of it (`store_first_backup`). `find_restore_point` decides what to restore.
 """
 
 from __future__ import annotations
@@ -11,54 +10,38 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import os
+import secrets
 import shutil
+import tempfile
 import time
-from collections.abc import Collection, Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from collections.abc import Collection, Iterator, Mapping
+from contextlib import contextmanager
 from math import ceil
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
+from kvorum.backup.advice import Caller
 from kvorum.backup.archive import Archive
+from kvorum.backup.catalog import describe_cluster
 from kvorum.backup.config import SPOOL_DIRECTORY, BackupConfig
-from kvorum.backup.download import BackupDownloader
-from kvorum.backup.errors import ArchiveAccessError, BackupError, NoMatchingBackupError
+from kvorum.backup.errors import (
+    ArchiveAccessError,
+    BackupError,
+    EmptyArchiveError,
+    NoMatchingBackupError,
+)
 from kvorum.backup.full_backup import write_full_backup
-from kvorum.backup.lineage import (
-    REVISION_BUMP,
-    Ancestor,
-    ArchivedCluster,
-    Lineage,
-    Verdict,
-    decide_restore,
-    merge_lineages,
-    record_recovery,
-    record_restore,
-)
-from kvorum.backup.lineage_records import (
-    ChoiceAdvice,
-    ClusterBackups,
-    describe_cluster,
-    list_clusters,
-    store_lineage,
-    summarize_clusters,
-)
-from kvorum.backup.listing import list_backups, publish_key_endorsement
-from kvorum.backup.merged_view import ViewScope
+from kvorum.backup.lineage import REVISION_BUMP
 from kvorum.backup.object_names import (
     BackupObject,
     BackupObjectKind,
     format_time,
     generate_timeline_name,
 )
-from kvorum.backup.restore_point import RestorePointFinder
-from kvorum.backup.scheduler import load_machine_key
-from kvorum.backup.timelines import (
-    RestoreChain,
-    Timeline,
-    find_restore_chain,
-    group_into_timelines,
-)
+from kvorum.backup.recorder import LineageRecorder
+from kvorum.backup.restore_point import Pin, RestorePoint, RestoreRequest, find_restore_point
+from kvorum.backup.spool import Spool
+from kvorum.backup.timelines import RestoreChain
 from kvorum.bolt.errors import BoltError
 from kvorum.common.fsync import durable_rename
 from kvorum.common.log import get_logger
@@ -72,7 +55,7 @@ from kvorum.member.wal.reader import find_latest_snapshot, read_log
 from kvorum.pb import etcdserverpb as pb
 from kvorum.provisioning.database_io import SourceDatabase, open_database_readonly
 from kvorum.provisioning.errors import SetupError
-from kvorum.provisioning.origin import Origin, load_origin, save_origin
+from kvorum.provisioning.restore import RestoreTarget
 from kvorum.provisioning.successor import create_successor
 
 _RESTART_ADVICE: Final = "Then stop the new members, delete their directories, and start again"
@@ -84,8 +67,6 @@ lg = get_logger()
 class RestorePlan(NamedTuple):
     """What to restore. Machines with equal plans get the same data."""
 
-    archive: int
-    """The position in the list of archives."""
     cluster: int
     timeline: str
     revision: int
@@ -107,105 +88,61 @@ class RestorePlan(NamedTuple):
         )
 
 
-def open_archives(
-    restore_from: str, backup_to: str, keys: Collection[str], identity: str = ""
-) -> list[Archive]:
-    """Return the archives that may have the newest cluster: a cluster that was restored before has
-    its backups in ``backup_to``. Raises SetupError."""
-    with _translate_errors():
-        archives = [Archive(restore_from, signed_by=keys, identity=identity)]
-        if backup_to not in ("", restore_from):
-            archives.append(Archive(backup_to, signed_by=keys, identity=identity, create=True))
-    return archives
+class RestoreSource(NamedTuple):
+    """Where to restore from, and which keys to trust: see `RestoreRequest`. A cluster that was
+    restored before has its backups in ``backup_to``."""
+
+    caller: Caller
+    restore_from: str
+    backup_to: str
+    keys: Collection[str]
+    identity: str = ""
+
+    def find(self, directory: Path, **point: Any) -> RestorePoint:
+        """Raises BackupError."""
+        archives = [Archive(self.restore_from, identity=self.identity)]
+        if self.backup_to not in ("", self.restore_from):
+            archives.append(Archive(self.backup_to, identity=self.identity, create=True))
+        request = RestoreRequest(self.caller, self.keys, **point)
+        return asyncio.run(find_restore_point(archives, request, directory))
 
 
-def plan_restore(
-    archives: Sequence[Archive], key_advice: str, *, remembered: int = 0, has_secret: bool = True
-) -> RestorePlan | None:
+def plan_restore(source: RestoreSource, parent: str, *, remembered: int = 0) -> RestorePlan | None:
     """Return how to restore the current cluster, or None if the archives have no backups at all.
     With ``remembered``, there must be backups of the cluster with this ID or of a successor.
-
-    ``key_advice`` is a sentence on how to accept other keys. ``has_secret`` is whether the keys
-    are derived from a secret, which can then sign a choice. Raises SetupError.
-    """
-    with _translate_errors():
-        directories = asyncio.run(list_clusters(archives))
-        verdict, lines, first_revision = decide_restore(summarize_clusters(directories), remembered)
-        has_unsigned = any(one.listing.omitted_count for one in directories)
-        if verdict is Verdict.EMPTY and not has_unsigned:
-            return None
-        if verdict in (Verdict.EMPTY, Verdict.UNTRUSTED):
-            raise BackupError(f"none of the backups is signed with a known key. {key_advice}")
-        if verdict is Verdict.NOT_REMEMBERED:
-            raise BackupError(_describe_other_cluster(lines, remembered))
-        advice = _make_advice(archives, directories, key_advice, has_secret=has_secret)
-        if verdict is Verdict.FORK:
-            raise BackupError(advice.describe_fork(lines))
-        trusted = [one for one in directories if one.timelines]
-        if len(trusted) > 1 and not archives[0].trusted_keys:
-            raise BackupError(f"{_describe_clusters(trusted, lines[0].id)}. {key_advice}")
-        if lines[0].created > ceil(time.time()):
-            raise BackupError(f"cluster {lines[0].id:x} was created in the future: check the clock")
-        point = _make_finder(directories, lines[0].id, advice).find_newest()
-        timeline, chain = point.timeline, point.chain
+    Temporary files go below the directory ``parent``. Raises SetupError and OSError."""
+    with _translate_errors(), tempfile.TemporaryDirectory(prefix=".plan-", dir=parent) as directory:
+        try:
+            point = source.find(Path(directory))
+        except EmptyArchiveError:
+            if not remembered:
+                return None
+            raise BackupError(
+                f"there are no backups of cluster {remembered:x}: check the archive's URL"
+            ) from None
+        except NoMatchingBackupError:
+            # While a cluster writes, a listing can show an object, but not the one before it.
+            point = source.find(Path(directory))
+        if remembered and remembered not in point.line.family:
+            raise BackupError(
+                f"the current backups are from {describe_cluster(point.line)}, which does not"
+                f" continue cluster {remembered:x}. Only if you want that data instead, stop all"
+                " instances, move their directories away, and start them again"
+            )
+        if point.line.created > ceil(time.time()):
+            raise BackupError(
+                f"cluster {point.line.id:x} was created in the future: check the clock"
+            )
         return RestorePlan(
-            max(archives.index(one.archive) for one in directories if timeline in one.timelines),
-            timeline.cluster,
-            timeline.name,
+            point.line.id,
+            point.timeline.name,
             point.revision,
-            max(backup.time for backup in (chain.full, *chain.changes)),
-            timeline.last_sequence,
-            first_revision,
-            _digest_chain(chain),
+            point.chain.end_time,
+            point.sequence,
+            point.highest_revision + REVISION_BUMP,
+            _digest_chain(point.chain),
             point.is_newest,
         )
-
-
-def _make_advice(
-    archives: Sequence[Archive],
-    directories: Sequence[ClusterBackups],
-    key_advice: str,
-    *,
-    has_secret: bool,
-) -> ChoiceAdvice:
-    keys = {one.id: one.listing.oldest_key for one in directories if one.listing.oldest_key}
-    if given := ",".join(sorted(archives[0].trusted_keys)):
-        keys |= {one.id: given for one in directories if one.timelines}
-    return ChoiceAdvice(archives, keys, key_advice, has_secret)
-
-
-def _make_finder(
-    directories: Sequence[ClusterBackups], cluster: int, advice: ChoiceAdvice
-) -> RestorePointFinder:
-    own = [one for one in directories if one.id == cluster]
-    return RestorePointFinder(
-        [timeline for one in own for timeline in one.timelines],
-        merge_lineages(one.lineage for one in directories),
-        [one.listing for one in own],
-        advice,
-    )
-
-
-def _describe_other_cluster(lines: Sequence[ArchivedCluster], remembered: int) -> str:
-    if not lines:
-        return f"there are no backups of cluster {remembered:x}: check the archive's URL"
-    return (
-        f"the current backups are from {describe_cluster(lines[0])}, which does not continue"
-        f" cluster {remembered:x}. Only if you want that data instead, stop all instances, move"
-        " their directories away, and start them again"
-    )
-
-
-def _describe_clusters(clusters: list[ClusterBackups], current: int) -> str:
-    """Anyone who can add objects could have added one of them, so the operator has to choose."""
-    descriptions = (
-        f"{cluster.id:x} until {format_time(cluster.listing.last_stored_at)} UTC, signed by"
-        f" {cluster.listing.oldest_key}"
-        for cluster in sorted(clusters, key=lambda cluster: cluster.id != current)
-    )
-    return (
-        f"the backups are from several clusters, the current one first: {'; '.join(descriptions)}"
-    )
 
 
 def _digest_chain(chain: RestoreChain) -> str:
@@ -214,13 +151,12 @@ def _digest_chain(chain: RestoreChain) -> str:
 
 
 def restore(
-    archives: Sequence[Archive],
+    source: RestoreSource,
     plan: RestorePlan,
     cluster: InitialCluster,
     data_dir: str,
     *,
     password_hash: str,
-    has_secret: bool = True,
     initial_settings: Mapping[str, Any] = {},
 ) -> None:
     """Create ``data_dir`` for a member of ``cluster``: see `create_successor`. After an
@@ -229,98 +165,62 @@ def restore(
     downloads, staging = Path(f"{data_dir}.loaded"), Path(f"{data_dir}.new")
     downloads.mkdir(mode=0o700, exist_ok=True)
     shutil.rmtree(staging, ignore_errors=True)
-    with _translate_errors():
-        if plan.archive >= len(archives):
-            raise BackupError("the archive that was chosen is no longer configured")
-        loader = BackupDownloader(archives[plan.archive], downloads)
-        directories = asyncio.run(list_clusters(archives))
-        timeline = _find_timeline(directories, archives[plan.archive], plan)
-        advice = _make_advice(archives, directories, "", has_secret=has_secret)
-        if has_secret:  # these members have stored the plan, so that they all follow the same one
-            advice = advice._replace(next_step=f". {_RESTART_ADVICE}")
-        # The first start would compact the history anyway.
-        scope = ViewScope(plan.revision, plan.revision)
-        with (
-            _make_finder(directories, plan.cluster, advice).suggest_cutoff(loader.corrupt),
-            loader.open_merged_view(timeline, scope, is_newest=plan.is_newest) as view,
-        ):
-            path = loader.local_path(view.full)
+    with _translate_errors(), _advise_restart(source.caller):
+        point = _find_planned_point(source, plan, downloads)
+        bump = plan.first_revision - plan.revision
+        with point.open_view() as (view, path):
             create_successor(
                 SourceDatabase(path, True, path.stat().st_size, view, plan.revision),
                 plan.cluster,
-                cluster,
-                staging,
-                revision_bump=plan.first_revision - plan.revision,
+                RestoreTarget(staging, None, cluster, False, bump, point.make_origin()),
                 password_hash=password_hash,
                 initial_settings=initial_settings,
             )
-    save_origin(staging / "member", find_origin(archives, plan))
     shutil.rmtree(downloads)
     durable_rename(staging, data_dir)
 
 
-def find_origin(archives: Sequence[Archive], plan: RestorePlan) -> Origin:
-    """Return the origin of the cluster that a plan creates. Raises SetupError."""
-    with _translate_errors():
-        directories = asyncio.run(list_clusters(archives))
-    clusters, revision = summarize_clusters(directories), plan.revision
-    for cluster in clusters:
-        if cluster.id == plan.cluster and not plan.is_newest:
-            # The writes that were given up must not make a fork. Higher revisions came later.
-            given_up = min(cluster.last_revision, plan.first_revision - REVISION_BUMP)
-            revision = max(revision, given_up)
-    return Origin(record_restore(clusters, Ancestor(plan.cluster, revision)))
+def _find_planned_point(source: RestoreSource, plan: RestorePlan, directory: Path) -> RestorePoint:
+    """Return the point as it was when the plan was made. The old cluster may still be adding to
+    its timeline. Raises BackupError."""
+    named = {"cluster": plan.cluster, "timeline": plan.timeline, "at": plan.revision}
+    point = source.find(directory, pin=Pin(plan.sequence, plan.is_newest), **named)
+    if _digest_chain(point.chain) != plan.digest:
+        raise NoMatchingBackupError(
+            "the backups have changed since they were chosen. Check that none are being deleted"
+        )
+    return point
 
 
-def _find_timeline(
-    directories: Sequence[ClusterBackups], archive: Archive, plan: RestorePlan
-) -> Timeline:
-    """Return the timeline as it was when the plan was made. A member of the old cluster may still
-    be adding to it."""
-    timelines = group_into_timelines(
-        backup
-        for one in directories
-        if one.archive is archive and one.id == plan.cluster
-        for backup in one.listing.signed
-        if backup.timeline == plan.timeline and backup.sequence <= plan.sequence
-        if backup.last <= plan.revision or not plan.is_newest
-    )
-    with suppress(NoMatchingBackupError):
-        for timeline in timelines:
-            if _digest_chain(find_restore_chain(timeline, plan.revision)) == plan.digest:
-                return timeline
-    raise BackupError(
-        "the backups have changed since they were chosen. Stop all members of the old cluster."
-        f" {_RESTART_ADVICE}"
-    )
+@contextmanager
+def _advise_restart(caller: Caller) -> Iterator[None]:
+    """The instances of ``embed.join`` have stored the plan, so that they all follow it."""
+    try:
+        yield
+    except NoMatchingBackupError as error:
+        advice = _RESTART_ADVICE if caller is Caller.JOIN else "Then run this command again"
+        raise BackupError(f"{error}. {advice}") from None
 
 
 async def store_first_backup(config: ServerConfig) -> None:
     """Store a full backup of a member that has never served, unless its cluster has one.
     Raises SetupError and ConfigError."""
-    wal_dir, spool = Path(config.wal_path), Path(config.data_dir, SPOOL_DIRECTORY)
+    spool = Path(config.data_dir, SPOOL_DIRECTORY)
     archive, _ = BackupConfig.from_server_config(config)
     with _translate_errors("cannot store the new cluster's first backup"):
-        metadata = read_log(wal_dir, find_latest_snapshot(wal_dir)).metadata
-        cluster = pb.Metadata.FromString(metadata).ClusterID
+        cluster = _read_cluster_id(config)
         os.makedirs(spool, mode=0o700, exist_ok=True)
-        signer = archive.signer = archive.signer or load_machine_key(spool)
-        await publish_key_endorsement(archive, cluster, signer.public_key, signer)
+        recorder = LineageRecorder(archive, cluster, Path(config.member_dir))
+        recorder.add_keys(Spool(spool).remember_keys([archive.key]))
         # First, so that the archive never has this cluster's backups without its ancestors.
-        lineage = await _complete_lineage(archive, load_origin(Path(config.member_dir)))
-        await store_lineage(archive, cluster, lineage, [signer])
-        listing = await list_backups(archive, cluster, limit=0)
-        if any(backup.kind is BackupObjectKind.FULL for backup in listing.signed):
+        await recorder.store(listing := await recorder.list())
+        if any(timeline.fulls for timeline in listing.timelines):
             return
         path, now = spool / "full", int(time.time())
-        with open_database_readonly(Path(config.snap_dir, DB_FILE_NAME), 1.0) as source:
-            view = source.view.inner if isinstance(source.view, TrackedView) else source.view
-            assert isinstance(view, ReadView), "a restore writes Kvorum's format"
-            revision = max(1, read_last_revision(view))
-            write_full_backup(view, revision, path)
+        revision = _write_first_backup(config, path)
         backup = BackupObject(
             cluster, generate_timeline_name(now), BackupObjectKind.FULL, revision, now
-        )
+        )._replace(writer=secrets.token_hex(4))
         # Each attempt allows for a slower link than the one before.
         for retries in reversed(range(_UPLOAD_RETRIES + 1)):
             try:
@@ -330,13 +230,23 @@ async def store_first_backup(config: ServerConfig) -> None:
                 if not retries:
                     raise
         os.unlink(path)
-    lg.info("stored the first backup", revision=revision, public_key=signer.public_key)
+    lg.info("stored the first backup", revision=revision, public_key=archive.key)
 
 
-async def _complete_lineage(archive: Archive, origin: Origin) -> Lineage:
-    clusters = summarize_clusters(await list_clusters([archive])) if origin.recoveries else []
-    recoveries = (record_recovery(clusters, survivor, at) for survivor, at in origin.recoveries)
-    return merge_lineages([origin.restored, *recoveries])
+def _read_cluster_id(config: ServerConfig) -> int:
+    wal_dir = Path(config.wal_path)
+    metadata = read_log(wal_dir, find_latest_snapshot(wal_dir)).metadata
+    return pb.Metadata.FromString(metadata).ClusterID
+
+
+def _write_first_backup(config: ServerConfig, path: Path) -> int:
+    """Return the revision."""
+    with open_database_readonly(Path(config.snap_dir, DB_FILE_NAME), 1.0) as source:
+        view = source.view.inner if isinstance(source.view, TrackedView) else source.view
+        assert isinstance(view, ReadView), "a restore writes Kvorum's format"
+        revision = max(1, read_last_revision(view))
+        write_full_backup(view, revision, path)
+    return revision
 
 
 @contextmanager

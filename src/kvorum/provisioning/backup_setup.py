@@ -12,9 +12,12 @@ import os
 import re
 from collections.abc import Callable, Mapping
 from contextlib import suppress
+from dataclasses import replace
 from typing import Any, Final, NamedTuple
 
+from kvorum.config import ServerConfig
 from kvorum.provisioning.errors import SetupError
+from kvorum.provisioning.member_certificate import load_ca
 from kvorum.provisioning.member_dir import (
     MemberDir,
     read_env_file_or_empty,
@@ -27,7 +30,7 @@ BACKUPS_OFF: Final = "off"
 _URL_SETTING: Final = "backup-to"
 _INHERITED_SETTINGS: Final = (_URL_SETTING, "backup-full", "backup-keep", "backup-recipient")
 """The settings that new members inherit. The signing key is excluded because it is a file on one
-machine. Without it, a member creates its own."""
+machine: see `add_signing_key`."""
 _ENV_PREFIXES_BY_SCHEME: Final = {
     "s3": ("AWS_",),
     "gs": ("GOOGLE_",),
@@ -85,6 +88,22 @@ def stage_backup_config(member_dir: MemberDir, config: BackupSetup) -> None:
 def export_backup_credentials(member_dir: MemberDir) -> None:
     """Add the archive's saved variables to the environment, which the sidecar inherits."""
     os.environ.update(_load_backup_env(member_dir))
+
+
+def add_signing_key(member_dir: MemberDir, config: ServerConfig) -> ServerConfig:
+    """Return the settings with a key for the backups, unless they name one. All machines derive
+    the same key from the CA's or, without TLS, from their password. Raises OSError."""
+    if not config.backup_to or config.backup_signing_key:
+        return config
+    from kvorum.backup.signing import SigningKey
+
+    ca, access = load_ca(member_dir), member_dir.load_access()
+    # Without the secret, the file from the last start applies.
+    if secret := ca.key.strip() if ca.certificate else access and access.password:
+        key = SigningKey.from_secret(secret).encode().decode()
+        if key != read_text_or_empty(member_dir.signing_key_file):
+            write_private_file(member_dir.signing_key_file, key)
+    return replace(config, backup_signing_key=member_dir.signing_key_file)
 
 
 def _load_backup_env(member_dir: MemberDir) -> dict[str, str]:

@@ -97,7 +97,7 @@ class MemberDir:
         self.password_file = self._join_path("tls", "passwords")
         """With ``embed.join``: the passwords of the machines' user, one for each secret."""
         self.signing_key_file = self._join_path("tls", "backup.key")
-        """With ``embed.join``: the key that signs backups."""
+        """The key that signs backups, which is derived from the cluster's secrets."""
         self.run_dir = self._join_path(RUN_DIR)
         self.local_id_file = self._join_path(LOCAL_ID_FILE)
         self.recovery_lock_file = self._join_path("recovery.lock")

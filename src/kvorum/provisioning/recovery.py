@@ -13,7 +13,8 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Final
 
-from kvorum.backup.lineage import Ancestor
+from kvorum.backup.errors import BackupError
+from kvorum.backup.origin import add_recovery, load_origin
 from kvorum.bolt.errors import BoltError
 from kvorum.common.fsync import durable_rename
 from kvorum.common.gocompat.text_format import format_byte_size
@@ -29,8 +30,8 @@ from kvorum.provisioning.bootstrap import run_privately
 from kvorum.provisioning.database_io import open_database_readonly, retry_while_locked
 from kvorum.provisioning.errors import SetupError
 from kvorum.provisioning.member_dir import MemberDir, write_private_file
-from kvorum.provisioning.origin import save_recovery
 from kvorum.provisioning.recovery_files import TOKEN_FILE, RecoveryFiles
+from kvorum.provisioning.restore import RestoreTarget
 from kvorum.provisioning.successor import create_successor, hash_password
 from kvorum.provisioning.survey import read_log_end
 
@@ -59,7 +60,7 @@ def recover(
             recovered = _build(member_dir, config, former_cluster, token, revision_bump)
         except DatabaseLockedError:
             raise SetupError("the member does not stop. Stop it, then try again") from None
-        except (BackendError, BoltError, ConfigError, StartError, WALError) as error:
+        except (BackendError, BackupError, BoltError, ConfigError, StartError, WALError) as error:
             raise SetupError(f"this member's files cannot be used: {error}") from None
         write_private_file(str(recovered / TOKEN_FILE), token)
         _copy_owner(files.current, recovered)
@@ -78,6 +79,7 @@ def _build(
     is_joined = member_dir.mode is DirectoryMode.JOIN
     password_hash = hash_password(access.password, token) if access and is_joined else ""
     copy, result = files.work_dir / "copy", files.work_dir / "result"
+    origin = load_origin(files.current)
     files.work_dir.mkdir(mode=0o700)
     shutil.copytree(files.current, copy / "member", ignore=shutil.ignore_patterns("*.tmp"))
     # A member is ready once it has applied its whole log. This one does not listen for others.
@@ -86,16 +88,9 @@ def _build(
         pass
     cluster = InitialCluster(config.name, {config.name: config.initial_advertise_peer_urls}, token)
     with open_database_readonly(copy / "member" / "snap" / DB_FILE_NAME, 1.0) as source:
-        create_successor(
-            source,
-            former_cluster,
-            cluster,
-            result,
-            revision_bump=revision_bump,
-            password_hash=password_hash,
-        )
-        survivor = Ancestor(former_cluster, max(1, read_last_revision(source.view)))
-    save_recovery(files.current, result / "member", survivor)
+        origin = add_recovery(origin, former_cluster, max(1, read_last_revision(source.view)))
+        target = RestoreTarget(result, None, cluster, False, revision_bump, origin)
+        create_successor(source, former_cluster, target, password_hash=password_hash)
     return result / "member"
 
 

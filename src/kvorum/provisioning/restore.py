@@ -11,6 +11,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import NamedTuple
 
+from kvorum.backup.origin import Origin, save_origin
 from kvorum.common.fsync import durable_rename
 from kvorum.common.log import get_logger
 from kvorum.common.types import Index, Term
@@ -46,13 +47,15 @@ lg = get_logger()
 
 class RestoreTarget(NamedTuple):
     """What to create. If ``wal_dir`` is None, the log is inside the data directory.
-    ``revision_bump`` is added to the revision at which the new cluster continues."""
+    ``revision_bump`` is added to the revision at which the new cluster continues. Without an
+    ``origin``, it replaces no cluster in an archive."""
 
     data_dir: Path
     wal_dir: Path | None
     cluster: InitialCluster
     to_etcd: bool
     revision_bump: int
+    origin: Origin | None = None
 
 
 def restore_data_dir(
@@ -84,6 +87,8 @@ def restore_data_dir(
         write_initial_wal(
             target.wal_dir or temp_dir / "wal", snap_dir, target.cluster, initial_members
         )
+        if target.origin is not None:
+            save_origin(temp_dir, target.origin)
         durable_rename(temp_dir, target.data_dir / "member")
     except BaseException:
         shutil.rmtree(temp_dir, ignore_errors=True)

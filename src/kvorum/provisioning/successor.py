@@ -6,17 +6,14 @@ from __future__ import annotations
 import base64
 import hashlib
 from collections.abc import Iterable, Mapping
-from pathlib import Path
 from typing import Any
 
 import bcrypt
 
-from kvorum.backup.lineage import REVISION_BUMP
 from kvorum.common.reserved_names import ADMIN_USER
 from kvorum.config.cluster_settings import StoredSetting, list_stored
 from kvorum.member.auth.store import ROOT, AuthStore
 from kvorum.member.backend import DB_FILE_NAME, Bucket
-from kvorum.member.bootstrap.initial_cluster import InitialCluster
 from kvorum.pb import authpb
 from kvorum.pb import etcdserverpb as pb
 from kvorum.provisioning.database_io import BucketBuffer, SourceDatabase, update_buckets
@@ -27,21 +24,19 @@ from kvorum.provisioning.restore import RestoreTarget, restore_data_dir
 def create_successor(
     source: SourceDatabase,
     former_cluster: int,
-    cluster: InitialCluster,
-    data_dir: Path,
+    target: RestoreTarget,
     *,
-    revision_bump: int = REVISION_BUMP,
     password_hash: str = "",
     initial_settings: Mapping[str, Any] = {},
 ) -> None:
-    """Create ``data_dir`` for a member of ``cluster``. It is only complete when this returns. All
+    """Create a member's data directory. It is only complete when this returns. All
     members get the same data from the same arguments.
 
     A ``password_hash`` enables authentication, and replaces that of the machines' user.
     ``initial_settings`` apply unless the source has values for them. Raises BackendError,
     BoltError, WALError and OSError.
     """
-    restore_data_dir(source, RestoreTarget(data_dir, None, cluster, False, revision_bump))
+    restore_data_dir(source, target)
     buckets = BucketBuffer(source)
     # A member of any former cluster stops when it connects: see `PeerHttpHandler`.
     for key in (*source.read_bucket(Bucket.MEMBERS_REMOVED), b"%x" % former_cluster):
@@ -51,7 +46,7 @@ def create_successor(
         auth.restore()
         _secure(auth, password_hash)
         _add_missing_settings(auth, initial_settings.items())
-    update_buckets(data_dir / "member" / "snap" / DB_FILE_NAME, buckets.changes)
+    update_buckets(target.data_dir / "member" / "snap" / DB_FILE_NAME, buckets.changes)
 
 
 def _secure(auth: AuthStore, hashed: str) -> None:

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from kvorum.common.supervision import BackgroundTasks, run_with_restarts
+from kvorum.common.supervision import BackgroundTasks
 from kvorum.config import ConfigError, ServerConfig
 from kvorum.member.ipc import to_server, to_sidecar
 from kvorum.member.ipc.connection import Handler
@@ -96,7 +96,6 @@ class SidecarIpcHandlers:
             self._tasks.spawn(unavailable.report_and_retry(self._start_backups))
         else:
             self._tasks.spawn(self._backups.run())
-            self._tasks.spawn(run_with_restarts(self._backups.watch_for_forks))
 
     def _request_restart(self, error: BaseException) -> None:
         # Deferred, so that the server receives the log line about the failure first.

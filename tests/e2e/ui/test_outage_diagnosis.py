@@ -213,7 +213,6 @@ class FaultInjector:
         """Corrupt the archived backup, and run a backup test."""
         corrupt_archive(self._archive)
         call_gateway(self.healthy_member, "insight/backups", {"wish": "TEST"}, token=self._token)
-        wait_for(lambda: self.get_backup_report().get("damage"), "failed backup test", timeout=300)
 
     def slow_down_disk(self) -> None:
         """Delay each write to m2's disk by 500 ms."""
@@ -272,7 +271,8 @@ def check_storage_diagnosis(overview: OverviewPage, faults: FaultInjector) -> No
     overview.measure_detection(
         "How old is the last tested backup?",
         faults.corrupt_backups,
-        (overview.findings, r"The newest backup cannot be restored\."),
+        # A new full backup can end the finding before the page shows it, but the event stays.
+        (overview.page.locator(".changes li"), "The newest backup cannot be restored"),
     )
 
 

@@ -139,7 +139,8 @@ def test_fork_of_up_is_reported_and_resolved(
     [member_command] = re.findall("kvorumctl backup choose .*", real.run_ctl("backup", "list"))
     real.stop()
 
-    command, _ = find_commands(new.expect_up_failure(*flags))
+    keys = ",".join(re.findall(r"--signed-by (\w+)", new.expect_up_failure(*flags)))
+    command, _ = find_commands(new.expect_up_failure(*flags, "--signed-by", keys))
     new.up(*flags, *run_ctl(new.member_dir, command).split()[-2:])
     key = re.findall(r"\b[0-9a-f]{64}\b", new.run_ctl("backup", "list"))[0]
     new.stop()

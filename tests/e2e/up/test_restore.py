@@ -65,7 +65,7 @@ def test_only_readable_and_authentic_archive_is_restored(tmp_path: Path) -> None
         assert old_access is not None
         command = f"kvorumctl --user kvorum:{old_access.password} get key"
         assert "authentication failed" in run_ctl(MemberDir(str(directory)), command, code=None)
-    with pytest.raises(InvalidRequest, match=r"has an unknown key.*pass it in fallback_secrets"):
+    with pytest.raises(InvalidRequest, match=r"have an unknown key.*pass it in fallback_secrets"):
         join_empty()
 
 

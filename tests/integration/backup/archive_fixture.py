@@ -3,34 +3,46 @@
 from __future__ import annotations
 
 import asyncio
-from contextlib import redirect_stderr
+import secrets
+from collections.abc import Sequence
 from datetime import UTC, datetime
-from io import StringIO
 from itertools import chain
 from pathlib import Path
-from typing import Any
 
+from kvorum.backup.advice import Caller
 from kvorum.backup.archive import Archive
-from kvorum.backup.listing import list_backups
+from kvorum.backup.catalog import make_choice, read_catalog, store_choice, store_lineage
+from kvorum.backup.lineage import Divergence, Lineage
+from kvorum.backup.listing import BackupListing, list_backups
 from kvorum.backup.object_names import BackupObject, BackupObjectKind
-from kvorum.backup.restore_point import parse_revision_or_time
-from kvorum.cli.framework.backup_archives import BackupArchiveReader
+from kvorum.backup.recorder import LineageRecorder
+from kvorum.backup.restore_point import RestoreRequest, find_restore_point, parse_revision_or_time
+from kvorum.backup.signing import ANY_KEY, NO_KEY, SigningKey
 from kvorum.member.backend import Bucket
 from kvorum.member.mvcc.offline_reader import read_last_revision, read_live_records
 from tests.integration.backup.synthetic_history import SyntheticHistory
 
 
-def open_reader(
-    archive: Archive, directory: Path, *, unsigned: bool = False, timeline: str = ""
-) -> BackupArchiveReader:
-    """Open an archive as kvorumutl does."""
-    flags: Any = {
-        "signed-by": ",".join(archive.trusted_keys),
-        "identity": archive._identity,
-        "cluster-id": f"/{timeline}",
-        "unsigned": unsigned,
-    }
-    return BackupArchiveReader(archive.url, flags, directory)
+def generate_key() -> SigningKey:
+    return SigningKey.from_secret(secrets.token_hex(16))
+
+
+def publish_key(archive: Archive, cluster: int) -> None:
+    asyncio.run(LineageRecorder(archive, cluster).store())
+
+
+def store_divergences(archive: Archive, cluster: int, timeline: str, *others: str) -> None:
+    lineage = Lineage(divergences=tuple(Divergence(timeline, other) for other in others))
+    asyncio.run(store_lineage(archive, cluster, lineage, archive.signer))
+
+
+def choose(
+    archives: Sequence[Archive], cluster: int, timeline: str = "", revision: int = 0
+) -> None:
+    """Choose a line of history with the key of the last archive."""
+    catalog = asyncio.run(read_catalog(archives, {archives[-1].key}))
+    choice = make_choice(catalog, cluster, timeline, revision)
+    asyncio.run(store_choice(archives[-1], cluster, choice, [archives[-1].signer]))
 
 
 class ArchiveFixture:
@@ -51,25 +63,26 @@ class ArchiveFixture:
         """Return the backup files of the given kind, sorted by revision."""
         return sorted(self.directory.glob(f"*/*/{kind.value}/*"))
 
+    async def list_cluster(self, cluster: int = 0) -> BackupListing:
+        """List the only cluster, or this one, and trust all objects."""
+        cluster = cluster or max(await self.archive.list_cluster_ids(), default=0)
+        return await list_backups(self.archive, cluster, {NO_KEY, ANY_KEY})
+
     async def list_backups(self, cluster: int = 0) -> list[BackupObject]:
-        """Return the backups that a restore would choose from."""
-        listing = await list_backups(self.archive, cluster)
-        return listing.signed or listing.unsigned
+        return (await self.list_cluster(cluster)).trusted
 
     async def restore(
         self, at: str = "", prefix: bytes = b""
     ) -> tuple[int, dict[bytes, bytes], list[bytes], list[bytes]]:
         """Restore the state as of `at`, which is a revision or a time. Return (revision, records,
         leases, roles)."""
-        is_signed = (await list_backups(self.archive)).signed
-        reader = open_reader(self.archive, self.work_dir, unsigned=not is_signed)
         target = parse_revision_or_time(at, datetime(2100, 1, 1, tzinfo=UTC)) if at else None
-        with redirect_stderr(StringIO()):
-            point = await reader.find(0, target)
+        request = RestoreRequest(Caller.TOOL, at=target)
+        point = await find_restore_point([self.archive], request, self.work_dir)
         revision = point.revision
 
         def read() -> tuple[int, dict[bytes, bytes], list[bytes], list[bytes]]:
-            with reader.open_view(point, prefix) as view:
+            with point.open_view(prefix) as (view, _):
                 leases = [key for key, _ in chain.from_iterable(view.chunks(Bucket.LEASE, 9))]
                 assert read_last_revision(view) <= revision
                 roles = [key for key, _ in chain.from_iterable(view.chunks(Bucket.AUTH_ROLES, 9))]

@@ -33,6 +33,8 @@ class VirtualTimeLoop(asyncio.SelectorEventLoop):
     """Skips the time until its next timer, and does the work of threads at once."""
 
     def __init__(self) -> None:
+        self.skipped = 0.0
+        """Seconds that have passed without any timer, as while a machine is suspended."""
         self._clock = _SkippingSelector()
         super().__init__(self._clock)
 
@@ -40,7 +42,7 @@ class VirtualTimeLoop(asyncio.SelectorEventLoop):
         return self._clock.now
 
     def unix_time(self) -> float:
-        return START_TIME + self.time()
+        return START_TIME + self.skipped + self.time()
 
     def run_in_executor(self, executor: Any, func: Callable[..., Any], *args: Any) -> Any:
         future = self.create_future()
@@ -66,6 +68,9 @@ class HostileStore:
         self.has_locks = rng.random() < 0.3
         """Whether uploads need a checksum, and nothing can be overwritten or deleted."""
         self.requests = Counter[str]()
+        self.on_delete: Callable[[str], None] = lambda name: None
+        self.violations: list[AssertionError] = []
+        """The errors of `on_delete`, which a member would take for those of the store."""
         self._loop, self._rng = loop, rng
 
     def install(self, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -79,8 +84,8 @@ class HostileStore:
         return is_member and fault in self.faults and self._rng.random() < probability
 
     async def _receive(self, config: Any, method: str) -> None:
+        self.requests[method] += 1
         if asyncio.get_running_loop() is self._loop:
-            self.requests[method] += 1
             await asyncio.sleep(self._rng.uniform(0.005, 0.05))
         if self._strikes("outage", 1) or self._strikes("throttling", 0.3):
             raise OSError("<Message>Please reduce your request rate</Message>")
@@ -163,5 +168,10 @@ class HostileStore:
             raise OSError("<Message>Deleting several objects is not implemented</Message>")
         if self.has_locks:
             raise PermissionError("<Message>The object is locked</Message>")
-        self.objects.pop(name, None)
+        if name in self.objects:
+            try:
+                self.on_delete(name)
+            except AssertionError as violation:
+                self.violations.append(violation)
+            del self.objects[name]
         self._respond()

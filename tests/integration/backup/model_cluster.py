@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import copy
 import hashlib
 import shutil
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import nullcontext, suppress
+from contextvars import ContextVar
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, Final
@@ -27,49 +29,57 @@ from kvorum.member.mvcc.revision import (
 )
 from kvorum.member.snap.bolt_writer import write_bolt_file
 from kvorum.pb import insightpb as pb
+from kvorum.pb import mvccpb
 from kvorum.sidecar.backup.service import MemberBackupService
 from tests.integration.backup.hostile_store import VirtualTimeLoop
 
-CLUSTER: Final = 0xC1
 URL: Final = "s3://bucket/prod"
 FULL_INTERVAL_SECONDS: Final = 400
+RUNNING_MEMBER: Final = ContextVar["ModelMember"]("member")
+"""The member that the current task belongs to."""
 
 
 class Database:
     """One line of history. It is also the view and the store that a sidecar reads."""
 
-    def __init__(self) -> None:
-        self.records: list[KeyValuePair] = []
-        self.states: list[dict[bytes, bytes]] = [{}, {}]
+    def __init__(
+        self, revision: int = 1, state: Mapping[bytes, bytes] = {}, auth_revision: int = 0
+    ) -> None:
+        self.rev = revision
+        self.records: list[KeyValuePair] = sorted(
+            (encode_rev_key(mvccpb.KeyValue.FromString(record).mod_revision), record)
+            for record in state.values()
+        )
+        self.states = {revision: dict(state)}
         """The live records, by revision."""
-        self.auth_revisions = [0, 0]
+        self.auth_revisions = {revision: auth_revision}
         """The version of the users that was known to be backed up when each revision was written.
         Around a takeover, a revision may be restored with older users than it had."""
-        self.auth_revision = self.saved_auth_revision = self.compacted = 0
+        self.auth_revision = self.saved_auth_revision = auth_revision
+        self.compacted = revision if revision > 1 else 0
 
     @property
-    def rev(self) -> int:
-        return len(self.states) - 1
+    def state(self) -> dict[bytes, bytes]:
+        return self.states[self.rev]
 
     def copy(self) -> Database:
-        copy = Database()
-        copy.records, copy.states = self.records[:], self.states[:]
-        copy.auth_revisions = self.auth_revisions[:]
-        copy.auth_revision, copy.compacted = self.auth_revision, self.compacted
-        return copy
+        other = copy.copy(self)
+        other.records, other.states = self.records[:], dict(self.states)
+        other.auth_revisions = dict(self.auth_revisions)
+        return other
 
     def write(self, key: bytes, value: bytes | None) -> None:
-        state, revision = dict(self.states[-1]), self.rev + 1
+        state, revision = dict(self.state), self.rev + 1
         if value is None and state.pop(key, None):
             self.records.append((encode_tombstone_key(revision, 0), encode_tombstone(key)))
         else:
             state[key] = encode_key_value(key, revision, revision, 1, value or b"", 0)
             self.records.append((encode_rev_key(revision), state[key]))
-        self.states.append(state)
-        self.auth_revisions.append(self.saved_auth_revision)
+        self.rev, self.states[revision] = revision, state
+        self.auth_revisions[revision] = self.saved_auth_revision
 
     def compact(self, revision: int) -> None:
-        self.compacted = revision = max(revision, self.compacted)
+        self.compacted = revision = max(revision, self.compacted, 1)
         self.records = [
             (rev, record)
             for rev, record in self.records
@@ -121,29 +131,35 @@ class ModelMember:
 
     def __init__(self, cluster: ModelCluster, member_id: int) -> None:
         self.context = self.files = self.server = self.peers = self.events = self.authors = self
-        self.cluster_id, self.member_id = CLUSTER, member_id
+        self.cluster_id, self.member_id = cluster.id, member_id
         self.loop, self.unix_time = cluster.loop, cluster.loop.unix_time
         self.directory = cluster.directory / f"m{member_id}"
         self.service: MemberBackupService | None = None
         self._cluster = cluster
 
-    def start(self) -> None:
-        cluster, key_file = self._cluster, str(self._cluster.secret_file or "")
+    def configure(self) -> Any:
+        cluster = self._cluster
         self.config = SimpleNamespace(
             name=self.directory.name,
             data_dir=self.directory,
+            member_dir=self.directory / "member",
             backup_to=URL,
-            backup_full=FULL_INTERVAL_SECONDS,
+            backup_full=cluster.full_interval,
             backup_keep=cluster.retention,
             backup_recipient="",
-            backup_signing_key=key_file,
-            admin_password_file=key_file,
+            backup_signing_key=str(cluster.key_file or ""),
+            model=cluster,
         )
+        self.config.member_dir.mkdir(parents=True, exist_ok=True)
+        return self.config
+
+    def start(self) -> None:
+        self.configure()
         insight: Any = self
         self.service, self.started_at = MemberBackupService(insight), self.unix_time()
         self._report_number, self._events = 0, list[Any]()
-        works = self.service.run(), self.service.watch_for_forks()
-        self._tasks = [asyncio.create_task(work) for work in works]
+        RUNNING_MEMBER.set(self)
+        self._tasks = [asyncio.create_task(self.service.run())]
         self._send_report()
 
     async def stop(self, *, is_planned: bool) -> None:
@@ -235,12 +251,28 @@ class ModelMember:
 class ModelCluster:
     """The first of the ``members`` is the leader."""
 
-    def __init__(self, loop: VirtualTimeLoop, directory: Path, size: int, retention: str) -> None:
-        self.loop, self.directory, self.retention = loop, directory, retention
+    def __init__(self, loop: VirtualTimeLoop, directory: Path, size: int, id: int) -> None:
+        self.loop, self.directory, self.id = loop, directory, id
+        self.retention = ""
+        self.full_interval = FULL_INTERVAL_SECONDS
         self.database = Database()
-        self.secret_file: Path | None = None
-        """The signing key of ``embed.join``. Without it, each member has its own."""
+        self.key_file: Path | None = None
+        self.ancestors = set[int]()
         self.members = [ModelMember(self, number) for number in range(1, size + 1)]
+
+    def start(self) -> None:
+        for member in self.members:
+            member.start()
+
+    async def stop(self, *, is_planned: bool) -> None:
+        await asyncio.gather(*(member.stop(is_planned=is_planned) for member in self.members))
+
+    def list_reports(self) -> list[pb.BackupReport]:
+        return [member.build_report() for member in self.list_running()]
+
+    @property
+    def errors(self) -> str:
+        return " ".join(error for report in self.list_reports() for error in report.errors)
 
     def list_running(self) -> list[ModelMember]:
         return [member for member in self.members if member.service is not None]

@@ -10,7 +10,7 @@ from typing import Final
 
 from kvorum.backup.archive import Archive
 from kvorum.backup.compression_encryption import open_compressed_writer
-from kvorum.backup.increment_codec import ChangeBatch, write_increment
+from kvorum.backup.increment_codec import ChangeBatch, compute_revision_crc, write_increment
 from kvorum.backup.object_names import (
     BackupObject,
     BackupObjectKind,
@@ -44,8 +44,12 @@ class SyntheticHistory:
         self.lease_changes: list[pb.LeaseChange] = []
         self.states: list[dict[bytes, bytes]] = [{}, {}]
         self.leases: list[dict[bytes, bytes]] = [{}, {}]
-        self._rng = random.Random(seed)
-        for revision in range(2, revisions + 1):
+        self.continue_with(seed, revisions)
+
+    def continue_with(self, seed: int, revisions: int) -> None:
+        """Add writes up to a revision, which another writer backs up."""
+        self._rng, self.writer = random.Random(seed), f"{seed % (1 << 32):08x}"
+        for revision in range(self.last_revision + 1, revisions + 1):
             self.states.append(dict(self.states[-1]))
             self.leases.append(dict(self.leases[-1]))
             self._generate_revision(revision)
@@ -100,7 +104,7 @@ class SyntheticHistory:
         with open_compressed_writer(directory / "full") as file:
             file.write(data + hashlib.sha256(data).digest())
         kind, time = BackupObjectKind.FULL, START_TIME + revision
-        backup = BackupObject(self.cluster, self.timeline, kind, revision, time)
+        backup = BackupObject(self.cluster, self.timeline, kind, revision, time, writer=self.writer)
         return await archive.upload_and_verify(backup, directory / "full")
 
     async def save_incremental_backup(
@@ -112,13 +116,14 @@ class SyntheticHistory:
         ]
         leases = [change for change in self.lease_changes if after < change.revision <= last]
         items = [self.get_items_between(after, last)]
-        write_increment(
-            directory / "changes", self.cluster, ChangeBatch(after, last, 7, items, times, leases)
-        )
+        crc = compute_revision_crc(*self.get_items_between(last - 1, last)[0])
+        batch = ChangeBatch(after, last, crc, items, times, leases)
+        write_increment(directory / "changes", self.cluster, batch)
+        kind, time = BackupObjectKind.CHANGES, START_TIME + last
         backup = BackupObject(
-            self.cluster, self.timeline, BackupObjectKind.CHANGES, last, START_TIME + last, after, 7
+            self.cluster, self.timeline, kind, last, time, after, crc, self.writer
         )
-        return await archive.upload_and_verify(backup, directory / "changes")
+        return await archive.upload_and_verify(backup._replace(sequence=1), directory / "changes")
 
     async def save_backups(
         self, archive: Archive, directory: Path, full_revisions: Iterable[int], step: int

@@ -11,7 +11,6 @@ import pytest
 from kvorum.backup.archive_summary import summarize_timelines
 from kvorum.backup.download import BackupDownloader
 from kvorum.backup.errors import NoMatchingBackupError, VerificationError
-from kvorum.backup.listing import list_backups
 from kvorum.backup.object_names import BackupObjectKind
 from kvorum.backup.retention import RetentionPolicy, find_expired_backups
 from kvorum.backup.timelines import Timeline, group_into_timelines
@@ -50,7 +49,7 @@ def load_timeline(storage: ArchiveFixture) -> Timeline:
 
 
 def summarize_archive(storage: ArchiveFixture) -> pb.BackupTimeline:
-    [summary] = summarize_timelines(asyncio.run(list_backups(storage.archive)), time.time())
+    [summary] = summarize_timelines(asyncio.run(storage.list_cluster()), time.time())
     return summary
 
 

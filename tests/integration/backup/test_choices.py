@@ -3,30 +3,33 @@
 from __future__ import annotations
 
 import asyncio
+import re
 from pathlib import Path
 
 import pytest
-from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
+from kvorum.backup.advice import Caller
 from kvorum.backup.archive import Archive
 from kvorum.backup.errors import BackupError
-from kvorum.backup.fork_detector import ForkDetector
-from kvorum.backup.lineage_records import choose_cluster, store_divergences
-from kvorum.backup.listing import publish_key_endorsement
 from kvorum.backup.object_names import BackupObjectKind, format_time, generate_timeline_name
-from kvorum.backup.signing import SigningKey
-from kvorum.provisioning.archive_restore import plan_restore
+from kvorum.provisioning.archive_restore import RestoreSource, plan_restore
 from kvorum.provisioning.errors import SetupError
-from tests.integration.backup.archive_fixture import ArchiveFixture
+from tests.integration.backup.archive_fixture import (
+    ArchiveFixture,
+    choose,
+    generate_key,
+    publish_key,
+    store_divergences,
+)
 from tests.integration.backup.synthetic_history import START_TIME, SyntheticHistory
 
 CLUSTER = 0xC1
 
 
-def publish_new_key(archive: Archive) -> SigningKey:
-    key = archive.signer = SigningKey(Ed25519PrivateKey.generate())
-    asyncio.run(publish_key_endorsement(archive, CLUSTER, key.public_key, key))
-    return key
+def publish_new_key(archive: Archive) -> str:
+    archive.signer = generate_key()
+    publish_key(archive, CLUSTER)
+    return archive.key
 
 
 def save(storage: ArchiveFixture, history: SyntheticHistory, full: int, last: int) -> None:
@@ -34,51 +37,90 @@ def save(storage: ArchiveFixture, history: SyntheticHistory, full: int, last: in
     asyncio.run(history.save_incremental_backup(storage.archive, storage.work_dir, full, last))
 
 
+def plan(storage: ArchiveFixture) -> None:
+    source = RestoreSource(Caller.UP, storage.archive.url, "", [storage.archive.key])
+    plan_restore(source, str(storage.work_dir))
+
+
 def test_earlier_states_come_only_from_the_chosen_timeline(tmp_path: Path) -> None:
     storage, other, chosen = ArchiveFixture(tmp_path), SyntheticHistory(1), SyntheticHistory(2, 40)
-    key, late = publish_new_key(storage.archive), format_time(START_TIME + 55)
+    late = format_time(START_TIME + 55)
     storage.save_history(other, (5,))
     storage.save_history(chosen, (5,))
-    asyncio.run(store_divergences(storage.archive, CLUSTER, chosen.timeline, [other.timeline]))
+    store_divergences(storage.archive, CLUSTER, chosen.timeline, other.timeline)
     with pytest.raises(BackupError, match="several lines of history"):
         storage.restore_keys(late)
-    asyncio.run(choose_cluster([storage.archive], CLUSTER, [key], chosen.timeline))
+    choose([storage.archive], CLUSTER, chosen.timeline)
     assert storage.restore_keys(late) == (40, chosen.states[40])
     min(storage.directory.glob(f"*/{chosen.timeline}/changes/*")).unlink()
     with pytest.raises(BackupError, match=f"add --cluster-id c1/{other.timeline}$"):
         storage.restore_keys(30)
 
 
+@pytest.mark.parametrize("is_same_timeline", [True, False])
+@pytest.mark.parametrize("copy_ends", [(30,), (26, 37)], ids=["same end", "other ends"])
+def test_unrecorded_copy_is_found_by_its_writes(
+    tmp_path: Path, is_same_timeline: bool, copy_ends: tuple[int, ...]
+) -> None:
+    storage, original = ArchiveFixture(tmp_path), SyntheticHistory(1, 20)
+    save(storage, original, 5, 20)
+    copy = SyntheticHistory(1, 20)
+    original.continue_with(2, 30)
+    copy.continue_with(3, copy_ends[-1])
+    if is_same_timeline:
+        copy.timeline = original.timeline
+    else:
+        asyncio.run(copy.save_full_backup(storage.archive, storage.work_dir, 20))
+    for history, ends in (original, (30,)), (copy, copy_ends):
+        for after, last in zip((20, *ends), ends, strict=False):
+            asyncio.run(history.save_incremental_backup(storage.archive, tmp_path, after, last))
+    with pytest.raises(BackupError, match="several lines of history") as raised:
+        storage.restore_keys()
+    restored = []
+    for timeline in re.findall(r"backup choose c1/(\S+)", str(raised.value)):
+        choose([storage.archive], CLUSTER, timeline)
+        restored.append(storage.restore_keys()[1])
+    assert len(restored) == 2
+    assert all(history.states[-1] in restored for history in (original, copy))
+
+
+def test_writers_that_repeat_each_other_need_no_choice(tmp_path: Path) -> None:
+    storage, history = ArchiveFixture(tmp_path), SyntheticHistory(1)
+    for step in (7, 11, 13):
+        history.writer = f"{step:08x}"
+        storage.save_history(history, (5,), step)
+    assert storage.restore_keys() == (60, history.states[60])
+
+
 def test_abandoned_timeline_does_not_hide_unverified_backups(tmp_path: Path) -> None:
     storage, other, chosen = ArchiveFixture(tmp_path), SyntheticHistory(1), SyntheticHistory(2)
-    key, stranger = publish_new_key(storage.archive), Archive(storage.archive.url)
+    publish_new_key(storage.archive)
     save(storage, other, 5, 60)
     save(storage, chosen, 5, 20)
-    asyncio.run(choose_cluster([storage.archive], CLUSTER, [key], chosen.timeline))
-    publish_new_key(stranger)
+    choose([storage.archive], CLUSTER, chosen.timeline)
+    key = publish_new_key(stranger := Archive(storage.archive.url))
     asyncio.run(chosen.save_incremental_backup(stranger, storage.work_dir, 20, 40))
-    with pytest.raises(SetupError, match="not signed with a known key"):
-        plan_restore([storage.archive], "")
+    with pytest.raises(SetupError, match=f"not signed with a known key.* --signed-by {key},"):
+        plan(storage)
 
 
-def test_cluster_can_take_back_a_cutoff_in_an_earlier_timeline(tmp_path: Path) -> None:
+def test_cutoff_in_an_earlier_timeline_can_be_taken_back(tmp_path: Path) -> None:
     storage, history = ArchiveFixture(tmp_path), SyntheticHistory(1)
-    key, first = publish_new_key(storage.archive), history.timeline
+    first = history.timeline
     save(storage, history, 5, 20)
     history.timeline = generate_timeline_name(START_TIME + 30)
     save(storage, history, 30, 40)
-    asyncio.run(choose_cluster([storage.archive], CLUSTER, [key], first, 20))
-    problem = asyncio.run(ForkDetector(storage.archive, CLUSTER).check(1, history.timeline))
-    assert f"backup choose c1/{history.timeline} " in problem
-    asyncio.run(choose_cluster([storage.archive], CLUSTER, [key], history.timeline))
+    choose([storage.archive], CLUSTER, first, 20)
+    assert storage.restore_keys()[0] == 20
+    choose([storage.archive], CLUSTER, history.timeline)
     assert storage.restore_keys()[0] == 40
 
 
-def test_advice_names_the_given_key_and_not_the_oldest(tmp_path: Path) -> None:
+def test_advice_names_the_given_key(tmp_path: Path) -> None:
     storage = ArchiveFixture(tmp_path)
     publish_new_key(storage.archive)
-    key = publish_new_key(storage.archive).public_key
+    key = publish_new_key(storage.archive)
     storage.save_history(SyntheticHistory(1), (5,))
     storage.list_files(BackupObjectKind.CHANGES)[-1].write_bytes(b"")
     with pytest.raises(SetupError, match=f"--signed-by {key} --at"):
-        plan_restore([Archive(storage.archive.url, signed_by=[key])], "", has_secret=False)
+        plan(storage)

@@ -4,29 +4,35 @@ from __future__ import annotations
 
 import asyncio
 import json
+import shlex
 import time
 from pathlib import Path
 
 import pytest
-from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from kvorum.backup.archive import Archive
 from kvorum.backup.compression_encryption import open_compressed_writer
-from kvorum.backup.lineage_records import choose_cluster, store_divergences
-from kvorum.backup.listing import publish_key_endorsement
 from kvorum.backup.object_names import (
     BackupObject,
     BackupObjectKind,
     generate_timeline_name,
 )
-from kvorum.backup.signing import SigningKey
+from kvorum.backup.origin import Origin, load_origin
 from kvorum.bolt.reader import BoltFile
+from kvorum.cli.ctl import main as ctl
+from kvorum.member.bootstrap.initial_cluster import build_initial_cluster
 from kvorum.pb import mvccpb
+from tests.integration.backup.archive_fixture import (
+    choose,
+    generate_key,
+    publish_key,
+    store_divergences,
+)
 from tests.integration.backup.synthetic_history import START_TIME, SyntheticHistory
 from tests.integration.cli.utl_runners import KvorumutlRunner
 
 HISTORY = SyntheticHistory(12)
-KEY = SigningKey(Ed25519PrivateKey.generate())
+KEY = generate_key()
 
 
 def open_signing_archive(directory: Path) -> Archive:
@@ -38,7 +44,7 @@ def open_signing_archive(directory: Path) -> Archive:
 @pytest.fixture
 def utl(tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> KvorumutlRunner:
     archive = open_signing_archive(tmp_path)
-    asyncio.run(publish_key_endorsement(archive, HISTORY.cluster, KEY.public_key, KEY))
+    publish_key(archive, HISTORY.cluster)
     asyncio.run(HISTORY.save_backups(archive, tmp_path, (10, 40), 9))
     return KvorumutlRunner(tmp_path, capfd)
 
@@ -62,7 +68,7 @@ def test_restore_creates_etcd_data_dir_at_revision(utl: KvorumutlRunner) -> None
         # The last record bumps the revision far above any that clients have seen.
         live = [item for item in HISTORY.items if item[1] in HISTORY.states[33].values()]
         assert list(file.items(b"key"))[:-1] == live
-        assert int.from_bytes(file.last_key(b"key")[:8], "big") == 1_000_000_033
+        assert int.from_bytes(file.last_key(b"key")[:8], "big") == 1_000_000_060
         assert dict(file.items(b"lease")) == HISTORY.leases[33]
     second_run = utl("restore", get_archive_url(utl), "--data-dir", "new")
     assert "not empty" in second_run.error
@@ -108,7 +114,7 @@ def test_export_returns_keys_at_revision(utl: KvorumutlRunner) -> None:
         (("restore", "URL", "--at=999"), "they end at revision 60. Try --at 60"),
         (("restore", "URL", "--prefix=c/"), "no key starts with c/"),
         (("restore", "file:///nowhere"), "the directory does not exist"),
-        (("restore", "URL", "--cluster-id=d"), "there are no backups here"),
+        (("restore", "URL", "--cluster-id=d"), "there are no backups of cluster d"),
         (("restore", "URL", "--cluster-id=n1"), "not a valid cluster ID"),
         (("export", "backup.db", "--at=5"), "--at requires an archive"),
     ],
@@ -154,8 +160,66 @@ def test_later_timeline_with_fewer_revisions_needs_a_recorded_fork(utl: Kvorumut
     late = full._replace(timeline=timeline, time=START_TIME + 63)
     asyncio.run(archive.upload_and_verify(late, utl.directory / "full"))
     assert "revision 60 " in utl("restore", archive.url, "--data-dir", "first").out
-    asyncio.run(store_divergences(archive, HISTORY.cluster, timeline, [HISTORY.timeline]))
+    store_divergences(archive, HISTORY.cluster, timeline, HISTORY.timeline)
     for arguments in ((), ("--at=58",)):
         assert "several lines of history" in utl("export", archive.url, *arguments).error
-    asyncio.run(choose_cluster([archive], HISTORY.cluster, [KEY], timeline))
+    choose([archive], HISTORY.cluster, timeline)
     assert "revision 58 " in utl("restore", archive.url, "--data-dir", "second").out
+
+
+@pytest.mark.parametrize(
+    "flags", [(), ("--at=33",), ("--bump-revision=0",), ("--to-etcd",), ("--prefix=a/",)]
+)
+def test_only_a_complete_restore_records_its_origin(
+    utl: KvorumutlRunner, flags: tuple[str, ...]
+) -> None:
+    assert not utl("restore", get_archive_url(utl), "--data-dir", "new", *flags).code
+    origin = load_origin(utl.directory / "new" / "member")
+    if flags not in (("--to-etcd",), ("--prefix=a/",)):
+        assert origin.restored.ancestors == ((HISTORY.cluster, 60, 1),)
+        assert origin.restored.keys == (KEY.public_key,)
+    else:
+        assert origin == Origin()
+
+
+def test_several_members_get_one_command_each(utl: KvorumutlRunner) -> None:
+    members = "n1=http://127.0.0.1:1,n2=http://127.0.0.1:2"
+    flags = "--name=n1", f"--initial-cluster={members}"
+    flags += ("--initial-advertise-peer-urls=http://127.0.0.1:1",)
+    result = utl("restore", get_archive_url(utl), *flags)
+    assert "nothing was restored yet" in result.error
+    assert result.code
+    assert not list(utl.directory.glob("n1*"))
+    commands = [shlex.split(line)[1:] for line in result.out.splitlines()]
+    assert utl(*commands[0]).out == "Restored revision 60 to n1.etcd\n"
+    # The old cluster is still running, and the other machine must get the same data.
+    later = SyntheticHistory(12, 70)
+    later.timeline = HISTORY.timeline
+    asyncio.run(
+        later.save_incremental_backup(open_signing_archive(utl.directory), utl.directory, 60, 70)
+    )
+    assert utl(*commands[1]).out == "Restored revision 60 to n2.etcd\n"
+    # It does not replace the writes that it lacks.
+    assert load_origin(utl.directory / "n2.etcd" / "member").restored.ancestors[0].revision == 60
+    assert all("1000000060" in command for command in commands)
+
+
+def test_token_of_a_cluster_in_the_archive_is_refused(utl: KvorumutlRunner) -> None:
+    cluster = build_initial_cluster("default=http://localhost:2380", "default", "old").cluster_id
+    archive = open_signing_archive(utl.directory)
+    asyncio.run(SyntheticHistory(1, cluster=cluster).save_full_backup(archive, utl.directory, 5))
+    result = utl("restore", archive.url, "--cluster-id=c1", "--initial-cluster-token=old")
+    assert "Run the command without --initial-cluster-token" in result.error
+
+
+def test_list_shows_each_line_of_history(
+    utl: KvorumutlRunner, capfd: pytest.CaptureFixture[str]
+) -> None:
+    archive, other = Archive(get_archive_url(utl)), SyntheticHistory(1, cluster=0xC2)
+    asyncio.run(other.save_backups(archive, utl.directory, (10,), 30))
+    assert ctl.main(["backup", "list", archive.url]) == 0
+    lines = capfd.readouterr().out.splitlines()
+    for history in (HISTORY, other):
+        assert f"{history.cluster:x}/{history.timeline}: one of several lines of history" in lines
+    assert lines.count(f"signed with the key {KEY.public_key}") == 1
+    assert sum(line.startswith("any moment from 2023-11-14 22:13:30 to") for line in lines) == 2

@@ -22,6 +22,7 @@ from kvorum.backup.object_names import (
     BackupObjectKind,
     generate_timeline_name,
 )
+from kvorum.backup.signing import NO_KEY
 from tests.harness.certificates import CertificateAuthority
 from tests.harness.fake_s3 import FakeS3, Request, run_fake_s3
 from tests.harness.free_ports import free_port
@@ -227,4 +228,4 @@ def test_listing_ignores_special_files_and_invalid_names(tmp_path: Path) -> None
         deep /= "deep"
     deep.mkdir(parents=True)
     assert asyncio.run(archive.list_cluster_ids()) == [1]
-    assert asyncio.run(list_backups(archive, 1)).unsigned == [saved]
+    assert asyncio.run(list_backups(archive, 1, {NO_KEY})).trusted == [saved]

@@ -9,9 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from kvorum.backup import listing
 from kvorum.backup.archive import Archive
-from kvorum.backup.errors import BackupError, NoMatchingBackupError
+from kvorum.backup.errors import BackupError, EmptyArchiveError, NoMatchingBackupError
 from kvorum.backup.object_names import (
     BackupObjectKind,
     format_compact_timestamp,
@@ -119,7 +118,7 @@ def test_swapped_objects_are_detected(storage: ArchiveFixture) -> None:
     second.write_bytes(content)
     assert storage.restore_keys() == (history.last_revision, history.states[-1])
     storage.list_files(BackupObjectKind.FULL)[0].unlink()
-    with pytest.raises(NoMatchingBackupError, match=f"Damaged or missing: .*{first.name}"):
+    with pytest.raises(NoMatchingBackupError, match=f"Damaged or missing: .*{first.name[:50]}"):
         storage.restore_keys(30)
 
 
@@ -156,39 +155,32 @@ def test_unrelated_files_are_ignored(storage: ArchiveFixture) -> None:
     assert storage.restore_keys()[0] == history.last_revision
 
 
-def test_archive_with_two_clusters_requires_cluster_id(storage: ArchiveFixture) -> None:
-    first, second = SyntheticHistory(7), SyntheticHistory(8, cluster=0xC2)
-    for history in (first, second):
+def test_archive_with_two_clusters_requires_a_choice(storage: ArchiveFixture) -> None:
+    for history in (SyntheticHistory(7), SyntheticHistory(8, cluster=0xC2)):
         storage.save_history(history)
-    with pytest.raises(BackupError, match="several clusters: c1, c2"):
+    with pytest.raises(BackupError, match=r"backup choose c1 .*backup choose c2 .*--cluster-id"):
         storage.restore_keys()
-    backups = asyncio.run(storage.list_backups(0xC2))
-    assert {backup.cluster for backup in backups} == {0xC2}
 
 
-@pytest.mark.parametrize("limit", [10, 1000])
-def test_decoy_directories_cannot_hide_cluster(
-    storage: ArchiveFixture, limit: int, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_decoy_directories_cannot_hide_cluster(storage: ArchiveFixture) -> None:
     """An attacker adds a forged cluster and many empty clusters to the archive, with IDs that sort
     before the real cluster's ID."""
-    monkeypatch.setattr(listing, "MAX_CLUSTERS", limit)
     storage.save_history(SyntheticHistory(7))
     storage.save_history(SyntheticHistory(8, cluster=1))
     for number in range(2, 62):
         (storage.directory / f"{number:016x}").mkdir()
-    with pytest.raises(BackupError, match="several clusters"):
+    with pytest.raises(BackupError, match="backup choose c1 "):
         storage.restore_keys()
 
 
-def test_restore_prefers_newest_timeline_with_revision(storage: ArchiveFixture) -> None:
-    """A restored cluster reuses revision numbers in a new timeline."""
-    first, second = SyntheticHistory(9), SyntheticHistory(10)
-    storage.save_history(first)
-    second.timeline = generate_timeline_name(START_TIME + 58)
-    storage.save_history(second, full_revisions=(56,), step=4)
-    assert storage.restore_keys(57) == (57, second.states[57])
-    assert storage.restore_keys(40) == (40, first.states[40])
+def test_archive_in_another_format_is_not_empty(storage: ArchiveFixture) -> None:
+    name = "00000000000000000005-20231114T221325Z-0-412-9e5b-1a2b3c4d.db.zst"
+    directory = storage.directory / f"{1:016x}" / generate_timeline_name(START_TIME) / "full"
+    directory.mkdir(parents=True)
+    (directory / name).write_bytes(bytes(412))
+    with pytest.raises(BackupError, match="it is not empty") as raised:
+        storage.restore_keys()
+    assert not isinstance(raised.value, EmptyArchiveError)
 
 
 @pytest.mark.realtime

@@ -3,31 +3,27 @@
 from __future__ import annotations
 
 import asyncio
-import os
+import re
 import subprocess
 from collections.abc import Callable
 from pathlib import Path
-from types import SimpleNamespace
-from typing import Any
 
 import pytest
 
 from kvorum.backup.archive import Archive
 from kvorum.backup.archive_summary import summarize_timelines
 from kvorum.backup.errors import BackupError
-from kvorum.backup.lineage_records import choose_cluster
-from kvorum.backup.listing import BackupListing, list_backups, publish_key_endorsement
+from kvorum.backup.listing import list_backups
 from kvorum.backup.object_names import (
     BackupObject,
     BackupObjectKind,
     format_compact_timestamp,
     generate_timeline_name,
 )
-from kvorum.backup.retention import parse_retention_policy
-from kvorum.backup.scheduler import BackupSchedule, BackupScheduler
 from kvorum.backup.signing import SigningKey
 from kvorum.cli.framework import runner
 from kvorum.cli.utl.main import ROOT_COMMAND
+from tests.integration.backup.archive_fixture import choose, generate_key, publish_key
 from tests.integration.backup.synthetic_history import START_TIME, SyntheticHistory
 
 REAL_HISTORY, FORGED_HISTORY = SyntheticHistory(21), SyntheticHistory(22, revisions=80)
@@ -44,7 +40,7 @@ class SignedArchiveFixture:
     def __init__(self, directory: Path, capture: OutputCapture) -> None:
         self.directory = directory
         self.url = f"file://{directory}/archive"
-        self.key = SigningKey.load_or_create(directory / "signing.key")
+        self.key, self.other_key = generate_key(), generate_key()
         self._capture = capture
 
     def open_archive(self, signer: SigningKey | None = None) -> Archive:
@@ -54,32 +50,19 @@ class SignedArchiveFixture:
 
     def save_history(self, history: SyntheticHistory, signer: SigningKey | None = None) -> None:
         if signer is not None:
-            self.endorse_key(signer.public_key, signer)
+            publish_key(self.open_archive(signer), history.cluster)
         asyncio.run(history.save_backups(self.open_archive(signer), self.directory, (10, 40), 9))
-
-    def endorse_key(self, key: str, signer: SigningKey) -> None:
-        asyncio.run(publish_key_endorsement(self.open_archive(), REAL_HISTORY.cluster, key, signer))
-
-    def load_untrusted_key(self) -> SigningKey:
-        return SigningKey.load_or_create(self.directory / "stranger.key")
 
     def list_data_files(self) -> list[Path]:
         """Return the files of all full and incremental backups."""
         return [path for path in self.directory.glob("archive/*/*/*/*") if path.suffix == ".zst"]
 
     def list_signed_names(self) -> set[str]:
-        return {
-            backup.name
-            for backup in asyncio.run(
-                list_backups(self.open_archive(), REAL_HISTORY.cluster)
-            ).signed
-        }
+        listing = list_backups(self.open_archive(), REAL_HISTORY.cluster, {self.key.public_key})
+        return {backup.name for backup in asyncio.run(listing).trusted}
 
     def choose_revision(self, revision: int) -> None:
-        archives, history = [self.open_archive(self.key)], REAL_HISTORY
-        asyncio.run(
-            choose_cluster(archives, history.cluster, [self.key], history.timeline, revision)
-        )
+        choose([self.open_archive(self.key)], REAL_HISTORY.cluster, REAL_HISTORY.timeline, revision)
 
     def run_export(self, *args: str) -> tuple[str, str]:
         """Run `kvorumutl export` on the archive, and return its stdout and stderr."""
@@ -101,26 +84,11 @@ def _add_unsigned_timeline(storage: SignedArchiveFixture) -> None:
 
 
 def _add_timeline_with_untrusted_key(storage: SignedArchiveFixture) -> None:
-    storage.save_history(FORGED_HISTORY, storage.load_untrusted_key())
+    storage.save_history(FORGED_HISTORY, storage.other_key)
 
 
-def _add_timeline_with_backdated_key(storage: SignedArchiveFixture) -> None:
-    storage.save_history(FORGED_HISTORY, storage.load_untrusted_key())
-    for path in storage.directory.glob("archive/*/keys/*"):
-        if storage.load_untrusted_key().public_key in path.name:
-            os.utime(path, (1, 1))
-
-
-def _add_forged_endorsement(storage: SignedArchiveFixture) -> None:
-    untrusted = storage.load_untrusted_key()
-    storage.save_history(FORGED_HISTORY, untrusted)
-    name = untrusted.endorse_key(REAL_HISTORY.cluster, untrusted.public_key)
-    asyncio.run(
-        storage.open_archive().write_object(
-            name.replace(f"-{untrusted.public_key}-", f"-{storage.key.public_key}-"),
-            b"{}",
-        )
-    )
+def _add_cluster_with_untrusted_key(storage: SignedArchiveFixture) -> None:
+    storage.save_history(SyntheticHistory(22, revisions=80, cluster=1), storage.other_key)
 
 
 def _add_forgeries_to_real_timeline(storage: SignedArchiveFixture) -> None:
@@ -166,8 +134,7 @@ def _change_signature_padding_bits(name: str) -> str:
     [
         _add_unsigned_timeline,
         _add_timeline_with_untrusted_key,
-        _add_timeline_with_backdated_key,
-        _add_forged_endorsement,
+        _add_cluster_with_untrusted_key,
         _add_forgeries_to_real_timeline,
         _add_future_dated_copies,
         _make_similar_name_attack(_change_signature_padding_bits),
@@ -200,18 +167,20 @@ def test_added_objects_do_not_change_restore_result(
     # They may stop a restore of the newest state, until an operator overrules them.
     assert {storage.run_export(*args)[0] for args in arg_lists} <= {*before, ""}
     storage.choose_revision(REAL_HISTORY.last_revision)
-    assert [storage.run_export(*args)[0] for args in arg_lists] == before
+    key = "--signed-by", storage.key.public_key
+    assert [storage.run_export(*args, *key)[0] for args in arg_lists] == before
 
 
 def test_unsigned_backups_require_unsigned_flag(storage: SignedArchiveFixture) -> None:
-    storage.save_history(FORGED_HISTORY)
-    stdout, stderr = storage.run_export("--at=75")
-    assert not stdout
-    assert "can forge them. To use them anyway, add --unsigned" in stderr
+    later = SyntheticHistory(21, revisions=80)
+    storage.save_history(later)
+    for args in ((), ("--at=75",)):
+        stdout, stderr = storage.run_export(*args)
+        assert not stdout
+        assert "who can write to the archive, add --unsigned" in stderr
     stdout, stderr = storage.run_export("--at=75", "--unsigned")
     assert stdout
-    assert "Warning: these backups are not signed" in stderr
-    assert storage.run_export("--at=55", "--unsigned")[0] == storage.run_export("--at=55")[0]
+    assert "Warning: without a key" in stderr
 
 
 def test_signed_increments_on_unsigned_full_backup_require_flag(
@@ -221,13 +190,13 @@ def test_signed_increments_on_unsigned_full_backup_require_flag(
     before it could take a signed full backup."""
     storage = SignedArchiveFixture(tmp_path, capfd)
     storage.save_history(REAL_HISTORY)
-    storage.endorse_key(storage.key.public_key, storage.key)
+    publish_key(storage.open_archive(storage.key), REAL_HISTORY.cluster)
     history = SyntheticHistory(21, revisions=70)
     history.timeline = REAL_HISTORY.timeline
     asyncio.run(
         history.save_incremental_backup(storage.open_archive(storage.key), tmp_path, 60, 70)
     )
-    assert "the full backup is missing. There are unsigned backups" in storage.run_export()[1]
+    assert re.search("the full backup is missing.* add --unsigned", storage.run_export()[1])
     stdout, stderr = storage.run_export("--unsigned")
     assert stdout, stderr
 
@@ -247,10 +216,7 @@ def test_deleted_newest_backups_stop_restore(storage: SignedArchiveFixture) -> N
     stdout, stderr = storage.run_export()
     assert not stdout
     assert "revisions 56 to 60 are missing" in stderr
-    assert (
-        f"/{REAL_HISTORY.timeline} {storage.url} --signed-by {storage.key.public_key} --at 55"
-        in stderr
-    )
+    assert "add --at 55" in stderr
     storage.choose_revision(55)
     assert storage.run_export()[0] == storage.run_export("--at=55")[0] != ""
 
@@ -265,81 +231,36 @@ def test_future_dated_backups_are_restored(
 
 
 def test_signed_by_accepts_only_given_keys(storage: SignedArchiveFixture) -> None:
-    untrusted = storage.load_untrusted_key().public_key
+    untrusted = storage.other_key.public_key
     stdout, stderr = storage.run_export("--signed-by", untrusted)
-    assert (stdout, "no backup in this archive is signed with the given key" in stderr) == (
-        "",
-        True,
-    )
+    assert not stdout
+    assert "no backup of cluster c1 is signed with a known key" in stderr
     assert "is not a valid public key" in storage.run_export("--signed-by=me")[1]
 
 
-def test_endorsed_keys_are_trusted(storage: SignedArchiveFixture) -> None:
-    """Backups can still be verified with the first member's key after another member has taken
-    over."""
-    other_key = storage.load_untrusted_key()
-    storage.save_history(FORGED_HISTORY, other_key)
-    newest, _ = storage.run_export("--signed-by", other_key.public_key)
-    assert newest != storage.run_export()[0]
-    storage.endorse_key(other_key.public_key, storage.key)
-    for args in ((), ("--signed-by", storage.key.public_key)):
-        assert storage.run_export(*args)[0] == newest
-
-
-@pytest.mark.parametrize(("rules", "days_ahead", "count"), [("1d,9daily", 0, 5), ("3d", 90, 4)])
-def test_only_signed_backups_displace_signed_backups(
-    tmp_path: Path, rules: str, days_ahead: int, count: int
+@pytest.mark.parametrize("is_published", [True, False])
+def test_second_key_stops_a_restore_that_names_none(
+    storage: SignedArchiveFixture, is_published: bool
 ) -> None:
-    """Unsigned or untrusted backups must not cause the retention policy to delete trusted ones.
-
-    In addition, a member whose clock is ahead must not treat all backups as expired.
-    """
-    now, archive = 0.0, Archive(f"file://{tmp_path}/archive", create=True)
-    archive.signer = SigningKey.load_or_create(tmp_path / "signing.key")
-    timeline = generate_timeline_name(START_TIME)
-
-    async def add_backups(days: range, signer: SigningKey | None) -> set[str]:
-        archive.signer, names = signer, set()
-        for day in days:
-            time = int(now - day * DAY_SECONDS - (0 if signer else 60))
-            backup = BackupObject(1, timeline, BackupObjectKind.FULL, 10_000 - day, time)
-            names.add((await archive.upload_and_verify(backup, tmp_path / "source")).name)
-        return names
-
-    async def check_retention() -> None:
-        nonlocal now
-        (tmp_path / "source").write_bytes(b"data")
-        now, signer = (tmp_path / "source").stat().st_mtime, archive.signer
-        trusted = await add_backups(range(5), signer)
-        untrusted = await add_backups(range(60), SigningKey.load_or_create(tmp_path / "other.key"))
-        await add_backups(range(60), None)
-        archive.signer = signer
-        plan = BackupSchedule(retention=parse_retention_policy(rules))
-        source: Any = SimpleNamespace(cluster=1)
-        clock = now + days_ahead * DAY_SECONDS
-        await BackupScheduler(
-            source, archive, plan, directory=tmp_path, unix_time=lambda: clock
-        )._delete_expired_backups()
-        listing = await list_backups(archive, 1)
-        retained = {backup.name for backup in listing.signed}
-        assert retained <= trusted
-        assert len(retained) == count
-        unsigned = {backup.name for backup in listing.unsigned}
-        assert untrusted < unsigned
-        assert len(unsigned - untrusted) < 12
-
-    asyncio.run(check_retention())
+    """Even if the record of the real key has expired, the other one is not the only key."""
+    storage.save_history(FORGED_HISTORY, storage.other_key)
+    for path in (
+        () if is_published else storage.directory.glob(f"*/*/keys/{storage.key.public_key}*")
+    ):
+        path.unlink()
+    stdout, stderr = storage.run_export()
+    assert not stdout
+    assert f"--signed-by {storage.other_key.public_key} (cluster c1, last backup" in stderr
+    assert (storage.key.public_key in stderr) == is_published
 
 
-def test_summary_limits_number_of_forged_timelines() -> None:
-    listing = BackupListing()
-    listing.unsigned = [
-        BackupObject(
-            1, generate_timeline_name(START_TIME), BackupObjectKind.FULL, 5, START_TIME + day
-        ).with_new_name()
-        for day in range(3000)
-    ]
-    assert len(summarize_timelines(listing, START_TIME + DAY_SECONDS)) < 1000
+def test_summary_limits_number_of_forged_timelines(storage: SignedArchiveFixture) -> None:
+    for day in range(150):
+        timeline = generate_timeline_name(START_TIME)
+        backup = BackupObject(1, timeline, BackupObjectKind.FULL, 5, START_TIME + day)
+        asyncio.run(storage.open_archive().write_json_marker(backup, {}))
+    listing = asyncio.run(list_backups(storage.open_archive(), 1, {storage.key.public_key}))
+    assert len(summarize_timelines(listing, START_TIME + DAY_SECONDS)) == 100
 
 
 @pytest.mark.realtime

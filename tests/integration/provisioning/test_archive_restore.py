@@ -3,37 +3,40 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import re
 import shutil
+import time
+from datetime import UTC, datetime
+from functools import partial
 from itertools import count
 from pathlib import Path
 
 import pytest
-from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
-from kvorum.backup import lineage_records as records
+from kvorum.backup.advice import Caller
 from kvorum.backup.archive import Archive
+from kvorum.backup.catalog import ClusterDirectory, store_lineage
 from kvorum.backup.errors import BackupError
-from kvorum.backup.fork_detector import RELIST_SECONDS, ForkDetector
-from kvorum.backup.lineage import (
-    REVISION_BUMP,
-    Ancestor,
-    Choice,
-    Lineage,
-    record_recovery,
-)
-from kvorum.backup.listing import publish_key_endorsement
-from kvorum.backup.object_names import (
-    BackupObject,
-    BackupObjectKind,
-    generate_timeline_name,
-)
+from kvorum.backup.lineage import REVISION_BUMP, Ancestor, Choice, Lineage
+from kvorum.backup.object_names import BackupObject, BackupObjectKind, generate_timeline_name
+from kvorum.backup.origin import Origin, save_origin
+from kvorum.backup.recorder import LineageRecorder
+from kvorum.backup.restore_point import Pin
+from kvorum.backup.retention import DAY_SECONDS, parse_retention_policy
 from kvorum.backup.signing import SigningKey
-from kvorum.provisioning.archive_restore import RestorePlan, find_origin, plan_restore
+from kvorum.backup.survey import ArchiveSurvey
+from kvorum.provisioning.archive_restore import RestorePlan, RestoreSource, plan_restore
 from kvorum.provisioning.errors import SetupError
+from tests.integration.backup.archive_fixture import (
+    choose,
+    generate_key,
+    publish_key,
+    store_divergences,
+)
 
 A, B, C, D = 0xA, 0xB, 0xC, 0xD
-KEY, OTHER_KEY, THIRD_KEY = (SigningKey(Ed25519PrivateKey.generate()) for _ in range(3))
+KEY, OTHER_KEY, THIRD_KEY = (generate_key() for _ in range(3))
 START = 1_700_000_000
 
 
@@ -58,21 +61,54 @@ class History:
         now = at or next(self.clock)
         timeline = self.timelines.setdefault(cluster, generate_timeline_name(now))
         backup = BackupObject(cluster, timeline, BackupObjectKind(kind), revision, now)
-        asyncio.run(publish_key_endorsement(self.open(), cluster, key.public_key, key))
-        asyncio.run(self.open(key).write_json_marker(backup, {}))
+        publish_key(self.open(key), cluster)
+        asyncio.run(self.open(key).write_json_marker(backup._replace(sequence=now * 1000), {}))
+        for path in self.directory.glob(f"*/{timeline}/*/*-{now * 1000}-*"):
+            os.utime(path, (now, now))
 
     def record(self, cluster: int, lineage: Lineage, key: SigningKey = KEY) -> None:
-        asyncio.run(records.store_lineage(self.open(), cluster, lineage, [key]))
+        asyncio.run(store_lineage(self.open(), cluster, lineage, key))
+
+    def _make_source(self, key: SigningKey) -> RestoreSource:
+        urls = [archive.url for archive in (*self.restore_from, self.open())]
+        return RestoreSource(Caller.UP, urls[0], urls[-1], [key.public_key])
 
     def plan(self, key: SigningKey = KEY, remembered: int = 0) -> RestorePlan:
-        plan = plan_restore([*self.restore_from, self.open(key)], "", remembered=remembered)
+        plan = plan_restore(
+            self._make_source(key), str(self.directory.parent), remembered=remembered
+        )
         assert plan is not None
         return plan
 
     def restore(self, cluster: int, key: SigningKey = KEY, plan: RestorePlan | None = None) -> None:
         plan = plan or self.plan()
-        self.record(cluster, find_origin([*self.restore_from, self.open()], plan).restored, key)
-        self.back_up(cluster, plan.first_revision, key)
+        pinned = {"at": plan.revision, "pin": Pin(plan.sequence, plan.is_newest)}
+        point = self._make_source(KEY).find(self.directory.parent, cluster=plan.cluster, **pinned)
+        self.start(cluster, point.make_origin(), plan.first_revision, key)
+
+    def start(self, cluster: int, origin: Origin, revision: int, key: SigningKey = KEY) -> None:
+        save_origin(self.directory.parent, origin)
+        asyncio.run(LineageRecorder(self.open(key), cluster, self.directory.parent).store())
+        self.back_up(cluster, revision, key)
+
+    def survey(self, cluster: int, key: SigningKey = KEY, *, keep: str = "") -> str:
+        """Do what a running cluster does, and return the problem that it reports."""
+
+        async def survey() -> str:
+            recorder = LineageRecorder(archive := self.open(key), cluster)
+            own = ClusterDirectory(archive, listing := await recorder.list(), recorder.lineage)
+            result = await ArchiveSurvey.read(own, self.timelines[cluster], time.time())
+            if policy := parse_retention_policy(keep):
+                await result.delete_expired(policy, recorder.find_obsolete(listing))
+            return result.describe_fork()
+
+        return asyncio.run(survey())
+
+    def skip_days(self, days: float) -> None:
+        self.clock = count(next(self.clock) + int(days * DAY_SECONDS), 10)
+
+    def list_clusters(self) -> set[int]:
+        return {int(path.name, 16) for path in self.directory.iterdir()}
 
     def fork(self) -> None:
         self.restore(B)
@@ -81,12 +117,11 @@ class History:
     def start_timeline(self, revision: int, *diverged: str) -> str:
         del self.timelines[A]
         self.back_up(A, revision)
-        asyncio.run(records.store_divergences(self.open(), A, self.timelines[A], diverged))
+        store_divergences(self.open(), A, self.timelines[A], *diverged)
         return self.timelines[A]
 
     def choose(self, cluster: int, key: SigningKey = KEY, timeline: str = "") -> None:
-        archives = [*self.restore_from, self.open(key)]
-        asyncio.run(records.choose_cluster(archives, cluster, [key], timeline))
+        choose([*self.restore_from, self.open(key)], cluster, timeline)
 
     def list_offered_timelines(self) -> set[str]:
         with pytest.raises(SetupError, match="several lines of history") as raised:
@@ -96,7 +131,7 @@ class History:
     def list_offered(self, key: SigningKey = KEY, remembered: int = 0) -> set[int]:
         with pytest.raises(SetupError, match="several lines of history") as raised:
             self.plan(key, remembered)
-        return {int(one, 16) for one in re.findall(r"backup choose (\w+)", str(raised.value))}
+        return {int(one, 16) for one in re.findall(r"cluster (\w+) \(", str(raised.value))}
 
 
 @pytest.fixture
@@ -104,20 +139,47 @@ def history(tmp_path: Path) -> History:
     return History(tmp_path / "archive")
 
 
-@pytest.mark.parametrize("has_records", [True, False])
-def test_only_new_revisions_of_predecessor_make_fork(history: History, has_records: bool) -> None:
+@pytest.mark.parametrize("revision", [10, 11], ids=["idle", "writing"])
+def test_any_later_backup_of_an_ancestor_makes_fork(history: History, revision: int) -> None:
     history.restore(B)
     history.restore(C)
-    for directory in () if has_records else list(history.directory.glob("*/lineage")):
-        shutil.rmtree(directory)  # as in the archive of an earlier release
-    history.back_up(A, 10)
     assert history.plan().cluster == C
-    history.back_up(A, 11)
+    history.back_up(A, revision)
     assert history.list_offered() == {A, C}
-    # The first backup expires.
-    history.back_up(C, 2 * REVISION_BUMP + 500)
-    min(history.directory.glob("*c/*/full/*")).unlink()
-    assert history.list_offered() == {A, C}
+
+
+def test_ancestor_may_back_up_until_the_first_backup_of_its_successor(history: History) -> None:
+    plan = history.plan()
+    origin = history._make_source(KEY).find(history.directory.parent).make_origin()
+    history.back_up(A, 10)  # a member stops
+    history.start(B, origin, plan.first_revision)
+    assert history.plan().cluster == B
+
+
+def test_expired_ancestor_is_not_taken_for_complete(history: History) -> None:
+    history.back_up(A, 20)
+    history.restore(B)
+    max(history.directory.glob("*a/*/full/*")).unlink()
+    find = partial(history._make_source(KEY).find, history.directory.parent)
+    with pytest.raises(BackupError, match=r"do not cover .* Try --at 10$"):
+        find(at=datetime.fromtimestamp(START + 15, UTC))
+    with pytest.raises(BackupError, match=r"revisions 11 to 20 are no longer .* --at 10`"):
+        find(cluster=A)
+
+
+@pytest.mark.parametrize(
+    "content", [Lineage(keys=(1,)), Lineage(choice=Choice(1, (), (), 1 << 63))]
+)
+def test_malformed_record_counts_as_damaged(history: History, content: Lineage) -> None:
+    history.record(A, content)
+    with pytest.raises(SetupError, match="is damaged"):
+        history.plan()
+
+
+def test_successor_without_a_record_makes_fork(history: History) -> None:
+    history.back_up(B, REVISION_BUMP + 10)
+    assert history.list_offered() == {A, B}
+    assert "because of cluster a (" in history.survey(B)
 
 
 def test_writes_during_restore_make_fork(history: History) -> None:
@@ -135,7 +197,7 @@ def test_unusable_newer_backups_need_a_choice(history: History, key: SigningKey)
     history.back_up(A, 15, key, kind="changes")
     with pytest.raises(SetupError, match=f"backup choose a/{timeline} .* --at 10`"):
         history.plan()
-    asyncio.run(records.choose_cluster([history.open()], A, [KEY], timeline, 10))
+    choose([history.open()], A, timeline, 10)
     plan = history.plan()
     assert (plan.revision, plan.first_revision) == (10, REVISION_BUMP + 15)
     history.restore(B)
@@ -154,18 +216,12 @@ def test_new_empty_cluster_does_not_replace_old_one(history: History) -> None:
 
 @pytest.mark.parametrize("survivor", [7, 12])
 def test_recovery_gives_up_only_earlier_writes(history: History, survivor: int) -> None:
-    recovered_at = next(history.clock)
-
-    def record() -> None:
-        clusters = records.summarize_clusters(asyncio.run(records.list_clusters([history.open()])))
-        history.record(B, record_recovery(clusters, Ancestor(A, survivor), recovered_at))
-
-    record()
-    history.back_up(B, survivor + REVISION_BUMP)
-    history.back_up(A, survivor)  # this was still waiting on the survivor's disk
+    origin = Origin(recoveries=(Ancestor(A, survivor, next(history.clock) * 1000),))
+    history.start(B, origin, survivor + REVISION_BUMP)
+    history.back_up(A, survivor, at=START + 5)  # this was still waiting on the survivor's disk
     assert history.plan(remembered=A).cluster == B
     history.back_up(A, 13)
-    record()
+    history.start(B, origin, survivor + REVISION_BUMP)
     assert history.list_offered() == {A, B}
 
 
@@ -193,20 +249,25 @@ def test_choice_does_not_cover_later_fork(history: History) -> None:
     assert history.list_offered() == {A, C}
 
 
-def test_contradicting_choices_decide_nothing(history: History) -> None:
+def test_later_choice_wins_over_one_with_another_key(history: History) -> None:
     history.fork()
-    history.choose(A)
-    history.record(B, Lineage(choices=(Choice(1, B, (A,), 0),)))
-    assert history.list_offered() == {A, B}
+    for _ in range(3):
+        history.choose(B)
+    history.back_up(A, 70, OTHER_KEY)
+    history.choose(A, OTHER_KEY)
+    source = history._make_source(KEY)._replace(keys=[KEY.public_key, OTHER_KEY.public_key])
+    assert source.find(history.directory.parent).line.id == A
+    with pytest.raises(SetupError, match="The latest choice has an unknown key"):
+        history.plan()
 
 
 def test_added_objects_cannot_choose(history: History) -> None:
     history.fork()
     with pytest.raises(BackupError, match="another key"):
         history.choose(B, OTHER_KEY)
-    history.record(B, Lineage((Ancestor(A, 60),), (Choice(9, B, (A,), 0),)), OTHER_KEY)
-    [forged] = history.directory.glob(f"*/lineage/{OTHER_KEY.public_key}*")
-    shutil.copy(forged, str(forged).replace(OTHER_KEY.public_key, KEY.public_key))
+    history.record(B, Lineage((Ancestor(A, 60),), Choice(1 << 50, (A,))), OTHER_KEY)
+    [forged] = history.directory.glob(f"*/lineage/*-{OTHER_KEY.public_key[:8]}-*")
+    shutil.copy(forged, str(forged).replace(OTHER_KEY.public_key[:8], KEY.public_key[:8]))
     history.back_up(D, 1 << 61, OTHER_KEY)
     assert history.list_offered() == {A, B, D}
     history.choose(A)
@@ -215,13 +276,6 @@ def test_added_objects_cannot_choose(history: History) -> None:
     next(history.directory.glob("*a/lineage/*")).write_bytes(forged.read_bytes())
     with pytest.raises(SetupError, match="is damaged"):
         history.plan()
-
-
-def test_backdated_object_cannot_hide_fork_without_records(history: History) -> None:
-    history.back_up(B, REVISION_BUMP + 10)
-    history.back_up(A, 60)
-    history.back_up(A, 60, OTHER_KEY, at=START)
-    assert history.list_offered() == {A, B}
 
 
 def test_clusters_with_different_keys(history: History) -> None:
@@ -233,15 +287,22 @@ def test_clusters_with_different_keys(history: History) -> None:
     assert history.plan().first_revision == 2 * REVISION_BUMP + 10
     history.restore(C, THIRD_KEY)
     assert history.plan(THIRD_KEY, remembered=A).cluster == C
-    assert not asyncio.run(ForkDetector(history.open(THIRD_KEY), C).check(0))
+    assert not history.survey(C, THIRD_KEY)
 
 
-def test_choice_survives_change_of_secret(history: History) -> None:
+def test_choice_survives_change_of_key(history: History) -> None:
     history.fork()
     history.choose(A)
     history.back_up(A, 70, OTHER_KEY)
     assert history.list_offered(OTHER_KEY) == {A, B}
-    asyncio.run(records.sign_lineages_again(history.open(), [OTHER_KEY, KEY]))
+    recorder = LineageRecorder(history.open(OTHER_KEY), A)
+    history.record(A, Lineage(choice=Choice(1 << 50, (A,))), THIRD_KEY)  # an even earlier key
+    recorder.add_keys([THIRD_KEY.public_key, KEY.public_key])
+    asyncio.run(recorder.store())
+    assert history.plan(OTHER_KEY).revision == 70
+    # Whoever has the old key can no longer choose.
+    history.record(A, Lineage(choice=Choice(1 << 50, (A,))))
+    asyncio.run(recorder.store(renew=True))
     assert history.plan(OTHER_KEY).revision == 70
 
 
@@ -250,11 +311,11 @@ def test_two_archives(history: History, tmp_path: Path) -> None:
     before = set(first.rglob("*"))
     history.restore_from, history.directory = [history.open()], tmp_path / "second"
     history.restore(B)
-    assert history.plan()[:2] == (1, B)
+    assert history.plan().cluster == B
     history.choose(A)
-    assert history.plan()[:2] == (0, A)
+    assert history.plan().cluster == A
     history.back_up(A, 20)
-    assert history.plan()[:2] == (1, A)
+    assert history.plan().revision == 20
     assert set(first.rglob("*")) == before
 
 
@@ -275,29 +336,51 @@ def test_remembered_cluster_limits_restore(history: History) -> None:
 
 @pytest.mark.parametrize("key", [KEY, OTHER_KEY])
 def test_running_clusters_notice_fork(history: History, key: SigningKey) -> None:
-    old, new = ForkDetector(history.open(), A), ForkDetector(history.open(key), B)
-    plan = history.plan()
-    history.back_up(D, 5, THIRD_KEY)  # this one only shares the archive
-    assert not asyncio.run(old.check(0))
-    history.restore(B, key, plan)
-    assert "cluster b (" in asyncio.run(old.check(1))
-    assert not asyncio.run(new.check(0))
+    history.back_up(D, 5, THIRD_KEY, at=START - 10)  # this one only shares the archive
+    assert not history.survey(A)
+    history.restore(B, key)
+    assert "cluster b (" in history.survey(A)
+    assert not history.survey(B, key)
     history.back_up(A, 11)
-    assert "cluster a (" in asyncio.run(new.check(RELIST_SECONDS))
+    assert "cluster a (" in history.survey(B, key)
     history.choose(A)
-    assert not asyncio.run(old.check(2))
-    expected = "another cluster was chosen" if key is KEY else "cluster a ("
-    assert expected in asyncio.run(new.check(RELIST_SECONDS + 1))
+    assert not history.survey(A)
+    assert ("was chosen" if key is KEY else "cluster a (") in history.survey(B, key)
 
 
-def test_empty_cluster_with_the_same_secret_notices_fork(history: History) -> None:
-    history.back_up(D, 5, OTHER_KEY, at=START - 10)
-    history.back_up(B, 500)
-    assert not asyncio.run(ForkDetector(history.open(), B).check(0))
-    detector = ForkDetector(history.open(), B, has_secret=True)
-    assert re.findall(r"cluster (\w) \(", asyncio.run(detector.check(0))) == ["a"]
-    history.choose(B)
-    assert not asyncio.run(detector.check(1))
+@pytest.mark.parametrize("key", [KEY, OTHER_KEY])
+def test_ancestors_expire_after_two_days(history: History, key: SigningKey) -> None:
+    history.back_up(D, 5, THIRD_KEY, at=START - 10)
+    history.restore(B, key)
+    for days, expected in (1.9, {A, B, D}), (0.2, {B, D}):
+        history.skip_days(days)
+        history.back_up(B, REVISION_BUMP + 10, key)
+        assert not history.survey(B, key, keep="1h")
+        assert history.list_clusters() == expected
+    assert history.plan(key, remembered=A).cluster == B
+
+
+def test_ancestors_stay_during_a_fork_and_abandoned_lines_forever(history: History) -> None:
+    history.restore(B)
+    history.restore(C)
+    history.back_up(B, REVISION_BUMP + 11)
+    history.skip_days(9)
+    history.back_up(C, 2 * REVISION_BUMP + 10)
+    assert history.survey(C, keep="1h")
+    assert history.list_clusters() == {A, B, C}
+    history.choose(C)
+    assert not history.survey(C, keep="1h")
+    assert history.list_clusters() == {B, C}
+
+
+def test_ancestor_in_another_archive_stays(history: History, tmp_path: Path) -> None:
+    first, before = history.directory, set(history.directory.rglob("*"))
+    history.restore_from, history.directory = [history.open()], tmp_path / "second"
+    history.restore(B)
+    history.skip_days(9)
+    history.back_up(B, REVISION_BUMP + 10)
+    assert not history.survey(B, keep="1h")
+    assert set(first.rglob("*")) == before
 
 
 def test_timelines_without_divergence_need_no_choice(history: History) -> None:
@@ -310,9 +393,9 @@ def test_timelines_without_divergence_need_no_choice(history: History) -> None:
 def test_choice_of_timeline_lasts_until_next_rollback_or_choice(history: History) -> None:
     old = [history.start_timeline(revision) for revision in (40, 50)]
     new, _behind = (history.start_timeline(revision, *old) for revision in (21, 20))
-    assert history.list_offered_timelines() == {old[1], new}
-    detector = ForkDetector(history.open(), A)
-    assert f"choose a/{new} " in asyncio.run(detector.check(0, new))
+    assert history.list_offered_timelines() >= {old[1], new}
+    history.timelines[A] = new
+    assert f"choose a/{new} " in history.survey(A)
     with pytest.raises(BackupError, match='timeline "typo"'):
         history.choose(A, timeline="typo")
     before = set(history.directory.rglob("*"))
@@ -320,8 +403,9 @@ def test_choice_of_timeline_lasts_until_next_rollback_or_choice(history: History
     assert before < set(history.directory.rglob("*"))
     later = history.start_timeline(30, *old)
     assert history.plan().timeline == later
-    assert not asyncio.run(detector.check(1, later))
-    assert "another timeline was chosen" in asyncio.run(detector.check(1, old[1]))
+    assert not history.survey(A)
+    history.timelines[A] = old[1]
+    assert "was chosen" in history.survey(A)
     again = history.start_timeline(25, later, *old)
     assert history.list_offered_timelines() == {later, again}
     history.choose(A, timeline=old[1])
@@ -339,7 +423,7 @@ def test_only_chosen_timeline_can_fork_from_successor(history: History, key: Sig
     history.timelines[A] = old
     history.back_up(A, 60)
     assert history.plan(key).cluster == B
-    assert not asyncio.run(ForkDetector(history.open(key), B).check(0))
+    assert not history.survey(B, key)
     history.timelines[A] = new
     history.back_up(A, 21)
     assert history.list_offered(key) == {A, B}

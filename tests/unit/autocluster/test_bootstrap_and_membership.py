@@ -160,19 +160,31 @@ def test_empty_node_joins_recovered_cluster() -> None:
     assert advance_bootstrap(own, others, "new")[0].cluster == tokens["c"]
 
 
-@pytest.mark.parametrize("backup", ["", "older", BACKUP_UNKNOWN])
+@pytest.mark.parametrize("backup", ["", "[1]", BACKUP_UNKNOWN])
 @pytest.mark.parametrize("outlier", "abc")
 def test_nodes_must_agree_on_backup(outlier: str, backup: str) -> None:
     simulation = BootstrapSimulation(0, "abc")
     nodes = simulation.nodes
     for address in nodes:
-        nodes[address] = nodes[address]._replace(backup=backup if address == outlier else "newest")
+        nodes[address] = nodes[address]._replace(backup=backup if address == outlier else "[2, 50]")
     simulation.converge()
     assert not simulation.created_clusters
-    nodes[outlier] = nodes[outlier]._replace(backup="newest")
+    nodes[outlier] = nodes[outlier]._replace(backup="[2, 50]")
     simulation.converge()
     assert {node.state.proposal and node.state.proposal.backup for node in nodes.values()} == {
-        "newest"
+        "[2, 50]"
+    }
+
+
+def test_nodes_that_see_other_backups_of_one_cluster_follow_the_coordinator() -> None:
+    simulation = BootstrapSimulation(0, "abc")
+    nodes = simulation.nodes
+    for revision, address in enumerate("abc", 50):
+        nodes[address] = nodes[address]._replace(backup=f"[2, {revision}]")
+    simulation.converge()
+    assert len(simulation.created_clusters) == 1
+    assert {node.state.proposal and node.state.proposal.backup for node in nodes.values()} == {
+        "[2, 50]"
     }
 
 
@@ -184,10 +196,10 @@ def test_proposal_for_outdated_backup_is_aborted() -> None:
             if nodes[address].state.proposal is None:
                 simulation.step(address, loss_rate=0)
     for address in nodes:
-        nodes[address] = nodes[address]._replace(backup="newer")
+        nodes[address] = nodes[address]._replace(backup="[2, 60]")
     simulation.converge()
     assert {node.state.proposal and node.state.proposal.backup for node in nodes.values()} == {
-        "newer"
+        "[2, 60]"
     }
 
 

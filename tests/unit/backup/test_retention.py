@@ -15,7 +15,6 @@ from kvorum.backup.object_names import (
 )
 from kvorum.backup.retention import find_expired_backups, parse_retention_policy
 from kvorum.backup.timelines import (
-    detect_cluster_id_conflict,
     find_restore_chain,
     group_into_timelines,
 )
@@ -24,10 +23,12 @@ DAY_SECONDS = 86400
 NOW = int(datetime(2026, 12, 20, 10, tzinfo=UTC).timestamp())
 
 
-def make_backups(days: int, ended_days_ago: int = 0) -> list[BackupObject]:
+def make_backups(
+    days: int, ended_days_ago: int = 0, *, is_idle: bool = False
+) -> list[BackupObject]:
     """Return one full backup per day and one incremental backup every six hours.
 
-    The simulated cluster writes one revision per second.
+    The simulated cluster writes one revision per second, unless it is idle.
     """
     start_time = NOW - days * DAY_SECONDS
     timeline = generate_timeline_name(start_time)
@@ -47,13 +48,15 @@ def make_backups(days: int, ended_days_ago: int = 0) -> list[BackupObject]:
                 max(start_time, time - DAY_SECONDS // 4),
             ).with_new_name()
         )
+    if is_idle:
+        return [one._replace(after=1, last=1, sequence=one.time) for one in backups]
     return backups
 
 
-def apply_retention(backups: list[BackupObject], policy: str) -> list[BackupObject]:
+def apply_retention(backups: list[BackupObject], policy: str, key: str = "") -> list[BackupObject]:
     rules = parse_retention_policy(policy)
     assert rules is not None
-    expired = find_expired_backups(group_into_timelines(backups), rules, NOW)
+    expired = find_expired_backups(group_into_timelines(backups), rules, NOW, key)
     return [backup for backup in backups if backup not in expired]
 
 
@@ -68,8 +71,8 @@ def test_policy_keeps_all_recent_then_daily_and_monthly_backups() -> None:
 
 
 def test_summary_lists_only_recent_days_as_continuous() -> None:
-    listing = BackupListing()
-    listing.signed = apply_retention(make_backups(400), "2d,30daily,12monthly")
+    listing = BackupListing(1, (), set())
+    listing.trusted = apply_retention(make_backups(400), "2d,30daily,12monthly")
     [timeline] = summarize_timelines(listing, NOW)
     assert NOW - 4 * DAY_SECONDS < timeline.begun / 1000 <= NOW - 2 * DAY_SECONDS
     assert len([full for full in timeline.fulls if full.time < timeline.begun]) > 30
@@ -84,15 +87,28 @@ def test_newest_backups_are_kept_regardless_of_age() -> None:
     )
 
 
-def test_clusters_with_same_id_are_reported_and_both_retained() -> None:
-    first, second = make_backups(9), make_backups(9)
-    assert detect_cluster_id_conflict(group_into_timelines(first)) == ""
-    assert "two clusters with the id 1 wrote to this archive" in detect_cluster_id_conflict(
-        group_into_timelines(first + second)
-    )
-    assert detect_cluster_id_conflict(group_into_timelines(first + second), since=NOW) == ""
-    retained = apply_retention(first + second, "2d,30daily")
-    assert len(retained) == 2 * len(apply_retention(first, "2d,30daily"))
+def test_backups_of_idle_cluster_expire() -> None:
+    assert len(apply_retention(make_backups(400, is_idle=True), "2d")) == 2 + 8
+
+
+def test_periods_count_once_for_a_line_of_history() -> None:
+    backups = [
+        BackupObject(hour, generate_timeline_name(time), BackupObjectKind.FULL, time, time)
+        for hour in range(1, 24 * 40, 6)
+        for time in [NOW - hour * 3600]
+    ]
+    retained = apply_retention(backups, "1h,30daily")
+    assert len(retained) == 30 + 1  # and the newest one
+
+
+def test_backups_with_an_earlier_key_cannot_displace_others() -> None:
+    current = [one._replace(signer="new") for one in make_backups(60)]
+    forged = [
+        one._replace(signer="leaked", time=one.time - 60, last=one.last + 9, name=f"{one.name}2")
+        for one in current
+    ]
+    retained = apply_retention(current + forged, "2d,30daily", "new")
+    assert set(retained) >= set(apply_retention(current, "2d,30daily", "new"))
 
 
 def test_empty_policy_disables_retention_and_invalid_policy_is_rejected() -> None:

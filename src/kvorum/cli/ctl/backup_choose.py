@@ -4,97 +4,89 @@ from __future__ import annotations
 
 import asyncio
 import os
-import re
+import secrets
+from collections.abc import Sequence
 from pathlib import Path
-from typing import Final
 
-from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
-
-from kvorum.autocluster.derived_credentials import DerivedCredentials
 from kvorum.backup.archive import Archive
-from kvorum.backup.config import SPOOL_DIRECTORY
-from kvorum.backup.lineage_records import choose_cluster
-from kvorum.backup.scheduler import KEY_FILE
-from kvorum.backup.signing import SigningKey
+from kvorum.backup.catalog import (
+    describe_cluster,
+    describe_timeline,
+    list_public_keys,
+    make_choice,
+    read_catalog,
+    store_choice,
+)
+from kvorum.backup.signing import NO_KEY, SigningKey
 from kvorum.cli.ctl.connection import require_args
 from kvorum.cli.ctl.printer import write_stdout
 from kvorum.cli.framework.argparser import Invocation
-from kvorum.cli.framework.backup_archives import parse_public_keys, translate_backup_errors
+from kvorum.cli.framework.backup_archives import (
+    load_secrets,
+    parse_keys,
+    parse_line,
+    translate_backup_errors,
+)
 from kvorum.cli.framework.errors import EXIT_BAD_ARGS, CommandError
 from kvorum.common.member_env_file import DIR_ENV_VAR
 from kvorum.provisioning.backup_setup import export_backup_credentials
-from kvorum.provisioning.errors import SetupError
-from kvorum.provisioning.member_certificate import load_member_config
-from kvorum.provisioning.member_dir import find_local_member_dir
-
-_KEY_FLAGS: Final = ("secret-file", "signing-key", "signed-by")
+from kvorum.provisioning.member_dir import MemberDir, find_local_member_dir
 
 
 def run_backup_choose(invocation: Invocation) -> int:
     require_args(invocation, 2, 3, "backup choose requires a cluster ID, and one or two archives")
     line, *urls = invocation.args
-    cluster, _, timeline = line.partition("/")
-    if not re.fullmatch("[0-9a-f]{1,16}", cluster):
-        raise CommandError(f'"{cluster}" is not a valid cluster ID', EXIT_BAD_ARGS)
-    revision = invocation["at"]
+    (cluster, timeline), revision = parse_line(line), invocation["at"]
     if revision and not timeline:
         raise CommandError("--at requires a timeline, as in CLUSTER/TIMELINE", EXIT_BAD_ARGS)
-    if sum(bool(invocation[flag]) for flag in _KEY_FLAGS) > 1:
-        raise CommandError(f"pass only one of --{', --'.join(_KEY_FLAGS)}", EXIT_BAD_ARGS)
-    keys = parse_public_keys(invocation["signed-by"])
+    if (member_dir := find_local_member_dir(os.environ)).has_member:
+        export_backup_credentials(member_dir)
     with translate_backup_errors():
-        signers = _load_signers(invocation)
-        keys += [signer.public_key for signer in signers]
-        archives = [Archive(url, signed_by=keys) for url in urls]
-        abandoned = asyncio.run(
-            choose_cluster(archives, int(cluster, 16), signers, timeline, revision)
-        )
+        archives, keys = [Archive(url) for url in urls], parse_keys(invocation)
+        signers = _load_signers(invocation, archives, cluster, member_dir)
+        keys += [signer.public_key if signer else NO_KEY for signer in signers]
+        catalog = asyncio.run(read_catalog(archives, keys))
+        choice = make_choice(catalog, cluster, timeline, revision)
+        # The first archive may belong to a cluster that this one was cloned from.
+        asyncio.run(store_choice(archives[-1], cluster, choice, signers))
     write_stdout(f"Chose cluster {line}. Nothing was deleted.\n")
     if revision:
         write_stdout(f"Restores now end at revision {revision}, until the cluster backs up more.\n")
+    timelines = catalog.get_timelines(cluster, with_untrusted=True)
+    abandoned = [describe_cluster(one) for one in catalog.clusters if one.id in choice.clusters]
+    abandoned += [describe_timeline(one) for one in timelines if one.name in choice.timelines]
     for other in abandoned:
         write_stdout(f"Restores now ignore {other}. If it is running, stop it.\n")
-    if invocation["signed-by"]:
+    if _needs_new_key(invocation):
         write_stdout(
             f"The choice is signed with a new key, so restore with: --signed-by {','.join(keys)}\n"
         )
     return 0
 
 
-def _load_signers(invocation: Invocation) -> list[SigningKey]:
-    if invocation["secret-file"]:
-        return [_derive_key(Path(path)) for path in invocation["secret-file"].split(",")]
+def _needs_new_key(invocation: Invocation) -> bool:
+    """Whether the private keys were lost with the machines. A new one counts once the operator
+    passes it to a restore, whose cluster then repeats the choice with its own key."""
+    others = "secret-file", "signing-key", "unsigned"
+    return bool(invocation["signed-by"]) and not any(invocation[flag] for flag in others)
+
+
+def _load_signers(
+    invocation: Invocation, archives: Sequence[Archive], cluster: int, member_dir: MemberDir
+) -> Sequence[SigningKey | None]:
+    signers = load_secrets(invocation)
     if invocation["signing-key"]:
-        return [SigningKey.load(Path(invocation["signing-key"]))]
-    if invocation["signed-by"]:
-        # The private keys were lost with the machines. A new one counts once the operator passes
-        # it to a restore, whose cluster then repeats the choice with its own key.
-        return [SigningKey(Ed25519PrivateKey.generate())]
-    return [_load_member_key()]
-
-
-def _derive_key(path: Path) -> SigningKey:
-    try:
-        content = path.read_bytes().strip()
-    except OSError as error:
-        raise CommandError(f"cannot read {path}: {error.strerror}") from None
-    if not content:
-        raise CommandError(f"{path} contains no secret", EXIT_BAD_ARGS)
-    return DerivedCredentials(content.hex()).signing_key
-
-
-def _load_member_key() -> SigningKey:
-    member_dir = find_local_member_dir(os.environ)
-    if not member_dir.has_member:
+        signers.append(SigningKey.load(Path(invocation["signing-key"])))
+    if _needs_new_key(invocation):
+        signers.append(SigningKey.from_secret(secrets.token_hex(32)))
+    if signers:
+        return signers
+    if invocation["unsigned"] or not asyncio.run(list_public_keys(archives, cluster)):
+        return [None]
+    if not os.path.exists(member_dir.signing_key_file):
         raise CommandError(
             f"a choice must be signed: set {DIR_ENV_VAR} to a member's directory, or pass one of"
-            f" --{', --'.join(_KEY_FLAGS)}",
+            " --secret-file, --signing-key, --signed-by",
             EXIT_BAD_ARGS,
         )
-    try:
-        config = load_member_config(member_dir.config_file)
-    except SetupError as error:
-        raise CommandError(str(error)) from None
-    export_backup_credentials(member_dir)
-    machine_key = Path(config.data_dir, SPOOL_DIRECTORY, KEY_FILE)
-    return SigningKey.load(Path(config.backup_signing_key or machine_key))
+    return [SigningKey.load(Path(member_dir.signing_key_file))]

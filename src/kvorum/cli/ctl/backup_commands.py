@@ -65,14 +65,11 @@ def run_backup_list(invocation: Invocation) -> int:
 def _list_archive_timelines(invocation: Invocation) -> list[pb.BackupTimeline]:
     # Imported here because these modules load slowly, and are rarely needed.
     from kvorum.backup.archive import Archive
-    from kvorum.backup.archive_summary import summarize_timelines
-    from kvorum.backup.listing import list_backups
-    from kvorum.cli.framework.backup_archives import translate_backup_errors
+    from kvorum.backup.archive_summary import summarize_archive
+    from kvorum.cli.framework.backup_archives import temporary_download_dir
 
-    with translate_backup_errors():
-        return summarize_timelines(
-            asyncio.run(list_backups(Archive(invocation.args[0]))), time.time()
-        )
+    with temporary_download_dir(invocation) as directory:
+        return asyncio.run(summarize_archive(Archive(invocation.args[0]), directory, time.time()))
 
 
 def format_backup_list(response: pb.BackupsResponse) -> Iterator[str]:
@@ -93,9 +90,13 @@ def format_backup_list(response: pb.BackupsResponse) -> Iterator[str]:
         yield f"the newest backup in {archive} cannot be restored: {corruption}"
     for timeline in response.timelines:
         yield ""
-        if timeline.unsigned:
-            yield "not signed by a trusted key:"
+        if timeline.cluster:
+            yield f"{timeline.cluster}/{timeline.name}: {timeline.status}"
+        yield from (f"signed with the key {key}" for key in timeline.keys)
         ended = f"{_format_utc_ms(timeline.ended)} UTC"
+        if timeline.unsigned:
+            yield f"up to {ended}, revision {timeline.last}: not signed with a known key"
+            continue
         if timeline.broken:
             yield f"after {ended}: cannot be restored, because changes are damaged or missing"
         if timeline.begun:
@@ -201,11 +202,9 @@ def run_backup_test(invocation: Invocation) -> int:
 
 
 def _test_archive_locally(invocation: Invocation) -> int:
-    import asyncio
-
     from kvorum.backup.client_source import ClientBackupSource
     from kvorum.backup.errors import VerificationError
-    from kvorum.backup.timelines import Timeline
+    from kvorum.backup.restore_point import RestorePoint
     from kvorum.backup.verify import (
         check_hash_matches_cluster,
         download_and_hash,
@@ -213,29 +212,37 @@ def _test_archive_locally(invocation: Invocation) -> int:
         write_verification_marker,
     )
     from kvorum.cli.ctl.async_helpers import ClusterConnections, run_with_connections
-    from kvorum.cli.framework.backup_archives import open_archive
+    from kvorum.cli.framework.backup_archives import (
+        find_point,
+        parse_request,
+        temporary_download_dir,
+    )
     from kvorum.member.mvcc.hash import KeyValueHash
 
+    request = parse_request(invocation)
     with (
-        open_archive(invocation.args[0], invocation) as archive,
+        temporary_download_dir(invocation) as directory,
         show_progress("Hashing the cluster's data"),
     ):
 
-        async def find_newest(connections: ClusterConnections) -> tuple[Timeline, KeyValueHash]:
+        async def find_newest(connections: ClusterConnections) -> tuple[RestorePoint, KeyValueHash]:
             source = await ClientBackupSource.connect(
                 connections.transport, connections.view, time.time
             )
-            newest = (await archive.find(source.cluster, None)).timeline
-            return newest, await source.fetch_majority_hash(newest.last_revision)
+            named = request._replace(cluster=request.cluster or source.cluster)
+            point = await find_point(invocation.args[0], invocation["identity"], named, directory)
+            return point, await source.fetch_majority_hash(point.timeline.last_revision)
 
-        newest, expected = run_with_connections(invocation, find_newest)
+        point, expected = run_with_connections(invocation, find_newest)
+        newest, [archive] = point.timeline, point.history.advice.archives
         try:
-            actual = download_and_hash(archive.loader, newest, expected.rev, expected.compact_rev)
+            loader = point.history.make_loader(newest)
+            actual = download_and_hash(loader, newest, expected.rev, expected.compact_rev)
             check_hash_matches_cluster(actual, newest, expected)
         except VerificationError as error:
-            asyncio.run(write_corruption_markers(archive.archive, newest, error))
+            asyncio.run(write_corruption_markers(archive, newest, error))
             raise
-        asyncio.run(write_verification_marker(archive.archive, newest, expected, time.time()))
+        asyncio.run(write_verification_marker(archive, newest, expected, time.time()))
     write_stdout("The newest backup can be restored: all of its keys match the cluster\n")
     return 0
 

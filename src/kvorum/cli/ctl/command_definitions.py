@@ -20,6 +20,7 @@ from kvorum.cli.framework.runner import (
     COMPLETION_COMMAND,
     EXPORT_FLAGS,
     HELP_COMMAND,
+    KEY_FLAGS,
     VERSION_COMMAND,
 )
 
@@ -290,14 +291,7 @@ _CLUSTER_COMMANDS: Final = (
                 "Choose the cluster to restore, if an archive has several lines of history",
                 ".ctl.backup_choose:run_backup_choose",
                 Flag("at", UINT, "give up the writes after this revision of the timeline"),
-                Flag(
-                    "secret-file",
-                    STRING,
-                    "sign with the secrets of embed.join in these files, separated by commas",
-                ),
-                Flag(
-                    "signed-by", STRING, "public keys of the cluster, if its private keys are lost"
-                ),
+                *KEY_FLAGS,
                 Flag(
                     "signing-key",
                     STRING,
@@ -306,7 +300,7 @@ _CLUSTER_COMMANDS: Final = (
             ),
             Command(
                 "list [archive]",
-                "Show the times that can be restored",
+                "Show the lines of history, and the times that can be restored",
                 ".ctl.backup_commands:run_backup_list",
             ),
             Command("now", "Take a full backup now", ".ctl.backup_commands:run_backup_now"),

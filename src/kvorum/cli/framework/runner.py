@@ -138,15 +138,23 @@ EXPORT_FLAGS = (
 )
 """The flags of both tools for the files of `kvorum.cli.framework.key_export`."""
 
-ARCHIVE_FLAGS = (
-    Flag("cluster-id", STRING, "ID of the cluster, if the archive contains several"),
-    Flag("identity", STRING, "file with the private key (age) that decrypts the backups"),
+KEY_FLAGS = (
+    Flag(
+        "secret-file",
+        STRING,
+        "trust the secrets of embed.join in these files, separated by commas",
+    ),
     Flag(
         "signed-by",
         STRING,
-        "only accept backups signed with these public keys, separated by commas",
+        "trust these public keys, separated by commas (default: the archive's only key)",
     ),
     Flag("unsigned", BOOL, "also accept backups that are not signed with a trusted key"),
+)
+ARCHIVE_FLAGS = (
+    Flag("cluster-id", STRING, "read this CLUSTER or CLUSTER/TIMELINE, and not the current one"),
+    Flag("identity", STRING, "file with the private key (age) that decrypts the backups"),
+    *KEY_FLAGS,
 )
 """The flags of both tools for backup archives."""
 

@@ -56,6 +56,7 @@ _NOT_WITH_INSTANCES: Final = (
     "name",
     "listen",
     "signed-by",
+    "unsigned",
     "identity",
     "no-tls",
 )
@@ -190,7 +191,13 @@ def build_parser() -> argparse.ArgumentParser:
         "--signed-by",
         metavar="KEY",
         help="with --restore-from: only accept backups with these public keys, separated by"
-        " commas (default: the first key in the archive, if it has only one cluster)",
+        " commas (default: the archive's only key)",
+    )
+    parser.add_argument(
+        "--unsigned",
+        action="store_true",
+        default=False,
+        help="with --restore-from: also accept backups that are not signed with a trusted key",
     )
     parser.add_argument(
         "--identity", metavar="FILE", help="with --restore-from: the age key that decrypts backups"
@@ -259,8 +266,8 @@ def _parse_arguments(argv: list[str]) -> argparse.Namespace:
 def prepare_member_dir(member_dir: MemberDir, args: argparse.Namespace) -> None:
     """Create the files of a member, if they do not exist. Raises SetupError, OSError, and client
     errors."""
-    if (args.signed_by or args.identity) and not args.restore_from:
-        raise SetupError("--signed-by and --identity require --restore-from URL.")
+    if (args.signed_by or args.unsigned or args.identity) and not args.restore_from:
+        raise SetupError("--signed-by, --unsigned and --identity require --restore-from URL.")
     if args.restore_from and args.join is not None:
         raise SetupError("--restore-from creates a cluster, so it cannot be used with --join.")
     member_dir.require_mode(DirectoryMode.UP)
@@ -370,7 +377,7 @@ def _create_cluster(member_dir: MemberDir, args: argparse.Namespace) -> None:
         from kvorum.cli.up.restore import prepare_restore
 
         backup_to = "" if args.backup_to == backup_setup.BACKUPS_OFF else args.backup_to
-        create_data = prepare_restore(args, backup_to, print_line)
+        create_data = prepare_restore(args, member_dir.path, backup_to, print_line)
     # Only now, because this creates a missing directory, which would look like an empty archive.
     backup_config = backup_setup.resolve_backup_config(member_dir, args.backup_to)
     bootstrap_cluster(

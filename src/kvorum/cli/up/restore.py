@@ -3,16 +3,17 @@
 from __future__ import annotations
 
 import argparse
+import os
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import Final
 
-from kvorum.backup.signing import is_public_key
+from kvorum.backup.advice import Caller
+from kvorum.backup.signing import ANY_KEY, NO_KEY, is_public_key
 from kvorum.cli.framework.progress_bar import show_progress
 from kvorum.cli.up.bootstrap import DataCreator
 from kvorum.common import log
 from kvorum.member.bootstrap.initial_cluster import InitialCluster
-from kvorum.provisioning.archive_restore import open_archives, plan_restore, restore
+from kvorum.provisioning.archive_restore import RestoreSource, plan_restore, restore
 from kvorum.provisioning.cluster_settings import choose_initial_settings
 from kvorum.provisioning.errors import SetupError
 from kvorum.provisioning.member_certificate import load_member_config
@@ -20,20 +21,20 @@ from kvorum.provisioning.member_dir import AdminConnectionSettings, MemberDir
 from kvorum.provisioning.member_replacement import LinePrinter
 from kvorum.provisioning.successor import hash_password
 
-_KEY_ADVICE: Final = "Pass the public key of the cluster to restore with --signed-by"
-
 
 def prepare_restore(
-    args: argparse.Namespace, backup_to: str, print_line: LinePrinter
+    args: argparse.Namespace, directory: str, backup_to: str, print_line: LinePrinter
 ) -> DataCreator | None:
     """Choose the backups, and return what restores them; None if the archive is empty. Raises
     SetupError."""
     keys = args.signed_by.split(",") if args.signed_by else []
     if not all(map(is_public_key, keys)):
         raise SetupError("--signed-by: expected a public key of 64 hexadecimal digits.")
+    keys += [NO_KEY, ANY_KEY] if args.unsigned else []
+    source = RestoreSource(Caller.UP, args.restore_from, backup_to, keys, args.identity)
+    os.makedirs(directory, mode=0o700, exist_ok=True)
     with _as_sentence():
-        archives = open_archives(args.restore_from, backup_to, keys, args.identity)
-        plan = plan_restore(archives, _KEY_ADVICE, has_secret=False)
+        plan = plan_restore(source, directory)
     if plan is None:
         print_line("The archive has no backups, so the cluster starts empty.")
         return None
@@ -43,12 +44,11 @@ def prepare_restore(
         config = load_member_config(member_dir.draft_config_file)
         with _as_sentence(), show_progress("Restoring the backups"):
             restore(
-                archives,
+                source,
                 plan,
                 InitialCluster(config.name, config.initial_members, config.initial_cluster_token),
                 member_dir.bootstrap_data_dir,
                 password_hash=hash_password(access.password, config.initial_cluster_token),
-                has_secret=False,
                 initial_settings=choose_initial_settings(member_dir),
             )
         print_line(

@@ -64,7 +64,7 @@ _POINT_IN_TIME_FLAGS: Final = (
 )
 _SNAPSHOT_ONLY_FLAGS: Final = frozenset(
     ("bump-revision", "initial-memory-map-size", "mark-compacted", "skip-hash-check")
-)
+) | {"initial-cluster-token"}
 
 ARCHIVE_RESTORE_COMMAND: Final = Command(
     "restore ARCHIVE",
@@ -75,9 +75,15 @@ ARCHIVE_RESTORE_COMMAND: Final = Command(
     Flag(
         "bump-revision",
         UINT,
-        "increase the revision by this number, so that existing watches fail instead of "
-        "missing changes",
+        "start this far above the archive's highest revision, so that existing watches fail "
+        "instead of missing changes; with 0, keep the revision and its history",
         default=1_000_000_000,
+    ),
+    Flag(
+        "first-revision", UINT, "start at this revision; the command prints it for several members"
+    ),
+    Flag(
+        "initial-cluster-token", STRING, "unique token of the new cluster (default: a random one)"
     ),
     Flag("yes", BOOL, "do not ask for confirmation"),
     *(flag for flag in SNAPSHOT_RESTORE_COMMAND.flags if flag.name not in _SNAPSHOT_ONLY_FLAGS),

@@ -3,6 +3,9 @@ backup archive."""
 
 from __future__ import annotations
 
+import asyncio
+import secrets
+import shlex
 import sys
 from pathlib import Path
 from typing import Final
@@ -11,8 +14,10 @@ from kvorum.backup.object_names import format_time
 from kvorum.backup.restore_point import RestorePoint
 from kvorum.cli.framework.argparser import Invocation
 from kvorum.cli.framework.backup_archives import (
-    BackupArchiveReader,
+    find_point,
+    format_point,
     is_archive_url,
+    parse_request,
     resumable_download_dir,
 )
 from kvorum.cli.framework.errors import EXIT_BAD_ARGS, EXIT_INTERRUPTED, CommandError
@@ -22,9 +27,15 @@ from kvorum.cli.utl.data_dir_files import translate_file_errors
 from kvorum.cli.utl.restore_snapshot import parse_restore_target
 from kvorum.common.gocompat.text_format import format_byte_size
 from kvorum.member.backend import Bucket
+from kvorum.member.bootstrap.initial_cluster import InitialCluster
 from kvorum.provisioning.database_io import SourceDatabase
-from kvorum.provisioning.restore import restore_data_dir
+from kvorum.provisioning.restore import RestoreTarget, restore_data_dir
 
+_REPEATED_FLAGS: Final = (
+    *("initial-cluster", "data-dir", "wal-dir", "prefix", "to-etcd"),
+    *("cluster-id", "identity", "secret-file", "signed-by", "unsigned"),
+)
+"""The flags that are the same in the command for each member."""
 DOWNLOAD_DIR_SUFFIX: Final = ".loaded"
 """Added to the name of the data directory for the directory with downloaded backups."""
 
@@ -36,36 +47,95 @@ def run_archive_restore(invocation: Invocation) -> int:
             " To restore a single backup file, run `kvorumutl snapshot restore FILE`",
             EXIT_BAD_ARGS,
         )
-    target = parse_restore_target(invocation)
+    token = invocation["initial-cluster-token"]
+    target = parse_restore_target(invocation, token or secrets.token_hex(16))
     with resumable_download_dir(
         target.data_dir.with_name(target.data_dir.name + DOWNLOAD_DIR_SUFFIX)
     ) as directory:
-        archive = BackupArchiveReader(invocation.args[0], invocation, directory)
-        point = archive.find_restore_point(invocation["at"])
+        request = parse_request(invocation, invocation["at"])
+        point = asyncio.run(
+            find_point(invocation.args[0], invocation["identity"], request, directory)
+        )
+        _check_new_cluster_id(point, target.cluster)
+        target = _complete_target(invocation, point, target)
+        if len(target.cluster.members) > 1 and not token:
+            sys.stdout.writelines(_format_commands(invocation, point, target))
+            raise CommandError(
+                "nothing was restored yet. So that all members get the same data, run each of"
+                " these commands on the machine that its --name refers to",
+                EXIT_BAD_ARGS,
+            )
         _confirm_restore(point, target.data_dir, assume_yes=invocation["yes"])
-        revision = point.revision
         prefix = encode_lossless(invocation["prefix"])
         with (
             translate_file_errors(),
             show_progress("Restoring the backups"),
             # With a higher revision, the first start would compact the history anyway.
-            archive.open_view(point, prefix, keep_history=not target.revision_bump) as view,
+            point.open_view(prefix, keep_history=not target.revision_bump) as (view, path),
         ):
             if prefix and not any(view.chunks(Bucket.KEY, 1)):
                 raise CommandError(f"no key starts with {invocation['prefix']}")
-            full_backup = archive.loader.local_path(view.full)
-            restore_data_dir(
-                SourceDatabase(full_backup, True, full_backup.stat().st_size, view, revision),
-                target,
-            )
-    sys.stdout.write(f"Restored revision {revision} to {target.data_dir}\n")
+            source = SourceDatabase(path, True, path.stat().st_size, view, point.revision)
+            restore_data_dir(source, target)
+    sys.stdout.write(f"Restored revision {point.revision} to {target.data_dir}\n")
     return 0
+
+
+def _check_new_cluster_id(point: RestorePoint, cluster: InitialCluster) -> None:
+    catalog = point.history.advice.catalog
+    if cluster.cluster_id in point.line.family or catalog.find_cluster(cluster.cluster_id):
+        raise CommandError(
+            f"this token creates the ID {cluster.cluster_id:x}, which a cluster in the archive has."
+            " Run the command without --initial-cluster-token. If the other members are already"
+            " running, replace this one instead: see `kvorumctl member replace --help`",
+            EXIT_BAD_ARGS,
+        )
+
+
+def _complete_target(
+    invocation: Invocation, point: RestorePoint, target: RestoreTarget
+) -> RestoreTarget:
+    """Add the first revision and, if the new cluster takes the old one's place, its origin."""
+    first = point.revision
+    if target.revision_bump:
+        first = invocation["first-revision"] or point.highest_revision + target.revision_bump
+        if first <= point.highest_revision:
+            raise CommandError(
+                f"the archive already has revision {point.highest_revision}. Run the command"
+                " without --at, --first-revision and --initial-cluster-token",
+                EXIT_BAD_ARGS,
+            )
+    # A line of history never has a revision twice.
+    is_successor = first >= point.highest_revision and not (target.to_etcd or invocation["prefix"])
+    origin = point.make_origin() if is_successor else None
+    return target._replace(revision_bump=first - point.revision, origin=origin)
+
+
+def _format_commands(
+    invocation: Invocation, point: RestorePoint, target: RestoreTarget
+) -> list[str]:
+    words = ["kvorumutl", "restore", invocation.args[0], "--at", format_point(point)]
+    if target.revision_bump:
+        words += "--first-revision", str(point.revision + target.revision_bump)
+    else:
+        words += "--bump-revision", "0"
+    words += "--initial-cluster-token", target.cluster.token
+    for flag in _REPEATED_FLAGS:
+        if value := invocation[flag]:
+            words += [f"--{flag}"] if value is True else [f"--{flag}", value]
+    return [
+        shlex.join(
+            [*words, "--name", name, "--initial-advertise-peer-urls", ",".join(map(str, urls))]
+        )
+        + "\n"
+        for name, urls in target.cluster.members.items()
+    ]
 
 
 def _confirm_restore(point: RestorePoint, data_dir: Path, *, assume_yes: bool) -> None:
     """Describe what will be restored, and ask for confirmation in a terminal."""
     chain = point.chain
-    newest = format_time(max(backup.time for backup in (chain.full, *chain.changes)))
+    newest = format_time(chain.end_time)
     size = sum(backup.size for backup in (chain.full, *chain.changes))
     sys.stderr.write(
         f"Restoring revision {point.revision} of cluster {point.timeline.cluster:x} to {data_dir},"

@@ -40,7 +40,7 @@ def run_snapshot_restore(invocation: Invocation) -> int:
         raise CommandError("snapshot restore requires exactly one argument", EXIT_BAD_ARGS)
     if bool(invocation["bump-revision"]) != invocation["mark-compacted"]:
         raise CommandError("--mark-compacted required if --revision-bump > 0", EXIT_BAD_ARGS)
-    target = parse_restore_target(invocation)
+    target = parse_restore_target(invocation, invocation["initial-cluster-token"])
     backup = Path(invocation.args[0])
     with translate_file_errors(), show_progress("Opening the database"):
         if not backup.exists():
@@ -53,9 +53,9 @@ def run_snapshot_restore(invocation: Invocation) -> int:
     return 0
 
 
-def parse_restore_target(invocation: Invocation) -> RestoreTarget:
+def parse_restore_target(invocation: Invocation, token: str) -> RestoreTarget:
     data_dir = Path(invocation["data-dir"] or f"{invocation['name']}.etcd")
-    cluster = _parse_initial_cluster(invocation)
+    cluster = _parse_initial_cluster(invocation, token)
     if data_dir.exists() and not _is_data_dir_unused(data_dir):
         raise CommandError(f'data-dir "{data_dir}" not empty or could not be read')
     wal_dir = Path(invocation["wal-dir"]) if invocation["wal-dir"] else None
@@ -89,13 +89,13 @@ def _is_data_dir_unused(data_dir: Path) -> bool:
     return not names or (has_quarantined_member and "member" not in names)
 
 
-def _parse_initial_cluster(invocation: Invocation) -> InitialCluster:
+def _parse_initial_cluster(invocation: Invocation, token: str) -> InitialCluster:
     """Return the members of the new cluster. Raises `CommandError` if the flags are
     inconsistent."""
     try:
         advertised = parse_urls(invocation["initial-advertise-peer-urls"])
         members = parse_initial_cluster(invocation["initial-cluster"])
-        cluster = InitialCluster(invocation["name"], members, invocation["initial-cluster-token"])
+        cluster = InitialCluster(invocation["name"], members, token)
         validate_initial_cluster(cluster)
         asyncio.run(_check_advertised_urls(advertised, cluster))
     except (ValueError, StartError) as error:

@@ -16,7 +16,7 @@ from kvorum.backup.increment_codec import (
     ChangeBatch,
     compute_revision_crc,
 )
-from kvorum.backup.source import HistoryGapError, LastArchivedRevision
+from kvorum.backup.source import HistoryGapError, LastArchivedRevision, find_replaced_by_snapshot
 from kvorum.backup.timelines import Timeline
 from kvorum.common.errors import EtcdError
 from kvorum.common.types import KeyValuePair, LeaseID
@@ -132,17 +132,21 @@ class MemberBackupSource:
             for timeline in timelines
             if any(one.last > store.rev and one.time < current_at for one in timeline.data_backups)
         }
-        differing: dict[str, int] = {}
-        for timeline in timelines:
-            # Changes without new revisions may have the checksum of a partly compacted revision.
-            comparable = (
-                one for one in reversed(timeline.changes) if one.after < one.last <= store.rev
-            )
-            end = next(comparable, None)
-            if end and _read_revision_crc(store, end.last) not in (0, end.revision_crc):
-                differing[timeline.name] = end.last
+        # The last revision of each writer that this member can compare.
+        ends = {
+            (timeline.name, one.writer): one
+            for timeline in timelines
+            for one in timeline.changes
+            if one.revision_crc and one.last <= store.rev
+        }
+        differing = [
+            end
+            for end in ends.values()
+            if _read_revision_crc(store, end.last) not in (0, end.revision_crc)
+        ]
         compacted = await self._call_server(to_server.COMPACTED_REVISION)
-        return ahead | {name for name, revision in differing.items() if revision > compacted}
+        diverged = ahead | {end.timeline for end in differing if end.last > compacted}
+        return diverged | find_replaced_by_snapshot(timelines, int(store.rev))
 
     def _find_up_to_date_time(self) -> float:
         """Return a time such that this member has the revisions of all earlier backups."""

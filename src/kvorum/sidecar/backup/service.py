@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import shlex
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -11,15 +12,8 @@ from typing import Any, Final
 from kvorum.backup.archive_summary import summarize_timelines
 from kvorum.backup.config import SPOOL_DIRECTORY, BackupConfig
 from kvorum.backup.errors import BackupError
-from kvorum.backup.fork_detector import ForkDetector
-from kvorum.backup.listing import list_backups, publish_key_endorsement
-from kvorum.backup.object_names import BackupObjectKind
-from kvorum.backup.scheduler import (
-    MAX_UNSIGNED_LISTED,
-    POLL_INTERVAL_SECONDS,
-    BackupScheduler,
-)
-from kvorum.backup.signing import is_public_key
+from kvorum.backup.listing import list_backups
+from kvorum.backup.scheduler import FULL_BACKUP, POLL_INTERVAL_SECONDS, TEST, BackupScheduler
 from kvorum.common.log import get_logger
 from kvorum.common.redact import redact_text
 from kvorum.member.ipc import to_server
@@ -38,16 +32,11 @@ from kvorum.sidecar.insight.service import InsightService
 
 LISTING_CACHE_SECONDS: Final = 10.0
 """Seconds to cache the list of backups, so that many viewers do not cause many listings."""
-FORK_CHECK_SECONDS: Final = 60.0
-"""Seconds between two checks for other lines of history."""
 FINAL_POLL_TIMEOUT_SECONDS: Final = 1.0
 """Seconds that a stopping member waits for the reports of the others."""
 # Ranks of members: the one with the lowest rank takes the backups.
 RANK_FOLLOWER, RANK_LEADER, RANK_FAILING, RANK_INELIGIBLE = range(4)
-_KINDS_BY_REQUEST: Final = {
-    pb.BackupsRequest.FULL: BackupObjectKind.FULL,
-    pb.BackupsRequest.TEST: BackupObjectKind.TEST,
-}
+_OPERATIONS: Final = {pb.BackupsRequest.FULL: FULL_BACKUP, pb.BackupsRequest.TEST: TEST}
 
 lg = get_logger()
 
@@ -97,6 +86,7 @@ class MemberBackupService:
             self._schedule,
             directory=Path(config.data_dir) / SPOOL_DIRECTORY,
             unix_time=self._unix_time,
+            member_dir=Path(config.member_dir),
             should_take_backups=self._should_take_backups,
             on_event=self._record_event,
         )
@@ -104,46 +94,25 @@ class MemberBackupService:
         self._cached_timelines: Sequence[pb.BackupTimeline] = ()
         self._corruption_at_listing = ""
         self._is_elected = False
-        self._endorsed_keys = set[str]()
         self._active_member_report = pb.BackupReport()
         self._active_member_seen_at = 0.0
         self._last_metrics: tuple[Any, ...] = ()
         self._is_peer_taking = False
         self._takeover_error = ""
         """Why this member last failed to start the backups, as long as no member takes them."""
-        self._fork_errors: dict[str, str] = {}
 
     async def run(self) -> None:
         await self._scheduler.run()
-
-    async def watch_for_forks(self) -> None:
-        """Report other lines of history while this member takes the backups. The cluster keeps
-        serving, because only an operator knows which line is the right one."""
-        detector = ForkDetector(
-            self._archive, self._context.cluster_id, has_secret=self._schedule.trusts_one_key
-        )
-        while True:
-            while not self._scheduler.is_active:
-                self._fork_errors.clear()
-                await asyncio.sleep(POLL_INTERVAL_SECONDS)
-            try:
-                now = self._context.loop.time()
-                problem = redact_text(await detector.check(now, self._scheduler.timeline))
-            except BackupError as error:
-                if self._fork_errors.get("listing") != str(error):
-                    lg.warn("cannot check the archive for other clusters", error=error)
-                self._fork_errors["listing"] = str(error)
-            else:
-                if problem and problem != self._fork_errors.get(FORK_OPERATION):
-                    lg.error("the history in the archive has forked", error=problem)
-                self._fork_errors = {FORK_OPERATION: problem} if problem else {}
-            await asyncio.sleep(FORK_CHECK_SECONDS)
 
     def _collect_errors(self) -> dict[str, str]:
         """Return the errors that still matter, by operation."""
         errors = self._scheduler.state.errors
         if self._scheduler.is_active:
-            return errors | self._fork_errors
+            if not (fork := redact_text(self._scheduler.state.fork)):
+                return errors
+            if "backup choose " in fork and (path := self._config.backup_signing_key):
+                fork += f" --signing-key {shlex.quote(path)}"
+            return errors | {FORK_OPERATION: fork}
         if self._is_peer_taking:
             # This member no longer retries the other operations, so their errors would never end.
             return {name: errors[name] for name in ("backups", "upload") if name in errors}
@@ -153,25 +122,22 @@ class MemberBackupService:
     def saved_revision(self) -> int:
         """The newest revision that is known to be restorable from the archive, or 0."""
         if self._scheduler.usable_full_name:
-            return self._scheduler.state.archived_revision
+            return self._scheduler.chain.archived_revision
         return self._active_member_report.archived if self._active_member_report.full_name else 0
 
     async def store_final_backup(self, revision: int) -> str:
         """After `run` was canceled, upload everything up to the revision at which the member has
         stopped. Return why that failed; empty if it succeeded."""
-        final = FinalBackup(self._scheduler, self._source, revision, self._context.started_at)
+        final = FinalBackup(self._scheduler, revision, self._context.started_at)
+        self._source.is_member_stopping = True
         try:
-            self._scheduler.load_signing_key()
             with suppress(TimeoutError):
                 async with asyncio.timeout(FINAL_POLL_TIMEOUT_SECONDS):
                     await self._poll_members()
             # An older report could name a timeline that has ended since.
             age = self._context.loop.time() - self._active_member_seen_at
             is_recent = age < 2 * POLL_INTERVAL_SECONDS
-            await final.store(
-                self._active_member_report if is_recent else pb.BackupReport(),
-                needs_endorsement=not self._schedule.trusts_one_key,
-            )
+            await final.store(self._active_member_report if is_recent else pb.BackupReport())
         except (BackupError, OSError) as error:
             return str(error)
         return ""
@@ -193,10 +159,10 @@ class MemberBackupService:
     def archived_revision(self) -> int | None:
         """The revision after which the backups need all history, or None if this member does not
         take them. Local files do not count, because a successor continues from the archive."""
-        if self._scheduler.is_active and not self._scheduler.has_full_backup:
+        if self._scheduler.is_active and not self._scheduler.chain.has_full:
             return self._source.saved_revision  # no successor could continue this timeline
         if self._scheduler.is_active:
-            return self._scheduler.state.archived_revision
+            return self._scheduler.chain.archived_revision
         return 0 if self._is_elected else None
 
     async def _should_take_backups(self) -> bool:
@@ -226,8 +192,6 @@ class MemberBackupService:
         for result in results:
             reports += result.response.reports if result.response is not None else ()
         if active := [report for report in reports if report.taking]:
-            if active[0].full_name != self._active_member_report.full_name:
-                self._endorsed_keys.clear()  # the archive may have lost the endorsements
             self._active_member_report = active[0]
             self._active_member_seen_at = self._context.loop.time()
         self._is_peer_taking = any(report.taking for report in reports[1:])
@@ -237,20 +201,9 @@ class MemberBackupService:
             # If the member that takes the backups is lost, its replacement must know that the
             # newest backup is corrupt.
             self._scheduler.state.corruption = self._active_member_report.damage
-        if not self._schedule.trusts_one_key:
-            await self._endorse_peer_keys({report.signing_key for report in reports[1:]})
+        keys = {report.signing_key for report in reports if report.archive}
+        await self._scheduler.remember_keys(keys)
         return reports
-
-    async def _endorse_peer_keys(self, keys: set[str]) -> None:
-        """Endorse the keys of the other members, so that the key of any member is enough to
-        verify all backups."""
-        cluster, signer = self._context.cluster_id, self._archive.signer
-        assert signer is not None, "backups are not running"
-        # If the archive does not respond, the next call tries again.
-        with suppress(BackupError):
-            for key in filter(is_public_key, keys - self._endorsed_keys - {signer.public_key}):
-                await publish_key_endorsement(self._archive, cluster, key, signer)
-                self._endorsed_keys.add(key)
 
     def _compute_candidate_rank(self, status: ServerStatus) -> int:
         if not status.leader or self._context.get_member(self._context.member_id).is_learner:
@@ -267,26 +220,26 @@ class MemberBackupService:
         )
         self._insight.events.record(event)
 
+    def _get_times(self) -> tuple[float, float, float]:
+        state, full = self._scheduler.state, self._scheduler.chain.full
+        return state.complete_until, full.time if full else 0, state.last_verified_at
+
     # For metrics
 
     def _collect_metrics(self) -> tuple[dict[str, float], dict[str, float], int]:
         state = self._scheduler.state
         # Anyone can read the metrics, but only root may see the location of the backups.
-        pending = {self._config.backup_to.partition(":")[0]: float(state.pending_bytes)}
-        times = {
-            "changes": state.complete_until,
-            "full": state.last_full_at,
-            "test": state.last_verified_at,
-        }
+        pending = {self._config.backup_to.partition(":")[0]: float(self._scheduler.spool.size)}
         # Only the member that takes the backups reports their times. The others have outdated
         # values, which would cause false alarms.
-        times = {kind: time for kind, time in times.items() if time and self._scheduler.is_active}
+        named = zip(("changes", "full", "test"), self._get_times(), strict=True)
+        times = {kind: time for kind, time in named if time and self._scheduler.is_active}
         return pending, times, len(self._collect_errors()) + bool(state.corruption)
 
     # For requests
 
     def build_report(self, status: ServerStatus) -> pb.BackupReport:
-        state, scheduler, signer = self._scheduler.state, self._scheduler, self._archive.signer
+        state, scheduler = self._scheduler.state, self._scheduler
         report = pb.BackupReport(
             member=self._context.member_id,
             name=self._config.name,
@@ -295,13 +248,13 @@ class MemberBackupService:
             archived=self.archived_revision,
             full_name=scheduler.usable_full_name,
             rank=self._compute_candidate_rank(status),
-            waiting=state.pending_bytes,
+            waiting=scheduler.spool.size,
             errors=[
                 f"{operation}: {reason}" for operation, reason in self._collect_errors().items()
             ],
             encrypted=not self._schedule.verify,
             damage=state.corruption,
-            signing_key=signer.public_key if signer else "",
+            signing_key=self._archive.key,
         )
         # The member that takes the backups may be down, so use what it last reported.
         times = [
@@ -310,19 +263,15 @@ class MemberBackupService:
             self._active_member_report.tested,
         ]
         if scheduler.is_active:
-            times = [
-                round(time * 1000)
-                for time in (state.complete_until, state.last_full_at, state.last_verified_at)
-            ]
+            times = [round(time * 1000) for time in self._get_times()]
         for name, time in zip(("newest", "full", "tested"), times, strict=True):
             if time:
                 setattr(report, name, time)
         return report
 
     def trigger(self, action: int) -> None:
-        kind = _KINDS_BY_REQUEST.get(action)  # type: ignore[call-overload]
-        if kind is not None:
-            self._scheduler.trigger_now(kind)
+        if operation := _OPERATIONS.get(action):  # type: ignore[call-overload]
+            self._scheduler.trigger_now(operation)
         elif action == pb.BackupsRequest.CHANGES:
             self._source.flush_needed.set()
 
@@ -335,7 +284,8 @@ class MemberBackupService:
             or corruption != self._corruption_at_listing
         ):
             try:
-                listing = await list_backups(self._archive, cluster, limit=MAX_UNSIGNED_LISTED)
+                keys = {self._archive.key, *self._scheduler.recorder.lineage.keys}
+                listing = await list_backups(self._archive, cluster, keys)
             except BackupError as error:
                 return pb.BackupsResponse(unlisted=str(error))
             self._cached_timelines = await asyncio.to_thread(

@@ -138,7 +138,7 @@ FIELD_VISIBILITY: Final[Mapping[str, _FieldVisibility]] = {
         "header reports silent", root="timelines", masked="unlisted"
     ),
     "insightpb.BackupTimeline": _FieldVisibility(
-        root="name begun ended last fulls changes changes_size unsigned broken"
+        root="name begun ended last fulls changes changes_size unsigned broken keys cluster status"
     ),
     "insightpb.FullBackup": _FieldVisibility(
         root="name time revision size tested changes_size damaged"

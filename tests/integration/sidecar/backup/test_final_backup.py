@@ -13,12 +13,10 @@ from unittest.mock import AsyncMock
 
 import pytest
 
-from kvorum.backup import scheduler
 from kvorum.backup.archive import Archive
-from kvorum.backup.listing import publish_key_endorsement
+from kvorum.backup.errors import BackupError
 from kvorum.backup.object_names import BackupObjectKind, format_time
 from kvorum.backup.scheduler import BackupScheduler
-from kvorum.backup.signing import SigningKey
 from kvorum.embed import Member
 from kvorum.embed import member as member_module
 from kvorum.sidecar.backup import member_source, service
@@ -47,7 +45,7 @@ def only_final_backups(monkeypatch: pytest.MonkeyPatch) -> None:
 
 async def get_service(member: Member) -> Any:
     backups: Any = (await get_sidecar_insight(member)).backups
-    await poll_until(lambda: backups._archive.signer)
+    await poll_until(lambda: backups._scheduler._known_keys)
     return backups
 
 
@@ -56,7 +54,7 @@ async def take_over_backups(member: Member) -> None:
     await backups._resume_or_start_timeline()
     await backups._spool_pending_changes()
     await backups.store_full_backup("full")
-    await poll_until(lambda: not backups.state.pending_bytes)
+    await poll_until(lambda: not backups.spool.size)
 
 
 @asynccontextmanager
@@ -116,7 +114,8 @@ async def test_earlier_history_with_higher_revisions_does_not_count_as_saved(
     async with run_member_with_config(config) as (member, client):
         (await get_sidecar_insight(member)).context.started_at += 60
         await writer.write(client, 3)
-    await assert_revisions_restorable(storage, writer, writer.last_revision)
+    with pytest.raises(BackupError, match=r"several lines of history.*, revision 4\)"):
+        await storage.restore()
 
 
 @async_test
@@ -127,19 +126,6 @@ async def test_stop_refills_emptied_archive(tmp_path: Path) -> None:
         await writer.write(client, 5)
         shutil.rmtree(next(storage.directory.iterdir()))
     await assert_revisions_restorable(storage, writer, writer.last_revision)
-
-
-@async_test
-async def test_member_with_unendorsed_key_uploads_nothing(tmp_path: Path) -> None:
-    storage, messages = ArchiveFixture(tmp_path), list[str]()
-    other = SigningKey.load_or_create(tmp_path / "other.key")
-    async with run_member_with_config(make_backup_config(tmp_path)) as (member, _):
-        member.on_unsaved_changes = messages.append
-        cluster = member.server.state.cluster.id
-        await publish_key_endorsement(storage.archive, cluster, other.public_key, other)
-        await asyncio.sleep(0.05)  # the times of files are coarse
-    assert "have not signed this member's key" in messages[0]
-    assert not storage.list_files(BackupObjectKind.FULL)
 
 
 @pytest.mark.slow
@@ -159,7 +145,7 @@ async def test_stops_under_traffic_lose_nothing(
 
     async with run_cluster(tmp_path) as cluster:
         # A large archive could not be listed in time.
-        monkeypatch.setattr(scheduler, "list_backups", AsyncMock(side_effect=OSError))
+        monkeypatch.setattr(BackupScheduler, "list_timelines", AsyncMock(side_effect=OSError))
         for member in cluster.members.values():
             member.on_unsaved_changes = messages.append
         writers = [asyncio.create_task(write(name)) for name in "abc"]

@@ -8,6 +8,7 @@ import shutil
 import threading
 import time
 from collections.abc import Callable
+from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -16,20 +17,20 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 
 from kvorum.backup import scheduler
+from kvorum.backup.advice import Caller
 from kvorum.backup.archive import Archive
 from kvorum.backup.config import BackupConfig
 from kvorum.backup.errors import ArchiveAccessError, BackupError, NoMatchingBackupError
 from kvorum.backup.increment_codec import ChangeBatch
-from kvorum.backup.listing import list_backups
 from kvorum.backup.object_names import (
     BackupObject,
     BackupObjectKind,
 )
+from kvorum.backup.restore_point import RestoreRequest, find_restore_point
 from kvorum.backup.scheduler import (
     BackupSchedule,
     BackupScheduler,
 )
-from kvorum.backup.signing import SigningKey
 from kvorum.backup.source import HistoryGapError, LastArchivedRevision
 from kvorum.backup.timelines import Timeline, group_into_timelines
 from kvorum.cli.ctl.command_definitions import ROOT_COMMAND
@@ -49,7 +50,7 @@ from tests.harness.async_runner import poll_until
 from tests.harness.embedded_member import async_test, make_member_config, run_member_with_config
 from tests.harness.grpc_client import COMPACT, LEASE_GRANT, LEASE_REVOKE, ROLE_ADD
 from tests.harness.inprocess_sidecar_accessor import get_sidecar_insight
-from tests.integration.backup.archive_fixture import ArchiveFixture
+from tests.integration.backup.archive_fixture import ArchiveFixture, generate_key
 from tests.integration.backup.random_writer import RandomWriter, assert_revisions_restorable
 
 pytestmark = pytest.mark.realtime
@@ -180,7 +181,7 @@ async def test_error_is_reported_until_another_member_takes_over(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(service, "POLL_INTERVAL_SECONDS", 0.05)
-    monkeypatch.setattr(Archive, "has_object", AsyncMock(side_effect=ArchiveAccessError("down")))
+    monkeypatch.setattr(Archive, "list_object_pages", Mock(side_effect=ArchiveAccessError("down")))
     async with run_member_with_config(make_backup_config(tmp_path)) as (member, _):
         await poll_until(lambda: has_error_metric(member, 1))
         response = insightpb.BackupsResponse(reports=[insightpb.BackupReport(member=1)])
@@ -226,9 +227,9 @@ async def test_many_roles_do_not_date_backups_ahead(tmp_path: Path) -> None:
         for name in names:
             await client.call(ROLE_ADD, name=name)
             await wait_for_backup(member)
-    listing = await list_backups(storage.archive)
-    assert len(listing.signed) > len(names)
-    assert max(backup.time for backup in listing.signed) <= time.time() + 1
+    backups = await storage.list_backups()
+    assert len(backups) > len(names)
+    assert max(backup.time for backup in backups) <= time.time() + 1
     assert (await storage.restore())[3] == [name.encode() for name in names]
 
 
@@ -419,7 +420,7 @@ async def test_backups_count_as_current_only_after_catching_up(tmp_path: Path) -
     task = asyncio.create_task(scheduler.run())
     batches.put_nowait(ChangeBatch(1, 5, 0, [], has_more=True))
     await poll_until(
-        lambda: storage.list_files(BackupObjectKind.CHANGES) and not scheduler.state.pending_bytes
+        lambda: storage.list_files(BackupObjectKind.CHANGES) and not scheduler.spool.size
     )
     assert not scheduler.state.complete_until
     batches.put_nowait(ChangeBatch(5, 9, 0, []))
@@ -516,42 +517,21 @@ def test_invalid_backup_settings_prevent_startup(
 
 
 @async_test
-async def test_configured_signing_key_replaces_member_key(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Each member endorses the other members' signing keys, so the key of any one member is enough
-    to verify all backups."""
-    monkeypatch.setattr(service, "POLL_INTERVAL_SECONDS", 0.05)
-    config, storage, writer = make_backup_config(tmp_path), ArchiveFixture(tmp_path), RandomWriter()
-    async with run_member_with_config(config) as (member, client):
-        await writer.write(client, 5)
-        await wait_for_backup(member)
-        first = (await get_backup_report(member)).signing_key
-    shared, other = (
-        SigningKey.load_or_create(tmp_path / name) for name in ("shared.key", "other.key")
+async def test_new_key_starts_with_a_full_backup_and_remembers_the_old_one(tmp_path: Path) -> None:
+    storage, writer, keys = (
+        ArchiveFixture(tmp_path),
+        RandomWriter(),
+        [generate_key(), generate_key()],
     )
-    valid_report = insightpb.BackupReport(
-        member=1, rank=service.RANK_INELIGIBLE, signing_key=other.public_key
-    )
-    invalid_report = insightpb.BackupReport(
-        member=2, rank=service.RANK_INELIGIBLE, signing_key="../no key"
-    )
-
-    async def fake_query_peers(*_: object) -> list[PeerResult]:
-        return [PeerResult(Any, insightpb.BackupsResponse(reports=[valid_report, invalid_report]))]
-
-    config = make_member_config(
-        tmp_path, backup_to=config.backup_to, backup_signing_key=str(tmp_path / "shared.key")
-    )
-    async with run_member_with_config(config) as (member, client):
-        monkeypatch.setattr(
-            (await get_sidecar_insight(member)).peers, "query_all_peers", fake_query_peers
-        )
-        await writer.write(client, 5)
-        await wait_for_backup(member)
-        await poll_until(lambda: list(storage.directory.glob(f"*/keys/{other.public_key}-*")))
-    listing = await list_backups(Archive(config.backup_to, signed_by=[first]))
-    assert listing.trusted_keys == {first, shared.public_key, other.public_key}
-    assert {backup.signer for backup in listing.signed} == {first[:8], shared.public_key[:8]}
-    assert not listing.unsigned
-    await assert_revisions_restorable(storage, writer, writer.last_revision)
+    for key in keys:
+        (path := tmp_path / "signing.key").write_bytes(key.encode())
+        config = replace(make_backup_config(tmp_path), backup_signing_key=str(path))
+        async with run_member_with_config(config) as (member, client):
+            await writer.write(client, 5)
+            await wait_for_backup(member)
+    old, new = (key.public_key for key in keys)
+    with pytest.raises(BackupError, match=f"several keys.*{new} .*{old} "):
+        await storage.restore()
+    request = RestoreRequest(Caller.TOOL, [new])
+    point = await find_restore_point([storage.archive], request, storage.work_dir)
+    assert (point.revision, point.line.lineage.keys) == (writer.last_revision, (old,))

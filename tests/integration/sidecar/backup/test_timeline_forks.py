@@ -9,16 +9,14 @@ from pathlib import Path
 
 import pytest
 
-from kvorum.backup.config import SPOOL_DIRECTORY
-from kvorum.backup.lineage_records import choose_cluster
+from kvorum.backup.advice import Caller
 from kvorum.backup.object_names import BackupObjectKind
-from kvorum.backup.scheduler import load_machine_key
-from kvorum.provisioning.archive_restore import plan_restore
+from kvorum.provisioning.archive_restore import RestoreSource, plan_restore
 from kvorum.provisioning.errors import SetupError
 from tests.harness.embedded_member import async_test, run_member_with_config
 from tests.harness.grpc_client import COMPACT, TXN
 from tests.harness.inprocess_sidecar_accessor import get_sidecar_insight
-from tests.integration.backup.archive_fixture import ArchiveFixture
+from tests.integration.backup.archive_fixture import ArchiveFixture, choose
 from tests.integration.sidecar.backup.test_final_backup import (
     get_service,
     only_final_backups,  # noqa: F401
@@ -35,7 +33,8 @@ def count_timelines(directory: Path) -> int:
 
 
 async def plan_revision(directory: Path) -> int:
-    plan = await asyncio.to_thread(plan_restore, [ArchiveFixture(directory).archive], "")
+    source = RestoreSource(Caller.UP, ArchiveFixture(directory).archive.url, "", ())
+    plan = await asyncio.to_thread(plan_restore, source, str(directory))
     assert plan is not None
     return plan.revision
 
@@ -67,13 +66,26 @@ async def test_rollback_needs_one_choice(
         await plan_revision(tmp_path)
     pattern = rf"revision {copy if keeps_copy else original}\), run .*? choose (\w+)/(\S+)"
     [(cluster, timeline)] = re.findall(pattern, str(raised.value))
-    signer = load_machine_key(Path(config.data_dir, SPOOL_DIRECTORY))
-    await choose_cluster([ArchiveFixture(tmp_path).archive], int(cluster, 16), [signer], timeline)
+    await asyncio.to_thread(choose, [ArchiveFixture(tmp_path).archive], int(cluster, 16), timeline)
     if not keeps_copy:
         # The copy's timeline is newer, and also matches the original's data.
         shutil.rmtree(data)
         (tmp_path / "original").rename(data)
     assert await run(b"later", 1) == await plan_revision(tmp_path)
+
+
+@async_test
+async def test_rollback_that_overtakes_an_idle_timeline_is_a_fork(tmp_path: Path) -> None:
+    """The timeline's changes have no revisions, because the write came before its first backup."""
+    config = make_backup_config(tmp_path)
+    for key, count in (b"original", 1), (b"other", 3):
+        shutil.rmtree(config.data_dir, ignore_errors=True)
+        async with run_member_with_config(config) as (member, client):
+            for _ in range(count):
+                await client.put(key)
+            await take_over_backups(member)
+    with pytest.raises(SetupError, match="several lines of history"):
+        await plan_revision(tmp_path)
 
 
 @async_test

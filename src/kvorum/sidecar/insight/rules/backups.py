@@ -18,6 +18,8 @@ MAX_UNTESTED_SECONDS: Final = 3 * 86400
 FORK_OPERATION: Final = "history"
 """The prefix of the error about another line of history in the archive."""
 _DASHBOARD_LINK: Final = "#/backups"
+_UNSIGNED_NOTE: Final = "; can be forged without --backup-signing-key"
+_DIFFERENT_KEYS_NOTE: Final = "; the members have different signing keys"
 
 
 def get_backup_reports(cluster: ClusterState) -> list[pb.BackupReport]:
@@ -128,5 +130,9 @@ def summarize_backups(cluster: ClusterState) -> pb.Fact | None:
             severity = max(severity, pb.WARNING)
     elif report.encrypted:
         detail = "encrypted: test it with your key"
+    keys = {one.signing_key for one in reports if one.archive}
+    if keys == {""} or len(keys) > 1:
+        severity = severity or pb.NOTE
+        detail += _UNSIGNED_NOTE if len(keys) == 1 else _DIFFERENT_KEYS_NOTE
     backup_age = format_age(max(0.0, get_backup_lag_seconds(cluster)))
     return pb.Fact(severity=severity, answer=f"Last backup {backup_age} ago", detail=detail)

@@ -19,7 +19,6 @@ const POLL_INTERVAL_SECONDS = 30;
  * @property {string | undefined} size
  * @property {string | undefined} changes
  * @property {string | undefined} tested
- * @property {boolean | undefined} unsigned
  * @property {boolean | undefined} damaged
  */
 
@@ -56,12 +55,12 @@ export function Page() {
 }
 
 /** @param {pb.BackupTimeline} timeline @returns {Row[]} */
-function buildRows({ fulls = [], begun, ended, unsigned }) {
+function buildRows({ fulls = [], begun, ended }) {
   return fulls.map(({ name = "", time, size, changes_size, tested, damaged }, index) => {
     const from = toNumber(time);
     const next = fulls.slice(0, index).filter((full) => !full.damaged).pop();
     const to = damaged || from < toNumber(begun) ? undefined : toNumber(next?.time ?? ended);
-    return { id: name, from, to, size, changes: changes_size, tested, unsigned, damaged };
+    return { id: name, from, to, size, changes: changes_size, tested, damaged };
   });
 }
 
@@ -84,9 +83,8 @@ function BackupTable({ rows }) {
       header: "Tested",
       width: 180,
       isWideOnly: true,
-      cell: ({ tested, unsigned, damaged }) => {
+      cell: ({ tested, damaged }) => {
         if (damaged) return "failed";
-        if (unsigned) return html`<${SeverityIcon} severity="WARNING" /> not signed by a member`;
         if (tested) return html`<${SeverityIcon} severity="SOUND" /> <${Time} at=${toNumber(tested)} />, all keys verified`;
         return html`<span class="quiet">not yet</span>`;
       },

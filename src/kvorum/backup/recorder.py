@@ -1,0 +1,139 @@
+"""Keeps a running cluster's key and lineage in its archive."""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+from collections.abc import Iterable, Sequence
+from pathlib import Path
+
+from kvorum.backup.archive import Archive
+from kvorum.backup.catalog import describe_damage, read_record, store_lineage
+from kvorum.backup.lineage import Ancestor, Divergence, Lineage, merge_lineages
+from kvorum.backup.listing import KEYS_DIRECTORY, BackupListing, ListedRecord, list_backups
+from kvorum.backup.origin import FILE_NAME, Origin, load_origin
+from kvorum.backup.retention import DAY_SECONDS
+
+
+class LineageRecorder:
+    """Merges every record that it sees into ``lineage``, and stores that as one record. So it also
+    replaces those that disappear. All coroutines raise BackupError."""
+
+    def __init__(self, archive: Archive, cluster: int, member_dir: Path | None = None) -> None:
+        self.lineage = Lineage()
+        self.damage = ""
+        """Says which record the last listing could not read, if any."""
+        self._archive = archive
+        self._cluster = cluster
+        self._member_dir = member_dir
+        """Where to look for the cluster's origin, until that was done."""
+        self._previous_keys: list[str] = []
+        self._contents: dict[tuple[str, int], Lineage] = {}
+        """The intact records, by digest and size."""
+        self._stored = Lineage()
+        """What those with the current key have said at the last listing."""
+
+    def add(self, lineage: Lineage) -> None:
+        merged = merge_lineages(self.lineage, lineage)
+        self.lineage = merged._replace(keys=tuple(k for k in merged.keys if k != self._archive.key))
+
+    def add_keys(self, keys: Sequence[str]) -> None:
+        """Note the keys that this cluster has used, in order."""
+        self._previous_keys = [key for key in keys if key != self._archive.key]
+        self.add(Lineage(keys=tuple(keys)))
+
+    def add_divergences(self, timeline: str, others: Iterable[str]) -> None:
+        self.add(Lineage(divergences=tuple(Divergence(timeline, other) for other in others)))
+
+    async def list(self, after: str = "") -> BackupListing:
+        """List the cluster's objects after a name, with all keys of its line, and read its
+        records."""
+        while True:
+            keys = self.lineage.keys
+            trusted = {self._archive.key, *keys}
+            listing = await list_backups(self._archive, self._cluster, trusted, after=after)
+            own = [record for record in listing.records if record.key == self._archive.key]
+            self._stored = stored = await self._read(own)
+            intact = {record.digest for record in own if self._get_content(record)}
+            self.damage = describe_damage([one for one in own if one.digest not in intact])
+            earlier = self._find_adopted_keys(stored)
+            self.add(await self._read(one for one in listing.records if one.key in earlier))
+            self.add(stored)
+            if keys == self.lineage.keys:
+                return listing
+
+    def _find_adopted_keys(self, stored: Lineage) -> set[str]:
+        """The previous key's records are adopted once. Any others may be forged."""
+        return set(self._previous_keys[-1:]).difference(stored.keys)
+
+    async def _read(self, records: Iterable[ListedRecord]) -> Lineage:
+        contents = set[Lineage]()
+        for record in records:
+            if content := self._get_content(record) or await read_record(self._archive, record):
+                self._contents[record.digest, record.info.size] = content
+                contents.add(content)
+        return merge_lineages(*contents)
+
+    def _get_content(self, record: ListedRecord) -> Lineage | None:
+        return self._contents.get((record.digest, record.info.size))
+
+    async def store(self, listing: BackupListing | None = None, *, renew: bool = False) -> None:
+        """Store the key and the lineage if ``listing``, which is the last one, lacks them. With
+        ``renew``, do so anyway, because a bucket's expiry rule deletes the oldest objects."""
+        archive, directory = self._archive, f"{self._cluster:016x}/{KEYS_DIRECTORY}"
+        listing = listing or await self.list(after=directory)
+        if self._member_dir is not None:
+            await self._add_origin(self._member_dir)
+        if archive.key and (renew or all(one.key != archive.key for one in listing.public_keys)):
+            name = f"{directory}/{archive.key}-{secrets.token_hex(4)}"
+            await archive.write_object(name, archive.key.encode())
+        if (lineage := self.lineage) != self._stored or (renew and lineage != Lineage()):
+            await store_lineage(archive, self._cluster, lineage, archive.signer)
+            self._stored = lineage
+        self._member_dir = None
+
+    async def store_origin(self) -> None:
+        """Store the origin once, if this member has one. Members that have joined later do not."""
+        if self._member_dir is not None and (self._member_dir / FILE_NAME).exists():
+            await self.store()
+
+    async def _add_origin(self, member_dir: Path) -> None:
+        restored, source, recoveries = origin = await asyncio.to_thread(load_origin, member_dir)
+        # What the ancestors store before this cluster's first backup does not show that they run.
+        if origin != Origin() and not self._stored.ancestors and not (await self.list()).timelines:
+            former = [one for one in restored.ancestors if one.cluster == source]
+            self.add(Lineage(keys=restored.keys))
+            for ancestor in reversed((*former, *recoveries)):
+                if all(one.cluster != ancestor.cluster for one in self.lineage.ancestors):
+                    self.add(await self._read_ancestor(ancestor, ancestor in recoveries))
+        self.add(merge_lineages(restored, Lineage(recoveries)))
+
+    async def _read_ancestor(self, ancestor: Ancestor, was_recovered: bool) -> Lineage:
+        former = LineageRecorder(self._archive, ancestor.cluster)
+        former.add(Lineage(keys=self.lineage.keys))
+        former.add_keys(self._previous_keys)
+        listing = await former.list()
+        backups = [one for one in (*listing.trusted, *listing.untrusted) if one.has_data]
+        cluster, revision, sequence = ancestor
+        if was_recovered:  # the operator has agreed to lose the writes that the survivor lacked
+            revision = max([revision, *(one.last for one in backups if one.sequence <= sequence)])
+        sequence = max([sequence, *(backup.sequence for backup in backups)])
+        inherited = former.lineage if was_recovered else Lineage()
+        return merge_lineages(inherited, Lineage((Ancestor(cluster, revision, sequence),)))
+
+    def find_obsolete(self, listing: BackupListing) -> set[str]:
+        """Return the keys and records in a complete listing that newer ones replace."""
+        key, obsolete = self._archive.key, set[str]()
+        unused = set(self._stored.keys) - {backup.signer for backup in listing.trusted}
+        records = [record for record in listing.records if self._get_content(record)]
+        complete = [record for record in records if self._get_content(record) == self.lineage]
+        for group, replacements in (listing.public_keys,) * 2, (records, complete):
+            newest = max((one.info.time for one in replacements if one.key == key), default=0)
+            obsolete |= {
+                one.info.name for one in group if one.key == key and one.info.time < newest
+            }
+        for one in (*listing.public_keys, *listing.records):
+            # A member may have published its new key, and still be writing its first backup.
+            if one.key in unused and one.info.time < listing.last_stored_at - DAY_SECONDS:
+                obsolete.add(one.info.name)
+        return obsolete
