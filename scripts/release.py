@@ -38,7 +38,7 @@ SERVER_WHEEL: Final = DIST_DIR / f"kvorum_server-{VERSION}-py3-none-any.whl"
 SERVER_SDIST: Final = DIST_DIR / f"kvorum_server-{VERSION}.tar.gz"
 ETCD3_WHEEL: Final = DIST_DIR / f"kvorum_etcd3-{VERSION}-py3-none-any.whl"
 
-FALLBACK_UPGRADE_COMMIT: Final = "bac6839e"
+FALLBACK_UPGRADE_COMMIT: Final = "fe4f4b86"
 """The commit that the upgrade test uses as the old version if no release has been tagged yet."""
 MAX_CLIENT_DEPENDENCIES: Final = 3
 MAX_CLIENT_BYTES: Final = 5_000_000
