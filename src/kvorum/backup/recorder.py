@@ -56,15 +56,17 @@ class LineageRecorder:
             self._stored = stored = await self._read(own)
             intact = {record.digest for record in own if self._get_content(record)}
             self.damage = describe_damage([one for one in own if one.digest not in intact])
-            earlier = self._find_adopted_keys(stored)
+            earlier = self._find_adopted_keys(listing, stored)
             self.add(await self._read(one for one in listing.records if one.key in earlier))
             self.add(stored)
             if keys == self.lineage.keys:
                 return listing
 
-    def _find_adopted_keys(self, stored: Lineage) -> set[str]:
-        """The previous key's records are adopted once. Any others may be forged."""
-        return set(self._previous_keys[-1:]).difference(stored.keys)
+    def _find_adopted_keys(self, listing: BackupListing, stored: Lineage) -> set[str]:
+        """The records of the last key that has any are adopted once. Others may be forged."""
+        signers = {record.key for record in listing.records}
+        previous = [key for key in self._previous_keys if key in signers]
+        return set(previous[-1:]).difference(stored.keys)
 
     async def _read(self, records: Iterable[ListedRecord]) -> Lineage:
         contents = set[Lineage]()

@@ -17,6 +17,7 @@ from typing import Final, NamedTuple
 from kvorum.backup.archive import Archive
 from kvorum.backup.catalog import ClusterDirectory
 from kvorum.backup.chain import Chain
+from kvorum.backup.download import BackupDownloader
 from kvorum.backup.errors import (
     ArchiveAccessError,
     BackupError,
@@ -24,6 +25,7 @@ from kvorum.backup.errors import (
     NoMatchingBackupError,
     VerificationError,
 )
+from kvorum.backup.forks import find_conflicts
 from kvorum.backup.increment_codec import ChangeBatch
 from kvorum.backup.lineage import Lineage
 from kvorum.backup.listing import BackupListing, list_backups
@@ -536,6 +538,10 @@ class BackupScheduler:
         cluster keeps serving, because only an operator knows which line is the right one."""
         self._requested.discard(SURVEY)
         chain, listing = self.chain, await self.recorder.list()
+        # The source only compares a timeline's end, but a copy may have added changes before that.
+        current = [one for one in listing.timelines if one.name == chain.timeline]
+        if await find_conflicts(current, self._load_checksums):
+            self.diverged.add(chain.timeline)
         await self._react_to_others(chain, listing)
         if not self._schedule.verify:
             self._note_tests(listing)  # encrypted backups are tested elsewhere
@@ -554,6 +560,12 @@ class BackupScheduler:
             await self._run_and_record_error(
                 "old backups", lambda: survey.delete_expired(policy, obsolete)
             )
+
+    async def _load_checksums(self, backup: BackupObject) -> dict[int, int]:
+        if not self._schedule.verify:
+            return {}  # members cannot decrypt it
+        downloader = BackupDownloader(self.archive, self.spool.directory)
+        return await downloader.fetch_revision_checksums(backup)
 
     # Full backups
 

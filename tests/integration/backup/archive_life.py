@@ -383,7 +383,8 @@ class Life:
         both = self.cluster, other
         secrets = tuple({secret for one in both for secret in self.secrets[one][-1:]})
         trust = Trust(secrets=secrets, unsigned=not all(self.secrets[one] for one in both))
-        error = self.operator.restore(trust)
+        while " is damaged. Delete it" in (error := self.operator.restore(trust)):
+            self._lose(re.findall(r"\S+/lineage/\S+", str(error)))
         assert isinstance(error, str), "one of two histories has won silently"
         results = [
             self.operator.restore(trust, f"--cluster-id={one}") for one in find_choices(error)
@@ -396,7 +397,7 @@ class Life:
         assert isinstance(own, str) or self._is_newest(own), own
         assert isinstance(self.operator.restore(Trust()), str)
         listed, error = self.operator.run(["kvorumctl", "backup", "list", URL])
-        assert listed.count(FORK) > 1, (listed, error)
+        assert listed.count(FORK) > 1 or " is damaged. Delete it" in error, (listed, error)
 
     async def forge(self) -> None:
         """Somebody adds objects without a key, with their own, or with one that was replaced."""

@@ -99,7 +99,7 @@ def _bump_without_origin(invocation: Any, point: Any, target: Any) -> Any:
     return _complete_target(invocation, point, target)._replace(origin=None)
 
 
-def _adopt_all_records(self: LineageRecorder, stored: Any) -> set[str]:
+def _adopt_all_records(self: LineageRecorder, *_: object) -> set[str]:
     return set(self.lineage.keys)
 
 
