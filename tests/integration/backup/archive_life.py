@@ -187,11 +187,14 @@ class Life:
 
     async def change_key(self) -> None:
         """This also gives a key to a cluster that has none."""
+        old = tuple(self.secrets[self.cluster][-1:])
         self._set_secret(self.cluster)
         for member in self.cluster.members:
             await member.stop(is_planned=True)
             member.start()
             await self.write()
+        if old:
+            self._check_nothing_is_left_out(self.operator.restore(Trust(secrets=old)))
 
     async def idle_days(self) -> None:
         for _ in range(self.rng.randrange(1, 5)):
@@ -596,14 +599,18 @@ class Life:
         known = [one for one in self._list_backups() if one.cluster == self.cluster.id]
         assert all(one.last < restored.first_revision for one in known), "revisions are used again"
 
-    def check_restores(self) -> None:
-        restored = self.restore(self._pick_trust())
+    def _check_nothing_is_left_out(self, restored: Restored | str) -> None:
         if not isinstance(restored, str):
             for backup in self._list_backups(self.cluster.id):
                 is_abandoned = backup.timeline in self.abandoned
                 assert backup.last <= restored.revision or is_abandoned, (backup, restored)
-            if self._list_backups(self.cluster.id) and not self.has_lost_records:
-                assert self.cluster.database.states.get(restored.revision) == restored.records
+
+    def check_restores(self) -> None:
+        restored = self.restore(self._pick_trust())
+        self._check_nothing_is_left_out(restored)
+        has_backups = bool(self._list_backups(self.cluster.id))
+        if has_backups and not (isinstance(restored, str) or self.has_lost_records):
+            assert self.cluster.database.states.get(restored.revision) == restored.records
         output, error = self.operator.run(["kvorumctl", "backup", "list", URL, "-w", "json"])
         assert not error or " is damaged. Delete it" in error or "no usable" in error, error
         timelines = json.loads(output or "{}").get("timelines", [])
