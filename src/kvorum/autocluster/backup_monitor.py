@@ -7,6 +7,7 @@ from typing import Final, NoReturn
 
 from kvorum.autocluster.local_node import POLL_SECONDS, FixedEndpointClient, LocalNode
 from kvorum.client.errors import Error
+from kvorum.client.internal import send
 from kvorum.client.rpc_methods import RpcMethod
 from kvorum.embed import join_reports as reports
 from kvorum.pb import insightpb as pb
@@ -31,7 +32,7 @@ def back_up_writes(node: LocalNode) -> str:
             try:
                 revision = revision or client.revision()
                 request = pb.BackupsRequest(wish=pb.BackupsRequest.CHANGES)
-                response = client.cluster._call(_BACKUPS, request)
+                response = send(client, _BACKUPS, request)
             except Error as error:
                 reason = str(error)
             else:
@@ -61,7 +62,7 @@ def monitor_backups(node: LocalNode) -> NoReturn:
         while True:
             errors = list[str]()
             try:
-                response = client.cluster._call(_BACKUPS, pb.BackupsRequest(local=True))
+                response = send(client, _BACKUPS, pb.BackupsRequest(local=True))
             except Error:
                 errors = reported  # the node reports a member that does not serve
             else:

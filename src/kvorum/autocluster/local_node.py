@@ -37,6 +37,7 @@ from kvorum.autocluster.node_directory import NodeDirectory
 from kvorum.autocluster.status_exchange import NodeStatusExchanger
 from kvorum.client import Client
 from kvorum.client.errors import AccessDenied, Error
+from kvorum.client.internal import get_view
 from kvorum.client.results import Member
 from kvorum.common.reserved_names import ADMIN_USER
 from kvorum.daemon.attached_app_processes import AttachedAppProcesses, DataLostError
@@ -67,7 +68,7 @@ class FixedEndpointClient(Client[bytes]):
         super().__init__(
             targets, user=user, password=password, cacert=cacert, timeout=_REQUEST_TIMEOUT_SECONDS
         )
-        session = self._view.session
+        session = get_view(self).session
         session.settings = session.settings._replace(discover_endpoints=False)
 
 

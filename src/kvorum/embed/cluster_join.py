@@ -20,8 +20,10 @@ from itertools import pairwise
 from typing import Any, ClassVar, Final
 
 from kvorum.client import AsyncClient, Client
+from kvorum.client.aio.transport import Transport as AsyncTransport
 from kvorum.client.blocking.transport import Transport
 from kvorum.client.errors import InvalidRequest
+from kvorum.client.internal import create_client, create_unconnected_view
 from kvorum.client.session import SharedConnectionState
 from kvorum.client.validation import check_seconds, check_str
 from kvorum.common.interpreter import can_spawn_python
@@ -32,8 +34,6 @@ MIN_SECRET_BYTES: Final = 20
 """Anyone who can connect to an instance can test guesses of the secret offline."""
 MIN_SECRET_BITS: Final = 40
 """The estimate for 20 random hex digits is about 60."""
-_NO_ENDPOINT: Final = "127.0.0.1:0"
-"""Stands in for the members until they are known."""
 
 
 class _InstanceStatus:
@@ -76,7 +76,7 @@ class _Attachment:
 
     def __init__(self, transport: _InstanceTransport, supervisor: MemberSupervisor) -> None:
         self.supervisor = supervisor
-        self._transport = weakref.ref(transport, self._on_discarded)
+        self._transport_ref = weakref.ref(transport, self._on_discarded)
         self._acquired = transport.acquired  # they refer to the transport
         atexit.register(self._close_at_exit)
 
@@ -89,7 +89,7 @@ class _Attachment:
                 older.supervisor.latest.release_member()
 
     def _close_at_exit(self) -> None:
-        if (transport := self._transport()) is not None:
+        if (transport := self._transport_ref()) is not None:
             transport.close()
         else:
             self.release()
@@ -215,9 +215,10 @@ def run_instance(
     options: JoinOptions, *, wait: bool, timeout: float | None = None
 ) -> InstanceClient:
     """Do the work of `join`, with options that have been checked."""
-    client = InstanceClient(_NO_ENDPOINT)
-    supervisor = client._supervisor = MemberSupervisor(options, client._view.session, waits=wait)
-    client._transport = _InstanceTransport(client._view.session, supervisor)
+    view = create_unconnected_view()
+    supervisor = MemberSupervisor(options, view.session, waits=wait)
+    client = create_client(InstanceClient, view, _InstanceTransport(view.session, supervisor))
+    client._supervisor = supervisor
     try:
         supervisor.start()
         if wait:
@@ -274,8 +275,9 @@ async def _run_instance_async(
     wait: bool,
     timeout: float | None,  # noqa: ASYNC109 - its error says what the join was waiting for
 ) -> AsyncIterator[AsyncInstanceClient]:
-    client = AsyncInstanceClient(_NO_ENDPOINT)
-    supervisor = client._supervisor = MemberSupervisor(options, client._view.session, waits=wait)
+    view = create_unconnected_view()
+    client = create_client(AsyncInstanceClient, view, AsyncTransport(view.session))
+    supervisor = client._supervisor = MemberSupervisor(options, view.session, waits=wait)
     try:
         supervisor.start()
         async with client:

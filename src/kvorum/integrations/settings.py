@@ -23,6 +23,7 @@ from kvorum.client.aio.range_cache_updater import MirrorUpdater
 from kvorum.client.aio.resource_lifecycle import ResourceHandle
 from kvorum.client.aio.retry_tasks import log, start_background_task
 from kvorum.client.aio.transport import Transport
+from kvorum.client.internal import get_background, get_view, manage_resource
 from kvorum.client.operations.kv import SessionWithOptions, get
 from kvorum.client.validation import check_callback
 from kvorum.common.clocks import boottime
@@ -86,7 +87,7 @@ class _ForkedUpdater:
     lock, because callbacks in that thread may read the settings, too."""
 
     def __init__(self, db: Client[Any], parent: _LiveSettingsUpdater) -> None:
-        self._background = db._transport.background
+        self._background = get_background(db)
         transport = self._background.transport
         self.updater = parent.copy_for_fork(transport, get_startup_timeout(db))
         self._handle = ResourceHandle(transport, self.updater)
@@ -274,9 +275,8 @@ def live(
     """Follow the JSON in `key` as a pydantic model, a msgspec struct or a dataclass.
 
     `default` applies while the key does not exist. `on_change` receives the new settings, and
-    `on_invalid` the reason why a value was rejected. Both must return quickly, and must not wait
-    for the client. Entering the block raises InvalidValue if there is no valid value and no
-    default.
+    `on_invalid` the reason why a value was rejected. They work like the callbacks of a mirror.
+    Entering the block raises InvalidValue if there is no valid value and no default.
 
     If no server responds, settings with a default start anyway, and are ``loaded`` later. Without a
     default, entering the block raises Unavailable. With a blocking client, a forked process follows
@@ -284,12 +284,13 @@ def live(
     """
     check_callback("on_change", on_change)
     check_callback("on_invalid", on_invalid)
-    view, options = db.typed(model)._view, (default, on_change, on_invalid)
+    view, options = get_view(db.typed(model)), (default, on_change, on_invalid)
     manager_type: Any = (
         AsyncManagedResource if isinstance(db, AsyncClient) else _BlockingSettingsResource
     )
-    return manager_type(
-        db._transport,
+    return manage_resource(
+        db,
+        manager_type,
         lambda transport: _LiveSettingsUpdater(
             transport, view, key, get_startup_timeout(db), *options
         ),

@@ -13,6 +13,7 @@ from typing import Any
 from kvorum import embed
 from kvorum.client import Client
 from kvorum.client.errors import LeaseLost
+from kvorum.client.internal import send
 from kvorum.client.rpc_methods import LEASE_REVOKE
 from kvorum.common import errors
 from kvorum.config.yaml_file import read_config_file
@@ -61,9 +62,7 @@ def secure_new_cluster(
     ):
         for lease in ended_leases:
             with suppress(LeaseLost):
-                client._transport.run(
-                    client._view.call(LEASE_REVOKE, pb.LeaseRevokeRequest(ID=lease))
-                )
+                send(client, LEASE_REVOKE, pb.LeaseRevokeRequest(ID=lease))
         auth = client.auth
         retry_request(partial(auth.add_role, "root"), errors.RoleAlreadyExist.message)
         for name, password in (("root", root_password), (access.user, access.password)):

@@ -18,7 +18,7 @@ from kvorum.cli.ctl.connection import encode_arg, require_args
 from kvorum.cli.ctl.printer import check_output_format, format_key_values, print_response
 from kvorum.cli.framework.argparser import Invocation
 from kvorum.cli.framework.errors import EXIT_BAD_ARGS, CommandError
-from kvorum.client.aio.leased_resources import LockResource
+from kvorum.client.aio.leased_resources import LockResource, LockSpec
 from kvorum.client.aio.managed_resource import AsyncManagedResource, identity
 from kvorum.client.aio.retry_tasks import run_plan_with_retries
 from kvorum.client.aio.watch_stream import WatchStream
@@ -81,7 +81,7 @@ async def _acquire_and_hold(
     """Wait for the lock or the leadership, and hold it while a command runs, or until a signal
     stops this program. Raises `CommandError` if the lease is lost before then. Also raises it if a
     signal interrupts the wait, so that a script does not assume that it has the lock."""
-    resource = LockResource(connections.transport, connections.view, name, value, ttl=ttl)
+    resource = LockResource(connections.transport, LockSpec(connections.view, name, value, ttl))
     is_waiting = True
     try:
         async with AsyncManagedResource(

@@ -17,6 +17,7 @@ from kvorum.cli.ctl.replace_corrupt_member import (
 from kvorum.cli.framework.argparser import Invocation
 from kvorum.cli.framework.errors import EXIT_BAD_ARGS, CommandError
 from kvorum.client import Client
+from kvorum.client.internal import get_view
 from kvorum.client.results import Member
 from kvorum.client.settings import ClientSettings
 from kvorum.provisioning.errors import ModeError, SetupError
@@ -107,7 +108,7 @@ def run_member_replace(invocation: Invocation) -> int:
     an interrupted command can continue."""
     name, *replacement_names = require_args(invocation, 1, 2, "member name not provided")
     with make_client(invocation) as client:
-        if client._view.session.settings.run_dir:
+        if get_view(client).session.settings.run_dir:
             raise CommandError("a store of embed.local has exactly one member")
         members = client.cluster.members()
         old = find_member(members, name)

@@ -8,6 +8,7 @@ from contextlib import suppress
 
 from kvorum.client import Client
 from kvorum.client.errors import AccessDenied, InvalidRequest
+from kvorum.client.internal import send
 from kvorum.client.rpc_methods import AUTH_STATUS
 from kvorum.common.reserved_names import NO_AUTH_ROLE_PREFIX
 from kvorum.embed.join_supervisor import log
@@ -17,7 +18,7 @@ from kvorum.provisioning.member_dir import AdminConnectionSettings, MemberDir
 
 
 def is_auth_enabled(db: Client) -> bool:
-    return db.auth._call(AUTH_STATUS, pb.AuthStatusRequest()).enabled
+    return send(db, AUTH_STATUS, pb.AuthStatusRequest()).enabled
 
 
 def disable_auth_once(db: Client, cluster: str) -> None:

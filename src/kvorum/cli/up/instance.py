@@ -19,6 +19,7 @@ from kvorum.autocluster.member_settings import get_application_url, read_overrid
 from kvorum.autocluster.node_addresses import PORTS_PER_NODE, client_url_for, parse_address
 from kvorum.cli.up.client_auth import disable_auth_once, is_auth_enabled, require_root_password
 from kvorum.client.errors import Error
+from kvorum.client.internal import get_view
 from kvorum.client.settings import parse_endpoint
 from kvorum.common.supervision import exit_process, start_thread
 from kvorum.config.server_config import all_settings
@@ -64,7 +65,7 @@ class Instance:
         for signum in STOP_SIGNALS:
             signal.signal(signum, self._on_signal)
         with cluster_join.run_instance(self._options, wait=False) as db:
-            while not (self._is_stopping or db._view.session.fatal_reason):
+            while not (self._is_stopping or get_view(db).session.fatal_reason):
                 reason = db.reason or self._configure_auth(db)
                 if self._reason and not reason:
                     log.info("this instance is ready")

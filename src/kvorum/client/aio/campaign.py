@@ -11,7 +11,7 @@ import os
 from collections.abc import Callable
 from typing import Final, NamedTuple
 
-from kvorum.client.aio.leased_resources import LockResource
+from kvorum.client.aio.leased_resources import LockResource, LockSpec
 from kvorum.client.aio.resource_lifecycle import RELEASE_TIMEOUT_SECONDS, release_with_timeout
 from kvorum.client.aio.retry_tasks import log
 from kvorum.client.aio.transport import Transport
@@ -42,14 +42,14 @@ class Campaign:
     def __init__(
         self,
         transport: Transport,
-        factory: Callable[[Transport], LockResource],
+        spec: LockSpec,
         start_call: Callable[[Lock], FunctionCall],
         *,
         description: str,
         stop_timeout: float,
     ) -> None:
         self._transport = transport
-        self._factory = factory
+        self._spec = spec
         self._start_call = start_call
         self._description = description
         self._stop_timeout = stop_timeout
@@ -94,7 +94,7 @@ class Campaign:
             delay = self._backoff.next_delay()
 
     async def _campaign_once(self) -> None:
-        resource = self._factory(self._transport)
+        resource = LockResource(self._transport, self._spec)
         try:
             lock = await resource.acquire(wait_for_first_server=True)
             self._is_leading, elected_at = True, boottime()

@@ -604,13 +604,10 @@ class AsyncClient(Generic[V]):
         The other arguments, and the risk of late writes, are the same as for `lock`. `etcdctl
         elect` uses the same keys.
         """
-        from kvorum.client.aio.leased_resources import LockResource
+        from kvorum.client.aio.leased_resources import LockSpec
         from kvorum.client.aio.managed_resource import AsyncMutex
 
-        factory = partial(
-            LockResource, view=self._view, name=name, value=value, ttl=ttl, timeout=timeout
-        )
-        return AsyncMutex(self._transport, factory, on_lost)
+        return AsyncMutex(self._transport, LockSpec(self._view, name, value, ttl, timeout), on_lost)
 
     def run_as_leader(
         self,
@@ -638,11 +635,11 @@ class AsyncClient(Generic[V]):
         process ID. The other arguments, and the risk of late writes, are the same as for `lead`.
         """
         from kvorum.client.aio.leader_job import AsyncLeaderJob
-        from kvorum.client.aio.leased_resources import LockResource, get_host_and_pid
+        from kvorum.client.aio.leased_resources import LockSpec, get_host_and_pid
 
         value = get_host_and_pid() if value is None else value
-        factory = partial(LockResource, view=self._view, name=name, value=value, ttl=ttl)
-        return AsyncLeaderJob(self._transport, factory, function, stop_timeout)
+        spec = LockSpec(self._view, name, value, ttl)
+        return AsyncLeaderJob(self._transport, spec, function, stop_timeout)
 
     # --- administration -------------------------------------------------------------------------
 

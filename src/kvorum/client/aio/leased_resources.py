@@ -14,7 +14,7 @@ from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from functools import partial
 from time import monotonic
-from typing import Any, Final, TypeVar
+from typing import Any, Final, NamedTuple, TypeVar
 
 from kvorum.client.aio.resource_lifecycle import (
     RELEASE_TIMEOUT_SECONDS,
@@ -208,6 +208,16 @@ class LeaseResource(LeaseBackedResource[Lease]):
         return await self.grant_lease()
 
 
+class LockSpec(NamedTuple):
+    """A lock or an election, and how to take part in it."""
+
+    view: SessionWithOptions
+    name: StrOrBytes
+    value: StrOrBytes
+    ttl: int
+    timeout: float | None = None
+
+
 class LockResource(LeaseBackedResource[Lock]):
     """A position in the queue for a lock or an election, and then the lock itself. Raises
     WaitTimeout if it does not reach the front within ``timeout`` seconds; 0 checks once. Raises
@@ -220,14 +230,10 @@ class LockResource(LeaseBackedResource[Lock]):
     def __init__(
         self,
         transport: Transport,
-        view: SessionWithOptions,
-        name: StrOrBytes,
-        value: StrOrBytes,
-        *,
-        ttl: int,
-        timeout: float | None = None,
+        spec: LockSpec,
         local_locks: defaultdict[int, asyncio.Lock] | None = None,
     ) -> None:
+        view, name, value, ttl, timeout = spec
         # The value tells others who holds the lock. It is text, even if the client is typed.
         super().__init__(transport, view.replace(model=bytes), ttl)
         self._name = name
@@ -335,6 +341,9 @@ class LockResource(LeaseBackedResource[Lock]):
                 while predecessor:
                     if deadline is not None and monotonic() >= deadline:
                         raise WaitTimeout(f"another client holds {self._name!r}")
+                    warn_about_foreign_key(
+                        predecessor.removeprefix(self._queue_range[0]), self._name
+                    )
                     # Each client watches only the key before its own, as in etcd's client. If all
                     # of them watched the holder's key, its deletion would wake them all for a
                     # single lock.
@@ -514,6 +523,12 @@ class EphemeralKeyResource(Resource["EphemeralKeyResource"]):
                 return
             finally:
                 stream.cancel_call()
+
+
+def warn_about_foreign_key(suffix: bytes, name: StrOrBytes) -> None:
+    """Participants name their keys after their leases. Any other key may never go away."""
+    if suffix.strip(b"-0123456789abcdef") or not suffix:
+        log.warning("%r waits for the key %r below its name, which is not its own", name, suffix)
 
 
 def get_host_and_pid() -> str:

@@ -8,18 +8,16 @@ from collections.abc import Callable
 from contextlib import AbstractAsyncContextManager, suppress
 from functools import partial
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Literal, NamedTuple, TypeVar, overload
+from typing import Any, Literal, NamedTuple, TypeVar, overload
 
 from kvorum.client.aio.background_runner import BackgroundRunner, LeaseLossScope
+from kvorum.client.aio.leased_resources import LockResource, LockSpec
 from kvorum.client.aio.resource_lifecycle import Resource, ResourceHandle, current_task_or_thread
 from kvorum.client.aio.transport import Transport
 from kvorum.client.errors import WaitTimeout
 from kvorum.client.lease import Lock
 from kvorum.client.operations.kv import list_contenders
 from kvorum.client.validation import check_callback, check_seconds
-
-if TYPE_CHECKING:
-    from kvorum.client.aio.leased_resources import LockResource
 
 R = TypeVar("R")
 T = TypeVar("T")
@@ -147,13 +145,14 @@ class AsyncMutex(AsyncManagedResource[Lock]):
     """
 
     def __init__(
-        self,
-        transport: Transport,
-        factory: partial[LockResource],
-        on_lost: Callable[[], object] | None,
+        self, transport: Transport, spec: LockSpec, on_lost: Callable[[], object] | None
     ) -> None:
-        self._lock_factory = partial(factory, local_locks=defaultdict(asyncio.Lock))
-        super().__init__(transport, self._lock_factory, identity, on_lost)
+        self._spec = spec
+        self._local_locks = defaultdict[int, asyncio.Lock](asyncio.Lock)
+        super().__init__(transport, self._make_factory(spec), identity, on_lost)
+
+    def _make_factory(self, spec: LockSpec) -> Callable[[Any], LockResource]:
+        return partial(LockResource, spec=spec, local_locks=self._local_locks)
 
     @overload
     async def acquire(self) -> Lock: ...
@@ -173,7 +172,7 @@ class AsyncMutex(AsyncManagedResource[Lock]):
             return await self._acquire(self._factory)
         timeout = check_seconds("blocking_timeout", blocking_timeout or 0) if blocking else 0
         try:
-            return await self._acquire(partial(self._lock_factory, timeout=timeout))
+            return await self._acquire(self._make_factory(self._spec._replace(timeout=timeout)))
         except WaitTimeout:
             return False
 
@@ -185,8 +184,7 @@ class AsyncMutex(AsyncManagedResource[Lock]):
         """Return the holder, and then the waiters, in order. Each is ``"host pid"`` for a lock,
         or the candidate's value for an election. Of those who share a lock object, only the first
         is listed."""
-        kwargs = self._lock_factory.keywords
-        return await self._transport.run(list_contenders(kwargs["view"], kwargs["name"]))
+        return await self._transport.run(list_contenders(self._spec.view, self._spec.name))
 
 
 def identity(value: T, _: object) -> T:

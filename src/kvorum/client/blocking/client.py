@@ -600,13 +600,10 @@ class Client(Generic[V]):
         The other arguments, and the risk of late writes, are the same as for `lock`. `etcdctl
         elect` uses the same keys.
         """
-        from kvorum.client.aio.leased_resources import LockResource
+        from kvorum.client.aio.leased_resources import LockSpec
         from kvorum.client.blocking.managed_resource import Mutex
 
-        factory = partial(
-            LockResource, view=self._view, name=name, value=value, ttl=ttl, timeout=timeout
-        )
-        return Mutex(self._transport, factory, on_lost)
+        return Mutex(self._transport, LockSpec(self._view, name, value, ttl, timeout), on_lost)
 
     def run_as_leader(
         self,
@@ -633,12 +630,12 @@ class Client(Generic[V]):
         A forked process neither leads nor campaigns. By default, `value` is the host's name and the
         process ID. The other arguments, and the risk of late writes, are the same as for `lead`.
         """
-        from kvorum.client.aio.leased_resources import LockResource, get_host_and_pid
+        from kvorum.client.aio.leased_resources import LockSpec, get_host_and_pid
         from kvorum.client.blocking.leader_job import LeaderJob
 
         value = get_host_and_pid() if value is None else value
-        factory = partial(LockResource, view=self._view, name=name, value=value, ttl=ttl)
-        return LeaderJob(self._transport, factory, function, stop_timeout)
+        spec = LockSpec(self._view, name, value, ttl)
+        return LeaderJob(self._transport, spec, function, stop_timeout)
 
     # --- administration -------------------------------------------------------------------------
 

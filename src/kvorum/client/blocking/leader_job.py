@@ -12,7 +12,7 @@ from inspect import iscoroutine
 from typing import Final
 
 from kvorum.client.aio.campaign import Campaign, FunctionCall
-from kvorum.client.aio.leased_resources import LockResource
+from kvorum.client.aio.leased_resources import LockResource, LockSpec
 from kvorum.client.aio.resource_lifecycle import RELEASE_TIMEOUT_SECONDS
 from kvorum.client.aio.retry_tasks import log
 from kvorum.client.blocking.leader_primitives import check_function, start_function, wait_for_stop
@@ -21,9 +21,8 @@ from kvorum.client.blocking.transport import Transport
 from kvorum.client.errors import AccessDenied, Error
 from kvorum.client.lease import Lock
 from kvorum.client.namespace import key_to_bytes
-from kvorum.client.operations.kv import SessionWithOptions
 from kvorum.client.operations.transactions import TxnGuard, commit
-from kvorum.client.results import CommitResult, StrOrBytes
+from kvorum.client.results import CommitResult
 from kvorum.client.rpc_methods import IDEMPOTENT_TXN
 from kvorum.client.session import SUPPRESS_TRACING
 from kvorum.client.txn_ops import Get, Key, Put, TxnOp
@@ -44,17 +43,15 @@ class Leadership(Lock):
     """The argument of the function that you pass to `run_as_leader`. It is a `Lock`, so it has a
     ``token``, and you can pass it as ``when=`` or ``lease=``."""
 
-    def __init__(
-        self, lock: Lock, transport: Transport, view: SessionWithOptions, name: StrOrBytes
-    ) -> None:
+    def __init__(self, lock: Lock, transport: Transport, spec: LockSpec) -> None:
         super().__init__(lock, key=lock.key, raw_key=lock.raw_key, token=lock.token)
         self._lock = lock
         self._must_stop = Flag()
         self._has_expired = False
         self._was_told_to_stop = False
         self._transport = transport
-        self._view = view.replace(model=bytes)
-        self._schedule_key = key_to_bytes(name) + b".schedule"
+        self._view = spec.view.replace(model=bytes)
+        self._schedule_key = key_to_bytes(spec.name) + b".schedule"
 
     @property
     def held(self) -> bool:
@@ -136,24 +133,23 @@ class LeaderJob:
     def __init__(
         self,
         transport: Transport,
-        factory: partial[LockResource],
+        spec: LockSpec,
         function: Callable[[Leadership], object],
         stop_timeout: float,
     ) -> None:
         check_function(function)
         self._function = function
         self._stop_timeout = check_seconds("stop_timeout", stop_timeout)
-        self._description = f"the leader job {factory.keywords['name']!r}"
+        self._description = f"the leader job {spec.name!r}"
         self._transport = transport
         self._background = background = transport.background
-        factory(background.transport)  # raises errors about the arguments in the caller
-        view, name = factory.keywords["view"], factory.keywords["name"]
-        self._new_lead = partial(Leadership, transport=transport, view=view, name=name)
+        LockResource(background.transport, spec)  # raises errors about the arguments in the caller
+        self._spec = spec
         self._lead: Leadership | None = None
         self._done = Flag()
         self._campaign = Campaign(
             background.transport,
-            factory,
+            spec,
             self._start_call,
             description=self._description,
             stop_timeout=stop_timeout,
@@ -176,7 +172,7 @@ class LeaderJob:
         self._done.set()
 
     def _start_call(self, lock: Lock) -> FunctionCall:
-        lead = self._lead = self._new_lead(lock)
+        lead = self._lead = Leadership(lock, self._transport, self._spec)
         result, interrupt = start_function(partial(self._call, lead), self._description)
         return FunctionCall(result, interrupt, lead._must_stop.set)
 

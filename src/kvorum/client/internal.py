@@ -1,0 +1,76 @@
+"""What Kvorum's other packages need from a client, besides its public interface.
+
+Applications must not use this module, because it can change in any release.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any, Final, TypeVar
+
+from kvorum.client.operations.kv import SessionWithOptions
+from kvorum.client.session import SharedConnectionState
+from kvorum.client.settings import DEFAULT_TIMEOUT_SECONDS, resolve_settings
+
+if TYPE_CHECKING:
+    from google.protobuf.message import Message
+
+    from kvorum.client.aio.client import AsyncClient
+    from kvorum.client.aio.resource_lifecycle import Resource
+    from kvorum.client.blocking.background_runner import BackgroundRunner
+    from kvorum.client.blocking.client import Client
+    from kvorum.client.rpc_methods import RpcMethod
+
+C = TypeVar("C", bound="Client[Any] | AsyncClient[Any]")
+M = TypeVar("M")
+
+_NO_ENDPOINT: Final = "127.0.0.1:0"
+"""Stands in for the servers until they are known."""
+
+
+def send(db: Client[Any], method: RpcMethod[M], request: Message) -> M:
+    """Send a raw request, with the client's retries and timeout. Raises the client's errors."""
+    return db._transport.run(db._view.call(method, request))
+
+
+def get_view(db: Client[Any] | AsyncClient[Any]) -> SessionWithOptions:
+    """Return the client's options and its session."""
+    return db._view
+
+
+def derive(db: C, **options: object) -> C:
+    """Return a client on the same connections, with other attributes of `SessionWithOptions`, such
+    as a deadline."""
+    derived: Any = db._derive(**options)
+    return derived  # type: ignore[no-any-return]
+
+
+def create_client(kind: type[C], view: SessionWithOptions, transport: Any) -> C:
+    """Return a client with its own connections. ``transport`` must be of the client's form, and
+    have the view's session."""
+    client: C = object.__new__(kind)
+    client._view, client._transport = view, transport
+    return client
+
+
+def create_unconnected_view() -> SessionWithOptions:
+    """Return the view for a client whose servers are passed to ``view.session.connect`` later."""
+    settings = resolve_settings(
+        (_NO_ENDPOINT,), (None, None), (None, None, None), tls=None, timeout=DEFAULT_TIMEOUT_SECONDS
+    )
+    return SessionWithOptions(SharedConnectionState(settings))
+
+
+def get_background(db: Client[Any]) -> BackgroundRunner:
+    """Return the thread that runs what the client holds in this process."""
+    return db._transport.background
+
+
+def manage_resource(
+    db: Client[Any] | AsyncClient[Any],
+    kind: Callable[..., M],
+    factory: Callable[[Any], Resource[Any]],
+    wrap: Callable[[Any, Any], object],
+) -> M:
+    """Return a `ManagedResource` of this kind, which runs a resource in the background."""
+    return kind(db._transport, factory, wrap)
