@@ -14,6 +14,7 @@ from pathlib import Path
 from statistics import median
 from typing import Any, Final
 
+from bench import queue_workers
 from bench.process_usage import list_descendants
 from tests.harness.free_ports import free_port
 from tests.harness.polling import wait_for
@@ -83,6 +84,7 @@ for _ in range({_SECTIONS}):
         put()
 print("done", flush=True)
 """
+_JOB: Final = "job, ms:"
 _RATIOS: Final = (
     ("script, s", MEMBER),
     ("memory, MiB", MEMBER),
@@ -131,6 +133,9 @@ def _measure(store: str, directory: Path) -> dict[str, float]:
             files = (directory / "data").rglob("*")
             figures["disk, MB"] = sum(path.lstat().st_blocks for path in files) * 512 / 1e6
             figures["contended, ms"] = _measure_contention(store, directory, address)
+        if program := {LOCAL: queue_workers.KVORUM, REDIS: queue_workers.RQ}.get(store):
+            costs = queue_workers.measure(program, directory, server)
+            figures |= {f"{_JOB} {name}": cost for name, cost in costs.items()}
     return figures
 
 
@@ -189,13 +194,19 @@ def format_results(results: Results) -> str:
         store: {name: median(values) for name, values in figures.items()}
         for store, figures in results.items()
     }
-    lines = [f"{'':14}" + "".join(f"{store:>18}" for store in medians)]
+    lines = [f"{'':22}" + "".join(f"{store:>18}" for store in medians)]
     for name in medians[LOCAL]:
         lines.append(
-            f"{name:14}" + "".join(f"{figures[name]:18.2f}" for figures in medians.values())
+            f"{name:22}"
+            + "".join(
+                f"{one[name]:18.2f}" if name in one else f"{'-':>18}" for one in medians.values()
+            )
         )
     for name, other in _RATIOS:
         ratio = medians[LOCAL][name] / medians[other][name]
         lines.append(f"{name.partition(',')[0]}: {LOCAL} / {other} = {ratio:.2f}")
     lines.append(f"lock / put = {medians[LOCAL]['lock, ms'] / medians[LOCAL]['put, ms']:.2f}")
+    for many, one in ("backlog, 16", "backlog, 1"), ("32 idle", "1 idle"):
+        ratio = medians[LOCAL][f"{_JOB} {many}"] / medians[LOCAL][f"{_JOB} {one}"]
+        lines.append(f"job: {many} / {one} = {ratio:.2f}")
     return "\n".join(lines)

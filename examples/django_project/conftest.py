@@ -6,6 +6,8 @@ from tempfile import TemporaryDirectory
 from types import SimpleNamespace
 
 import django
+from django.conf import settings
+from django.core.management import call_command
 from django.test.utils import setup_test_environment
 
 from kvorum import embed
@@ -19,5 +21,8 @@ def pytest_configure(config):
     sys.modules["mysite.store"] = SimpleNamespace(db=db)
 
     os.environ["DJANGO_SETTINGS_MODULE"] = "mysite.settings"
+    database = {"ENGINE": "django.db.backends.sqlite3", "NAME": f"{directory.name}/shop.sqlite3"}
+    settings.DATABASES["default"] = database
     django.setup()
+    call_command("migrate", run_syncdb=True, verbosity=0)
     setup_test_environment()

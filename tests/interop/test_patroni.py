@@ -21,6 +21,7 @@ from tests.harness.build_cache import ensure_virtualenv
 from tests.harness.free_ports import free_port
 from tests.harness.member_process import MemberFactory, MemberProcess
 from tests.harness.polling import wait_for
+from tests.harness.postgres import DROP_PRIVILEGES, find_postgres_bin_dir
 from tests.harness.prerequisites import require_prerequisite
 from tests.harness.process_cluster import move_leader, start_cluster
 from tests.harness.user_project import ROOT
@@ -30,19 +31,6 @@ LEASE_SECONDS = 20
 """How long an unresponsive primary keeps its role. This is the minimum that Patroni allows."""
 PSQL_CONNECTION_FAILED = 2
 """The exit code that psql returns when its connection to the server fails."""
-
-# PostgreSQL refuses to run as root, so run it as the user "nobody", but let it access the files
-# that root created.
-DROP_PRIVILEGES = ["setpriv", "--reuid=nobody", "--regid=nogroup", "--clear-groups"]
-DROP_PRIVILEGES += ["--inh-caps=+dac_override", "--ambient-caps=+dac_override"]
-
-
-def find_postgres_bin_dir() -> Path | None:
-    """Return PostgreSQL's bin directory. Debian has one per version, outside of PATH."""
-    path = shutil.which("postgres")
-    if path:
-        return Path(path).resolve().parent
-    return max(Path("/usr/lib/postgresql").glob("*/bin"), default=None)
 
 
 class PatroniNode:

@@ -1,8 +1,22 @@
 """Django's settings. Kvorum needs none."""
 
 import os
+from pathlib import Path
 
 ALLOWED_HOSTS = os.environ.get("ALLOWED_HOSTS", "localhost,127.0.0.1").split(",")
+if "PGDATABASE" in os.environ:  # PostgreSQL's other variables, such as PGHOST, apply too
+    DATABASE = {
+        "ENGINE": "django.db.backends.postgresql",
+        "NAME": os.environ["PGDATABASE"],
+        "OPTIONS": {"pool": True},
+        "CONN_HEALTH_CHECKS": True,
+    }
+else:
+    DATABASE = {
+        "ENGINE": "django.db.backends.sqlite3",
+        "NAME": Path(__file__).parents[1] / "shop.sqlite3",
+    }
+DATABASES = {"default": DATABASE}
 INSTALLED_APPS = ["mysite"]
 ROOT_URLCONF = "mysite.urls"
 WSGI_APPLICATION = "mysite.wsgi.application"

@@ -7,6 +7,7 @@ from django.views.decorators.http import require_POST
 
 from kvorum import Put
 from mysite.banner import banner
+from mysite.models import DailyTotal
 from mysite.store import db
 
 
@@ -22,6 +23,10 @@ def sell_ticket(request):
         if not db.commit(Put("sold", str(number)), when=lock):  # the lock has expired
             return HttpResponse(status=503)
     return JsonResponse({"ticket": number})
+
+
+def totals(request):
+    return JsonResponse({str(total.day): total.sold for total in DailyTotal.objects.all()})
 
 
 def readiness(request):

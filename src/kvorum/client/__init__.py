@@ -49,6 +49,7 @@ if TYPE_CHECKING:
     from kvorum.client.errors import LeaseLost as LeaseLost
     from kvorum.client.errors import OutcomeUnknown as OutcomeUnknown
     from kvorum.client.errors import QuotaExceeded as QuotaExceeded
+    from kvorum.client.errors import RateLimited as RateLimited
     from kvorum.client.errors import Restored as Restored
     from kvorum.client.errors import StaleMirror as StaleMirror
     from kvorum.client.errors import Unavailable as Unavailable
@@ -86,7 +87,7 @@ else:
         "blocking.resource_views": "EphemeralKey Mirror",
         "blocking.watch": "Watch",
         "errors": "AccessDenied Compacted Error InvalidRequest InvalidValue LeaseLost"
-        " OutcomeUnknown QuotaExceeded Restored StaleMirror Unavailable WaitTimeout",
+        " OutcomeUnknown QuotaExceeded RateLimited Restored StaleMirror Unavailable WaitTimeout",
         "lease": "Lease Lock",
         "operations.transactions": "TxnGuard",
         "results": "CommitResult Entry Member MemberStatus Permission PermissionType"

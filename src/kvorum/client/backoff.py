@@ -14,6 +14,12 @@ log: Final = logging.getLogger("kvorum.client")
 _MIN_BACKOFF_SECONDS: Final = 0.05
 _MAX_BACKOFF_SECONDS: Final = 1.0
 """Seconds between two attempts."""
+MAX_RETRY_DELAY_SECONDS: Final = 3600
+
+
+def get_retry_delay(first: float, failures: int) -> float:
+    """Return the seconds that work waits after this many failures. They double, up to an hour."""
+    return min(first * (1 << min(failures - 1, 32)), MAX_RETRY_DELAY_SECONDS)
 
 
 def make_conflict_backoff() -> Backoff:

@@ -43,6 +43,15 @@ class WaitTimeout(Error, TimeoutError):
     """Raised when an operation gives up waiting for other clients."""
 
 
+class RateLimited(WaitTimeout):
+    """Raised when a rate limit is reached, and allows no call within the timeout."""
+
+    def __init__(self, message: str, code: str = "", retry_after: float = 0.0) -> None:
+        super().__init__(message, code)
+        self.retry_after = retry_after
+        """Seconds until the limit allows another call, unless somebody else makes it first."""
+
+
 class LeaseLost(Error):
     """Raised when a lease, lock or leadership has expired or was taken away. Stop the work that
     depends on it, then start over."""
@@ -68,8 +77,8 @@ class InvalidRequest(Error):
 
 
 class InvalidValue(Error, ValueError):
-    """Raised when a value does not match the type of a `typed` client. The message names the
-    key."""
+    """Raised when a value does not match the type of a `typed` client, or would change if it was
+    stored. The message names the key or the field."""
 
 
 class Compacted(Error):

@@ -25,13 +25,17 @@ class Lease:
         """Counts the time that the server counts against the lease."""
         self._pid = os.getpid()
         self._heartbeat_deadline = float("inf")
+        self._has_reported_loss = False
 
     @property
     def held(self) -> bool:
         """Whether the lease is guaranteed to still be valid. The client checks its own clock, and
         treats the lease as expired no later than the server does. Always false in a forked
         process."""
-        return self._clock() < self._expires_at and self._pid == os.getpid()
+        if self._clock() < self._expires_at and self._pid == os.getpid():
+            return True
+        self._has_reported_loss = True
+        return False
 
     def heartbeat(self, timeout: float) -> None:
         """Report progress, and promise to do so again within `timeout` seconds. If the application

@@ -93,6 +93,8 @@ class CommitResult(Generic[V_co]):
     operations before it."""
     deleted: int
     """How many keys were deleted."""
+    counts: tuple[int, ...] = field(default=(), repr=False)
+    """For each `Get`, how many keys its range has."""
 
     def __bool__(self) -> bool:
         return self.succeeded

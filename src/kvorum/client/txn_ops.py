@@ -181,5 +181,39 @@ class Delete(_RangeOp):
     __slots__ = ()
 
 
+class Scan(Get):
+    """For the recipes: read the keys of a range without their values, and count them all. Keys are
+    sorted by name, or ``by_creation``. With ``created_by``, newer ones are left out."""
+
+    __slots__ = ("by_creation", "created_by", "limit", "reverse")
+
+    def __init__(
+        self,
+        prefix: str,
+        limit: int = 0,
+        *,
+        start: str = "",
+        end: str = "",
+        reverse: bool = False,
+        by_creation: bool = False,
+        created_by: int = 0,
+    ) -> None:
+        """``prefix`` ends with a slash. ``start`` and ``end`` narrow the range down."""
+        super().__init__(start=start or prefix, end=end or prefix.removesuffix("/") + "0")
+        self.limit = limit
+        self.reverse = reverse
+        self.by_creation = by_creation
+        self.created_by = created_by
+
+
+class Touch(Put[bytes]):
+    """For the recipes: give a key a new version, and keep its value."""
+
+    __slots__ = ()
+
+    def __init__(self, key: str) -> None:
+        super().__init__(key, b"")
+
+
 TxnOp: TypeAlias = Put[V_co] | Get | Delete
 """One operation of a transaction."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from types import AsyncGeneratorType, CoroutineType, GeneratorType
 from typing import Final, SupportsIndex
 
 INT64_MIN: Final = -(2**63)
@@ -54,6 +55,25 @@ def check_nonempty_str(name: str, value: str) -> str:
 
 
 def check_callback(name: str, value: object) -> None:
-    """Raise TypeError unless the value is a function or None."""
-    if value is not None and not callable(value):
+    """Raise TypeError unless the value is None, or a function that runs when it is called."""
+    if value is None:
+        return
+    if not callable(value):
         raise TypeError(f"{name} must be a function, not {value!r}")
+    import inspect  # slow to import
+
+    kinds = inspect.iscoroutinefunction, inspect.isasyncgenfunction, inspect.isgeneratorfunction
+    if any(is_kind(one) for is_kind in kinds for one in (value, type(value).__call__)):
+        raise TypeError(
+            f"{name} must be a plain function, because nothing would await or iterate over"
+            f" {value!r}. To run async code, call asyncio.create_task in it"
+        )
+
+
+def check_has_run(name: str, result: object) -> None:
+    """Raise TypeError if a function has only returned its work, as a lambda around an async
+    function does."""
+    if isinstance(result, CoroutineType | GeneratorType | AsyncGeneratorType):
+        if isinstance(result, CoroutineType):
+            result.close()
+        raise TypeError(f"{name} returned {result!r} instead of running it")

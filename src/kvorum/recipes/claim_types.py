@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from typing import Any, Generic
+from typing import Any, Generic, NamedTuple
 
 from kvorum.client import Entry, Lease
 from kvorum.client.results import V_co
@@ -15,7 +15,7 @@ class Claim:
     """A permit, lock, partition or job that this process holds, with its lease.
 
     A process that was frozen may lose its claim without noticing, and continue. To prevent late
-    writes, pass ``when=claim.entry`` to `commit`, or have other stores reject a ``claim.token``
+    writes, pass ``when=claim`` to `commit`, or have other stores reject a ``claim.token``
     that is lower than one they have already seen.
     """
 
@@ -80,16 +80,30 @@ class Job(Claim, Generic[V_co]):
     @property
     def id(self) -> str:
         """Identifies the job in all of its attempts, so it can serve as an idempotency key."""
-        return self._parse_key()[0]
-
-    def _parse_key(self) -> tuple[str, int]:
-        """Return the ID, and the number of attempts before the job got this key."""
-        position = self.entry.key.rpartition("/")[2]
-        id, _, attempts = position.rpartition("_")[2].partition(".")
-        return id, int(attempts or 0)
+        return Position.parse(self.entry).id
 
     @property
     def attempt(self) -> int:
         """1 for the first worker that takes the job, and one more for each worker after that."""
+        return Position.parse(self.entry).attempts
+
+
+class Position(NamedTuple):
+    """What the key of a job says. Jobs are sorted by ``order``."""
+
+    order: str
+    id: str
+    attempts: int
+    was_interrupted: bool
+    """Before the job got this key."""
+
+    @classmethod
+    def parse(cls, job: Entry[Any]) -> Position:
+        order, _, rest = job.key.rpartition("/")[2].rpartition("_")
+        id, _, attempts = rest.partition(".")
         # Version 1 is the job as it was added. Each worker that takes it writes it once more.
-        return self._parse_key()[1] + self.entry.version - 1
+        total = int(attempts.removesuffix("i") or 0) + job.version - 1
+        return cls(order or id, id, total, attempts.endswith("i"))
+
+    def format(self) -> str:
+        return f"{self.order}_{self.id}.{self.attempts}{'i' if self.was_interrupted else ''}"

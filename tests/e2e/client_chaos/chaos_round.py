@@ -178,7 +178,7 @@ class ChaosRound:
         counters = range(next(phase.additions) // ADDITIONS_PER_COUNTER + 1)
         record.check_counters([recipes.Counter(db, f"Counter/{n}").get() for n in counters])
         record.check_jobs([*db.range(prefix="Queue/jobs"), *db.range(prefix="Queue/failed/")])
-        record.check_periodic_runs(db.get("periodic.schedule", default="").version)
+        record.check_periodic_runs()
         self.totals.update({"periodic runs": len(record.runs), "failed jobs": len(record.failures)})
         record.check_log(phase.final_log)
         record.check_holds()

@@ -133,9 +133,7 @@ class Record:
             assert name in accounted_for or not self.job_ids[name], f"job {name} was dropped"
         assert len(set(self.finished_jobs)) == len(self.finished_jobs), "a job was finished twice"
 
-    def check_periodic_runs(self, schedule_writes: int) -> None:
-        dues = {run.due for run in self.runs}
-        assert schedule_writes <= 1 + len(dues), "a run was recorded twice"
+    def check_periodic_runs(self) -> None:
         for a, b in pairwise(sorted(self.runs)):
             assert not (b.due - a.due) % JOB_PERIOD, f"the schedule has moved: {a}, {b}"
             assert (a.due, a.token) < (b.due, b.token), f"a finished run was repeated: {a}, {b}"

@@ -61,9 +61,16 @@ class DjangoSite:
             "KVORUM_DIR": str(self.data_dir),
         }
         self.process: subprocess.Popen[bytes]
-        shutil.copytree(PROJECT, self.directory, ignore=shutil.ignore_patterns("data", ".*"))
+        shutil.copytree(
+            PROJECT, self.directory, ignore=shutil.ignore_patterns("data", ".*", "*.sqlite3")
+        )
         with (self.directory / "mysite/jobs.py").open("a") as jobs:
             jobs.write(JOB_RECORDER.format(path=str(job_log)))
+        self.migrate()
+
+    def migrate(self) -> None:
+        # Django's checks would import the views, which start the store.
+        self.run("python manage.py migrate --run-syncdb --skip-checks")
 
     def switch_to_join(self, instances: list[str], **arguments: object) -> None:
         """Replace one line, as the README says, and add ``arguments`` to it."""

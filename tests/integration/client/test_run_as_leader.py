@@ -19,6 +19,7 @@ import pytest
 from kvorum import AsyncClient, AsyncLeadership, Client, Leadership, Put
 from kvorum.client.aio import campaign
 from kvorum.client.rpc_methods import ALARM
+from kvorum.client.schedule import Schedule
 from kvorum.pb import etcdserverpb as pb
 from tests.harness.free_ports import free_port
 from tests.harness.gevent_support import GEVENT_PATCH_LINE
@@ -361,7 +362,7 @@ def run_every(db: Client, interval: float | timedelta, body: Callable[[Leadershi
 
 
 def read_schedule(db: Client) -> datetime:
-    return datetime.fromisoformat(db.get("job.schedule", default="").text)
+    return Schedule.parse(db.get("job.schedule", default="").text).last
 
 
 def test_interrupted_run_is_repeated_and_finished_run_is_not(db: Client) -> None:
@@ -407,3 +408,62 @@ def test_former_leader_cannot_record_a_run(db: Client) -> None:
     tokens: dict[str, int] = {}
     _, dues = run_every(db, LONG, lose_key)
     assert dues.get(timeout=WAIT) == dues.get(timeout=WAIT)
+
+
+def test_next_leader_applies_the_delay(db: Client) -> None:
+    """This is what a process leaves behind if it crashes in the twelfth attempt."""
+    now = datetime.now(UTC)
+    crashed = Schedule(now - timedelta(days=1), 12, 12, was_interrupted=True)
+    db.put("job.schedule", crashed.format())
+    _, dues = run_every(db, timedelta(days=1), lambda _: None)
+    retry_at = wait_for(
+        lambda: Schedule.parse(db.get("job.schedule", default="").text).retry_at or None,
+        "the delay",
+    )
+    assert 1024 <= retry_at - now.timestamp() < 1024 + LONG
+    assert dues.empty()
+
+
+@pytest.mark.parametrize("leave", [False, True])
+def test_failing_run_is_given_up(db: Client, caplog: pytest.LogCaptureFixture, leave: bool) -> None:
+    def fail_first_run(lead: Leadership) -> None:
+        for due in lead.every(0.05):
+            dues.append(due)
+            if due == dues[0]:
+                if leave:
+                    return
+                raise ValueError("no reports")
+
+    dues: list[datetime] = []
+    db.run_as_leader("job", fail_first_run)
+    wait_for(lambda: len(dues) > 4, "later runs")
+    assert dues[:4] == [dues[0]] * 3 + [dues[0] + timedelta(seconds=0.05)]
+    (record,) = [one for one in caplog.records if "giving up the run" in one.getMessage()]
+    assert record.levelname == "ERROR"
+    assert ("no reports" in record.getMessage()) != leave
+
+
+def test_job_has_one_schedule(db: Client) -> None:
+    db.run_as_leader("job", calls := Calls())
+    lead = calls.next()
+    for _ in lead.every(LONG):
+        with pytest.raises(RuntimeError, match="only one schedule"):
+            lead.every(1)
+        break
+    assert next(lead.every(LONG))
+
+
+def test_function_that_would_not_run_is_rejected(db: Client) -> None:
+    async def callback(*_: object) -> None: ...
+
+    def generator(_: object) -> Any:
+        yield
+
+    for call in (
+        lambda: db.lock("a", on_lost=callback),
+        lambda: db.mirror(on_change=callback).acquire(),
+        lambda: db.run_as_leader("a", generator),
+        lambda: db.transact(callback),
+    ):
+        with pytest.raises(TypeError, match=r"plain function|instead of running it"):
+            call()

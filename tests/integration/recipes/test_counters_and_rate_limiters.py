@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+from concurrent.futures import ThreadPoolExecutor
 from itertools import chain
 from time import monotonic
 
 import pytest
 
-from kvorum import AsyncClient, Client, WaitTimeout
+from kvorum import AsyncClient, Client, RateLimited, WaitTimeout
 from kvorum.recipes import AsyncCounter, AsyncRateLimiter, Counter, RateLimiter
 from tests.harness.member_process import MemberProcess
 from tests.harness.parallel_clients import run_clients_in_tasks, run_clients_in_threads
@@ -76,3 +77,20 @@ def test_wrong_client_type_is_rejected(db: Client) -> None:
     for wrong_client in (AsyncClient("127.0.0.1:1"), "127.0.0.1:1"):
         with pytest.raises(TypeError, match=r"requires a kvorum\.Client, not"):
             Counter(wrong_client, "a")
+
+
+def test_only_the_limit_refuses_a_call(db: Client, name: str) -> None:
+    limiter = RateLimiter(db, name, limit=120, per=3600)
+    with ThreadPoolExecutor(40) as pool:
+        calls = [pool.submit(limiter.wait, timeout=n % 4 / 500) for n in range(120)]
+    assert not any(call.exception() for call in calls)
+    for timeout in (0, 0.05):
+        with pytest.raises(RateLimited, match="try again in 3") as error:
+            limiter.wait(timeout=timeout)
+        assert 3000 < error.value.retry_after <= 3600
+
+
+def test_another_period_is_rejected(db: Client, name: str) -> None:
+    RateLimiter(db, name, limit=5, per=3600).wait()
+    with pytest.raises(ValueError, match=r"in use with per=3600\.0, not 1\.0"):
+        RateLimiter(db, name, limit=5, per=1).wait()

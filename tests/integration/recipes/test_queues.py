@@ -5,15 +5,17 @@ from __future__ import annotations
 import asyncio
 import threading
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from itertools import chain
 from unittest.mock import patch
 
 import pytest
 
 from kvorum import AsyncClient, Client, InvalidRequest, LeaseLost, Put
+from kvorum.client.plan import RpcAttemptStep
 from kvorum.recipes import AsyncQueue, Job, Queue
 from kvorum.testing import Factory
+from tests.harness.async_runner import async_test
 from tests.harness.member_process import MemberProcess
 from tests.harness.parallel_clients import run_clients_in_tasks, run_clients_in_threads
 from tests.harness.polling import HANG_SECONDS, wait_for
@@ -130,7 +132,7 @@ def test_worker_that_lost_its_claim_is_fenced(db: Client, name: str) -> None:
             with queue.take(timeout=0) as retry:
                 assert retry.attempt == 2
                 assert retry.token > job.token
-                assert not db.commit(Put("result", "late"), when=job.entry)
+                assert not db.commit(Put("result", "late"), when=job)
                 assert db.commit(Put("result", "good"), when=retry.entry)
 
     with pytest.raises(LeaseLost):
@@ -142,6 +144,82 @@ def fail_next_job(queue: Queue[bytes]) -> Job[bytes]:
     with suppress(ZeroDivisionError), queue.take(timeout=HANG_SECONDS) as job:
         raise ZeroDivisionError
     return job
+
+
+def interrupt_next_job(queue: Queue[bytes]) -> Job[bytes]:
+    """For other workers, this is the same as a crash."""
+    with suppress(KeyboardInterrupt), queue.take(timeout=0) as job:
+        raise KeyboardInterrupt
+    return job
+
+
+def test_only_the_first_interruption_is_retried_at_once(db: Client, name: str) -> None:
+    queue = Queue(db, name, retry_delay=100)
+    id, _ = queue.put("bad"), queue.put("good")
+    assert [interrupt_next_job(queue).id for _ in range(2)] == [id, id]
+    with queue.take(timeout=0) as job:
+        assert job.text == "good"
+    for attempt, delay in [(3, 200), (4, 400)]:
+        with pytest.raises(TimeoutError), queue.take(timeout=0):
+            raise AssertionError
+        assert db.delete(prefix=f"{name}/timers/{delay}/") == 1
+        assert interrupt_next_job(queue).attempt == attempt
+
+
+@pytest.mark.parametrize("is_sent", [False, True])
+def test_job_that_has_not_started_is_not_charged(db: Client, name: str, is_sent: bool) -> None:
+    def interrupt_claim(step: RpcAttemptStep) -> object:
+        if b"/taken/0" not in step.message:
+            return send(step)
+        del db._transport._send
+        if is_sent:
+            send(step)
+        raise KeyboardInterrupt
+
+    queue, send = Queue(db, name, max_attempts=1), db._transport._send
+    id, _ = queue.put("first"), queue.put("second")
+    for _ in range(3):
+        db._transport._send = interrupt_claim
+        with pytest.raises(KeyboardInterrupt), queue.take():
+            raise AssertionError
+    with queue.take(timeout=0) as job:
+        assert (job.id, job.text, job.attempt) == (id, "first", 1)
+
+
+@pytest.mark.parametrize("event", ["nothing", "check", "write", "cancellation", "takeover"])
+@async_test
+async def test_late_success_counts_unless_the_block_knew(
+    store: MemberProcess, db: Client, name: str, event: str
+) -> None:
+    async def succeed_late() -> None:
+        async with AsyncQueue(other, name).take(ttl=1) as job:
+            wait_for(lambda: not db.count(prefix=f"{name}/taken/"), "expiry")  # blocks the loop
+            if event == "check":
+                assert not job.held
+            elif event == "write":
+                job.lease.set_expiry(float("inf"))  # as if somebody had revoked it
+                with pytest.raises(LeaseLost):
+                    db.put(f"{name}-result", "", lease=job.lease)
+            elif event == "cancellation":
+                with suppress(asyncio.CancelledError):
+                    await asyncio.sleep(HANG_SECONDS)
+            elif event == "takeover":
+                interrupt_next_job(queue)
+
+    queue = Queue(db, name)
+    queue.put("slow")
+    async with AsyncClient(store.endpoint) as other:
+        with nullcontext() if event == "nothing" else pytest.raises(LeaseLost):
+            await succeed_late()
+    assert queue.count() == (event != "nothing")
+
+
+def test_workers_that_do_not_respond_are_passed_over(db: Client, name: str) -> None:
+    db.put_many({f"{name}/waiting/{number:016x}-1": "" for number in range(2)})
+    with ThreadPoolExecutor(1) as pool:
+        worker = pool.submit(fail_next_job, Queue(db, name))
+        wait_for(lambda: db.count(prefix=f"{name}/waiting/") == 3, "the idle worker")
+        assert Queue(db, name).put("mail") == worker.result().id
 
 
 def test_failed_job_waits_while_others_proceed(db: Client, name: str) -> None:
@@ -159,15 +237,21 @@ def test_failed_job_waits_while_others_proceed(db: Client, name: str) -> None:
         assert (job.id, job.text, job.attempt) == (first.id, "bad", attempt)
 
 
-def test_job_is_set_aside_and_put_back(db: Client, name: str) -> None:
+def test_job_is_set_aside_and_put_back(
+    db: Client, name: str, caplog: pytest.LogCaptureFixture
+) -> None:
     queue = Queue(db, name, max_attempts=2, retry_delay=0)
     queue.put_many(["raises", "crashes"])
     first = fail_next_job(queue)
     for _ in range(2):
-        with suppress(KeyboardInterrupt), queue.take(timeout=0):
-            raise KeyboardInterrupt  # it keeps its position, as after a crash
+        interrupt_next_job(queue)
     assert fail_next_job(queue).attempt == 2
     assert [entry.text for entry in queue.failed().values()] == ["raises", "crashes"]
+    errors = [record for record in caplog.records if "has set aside" in record.getMessage()]
+    assert [(one.levelname, bool(one.exc_info)) for one in errors] == [
+        ("ERROR", False),
+        ("ERROR", True),
+    ]
     assert queue.count() == 0
     assert queue.requeue(first.id)
     assert not queue.requeue(first.id)

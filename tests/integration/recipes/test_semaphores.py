@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import asyncio
+import random
 import threading
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import AsyncExitStack
 
 import pytest
 
@@ -38,12 +41,12 @@ def test_number_of_holders_equals_permits(store: MemberProcess, name: str) -> No
     run_clients_in_threads(store.endpoint, acquire_twice, range(2 * PERMITS))
 
 
-def test_permits_are_granted_in_fifo_order(db: Client, name: str) -> None:
+def test_permits_are_granted_in_fifo_order(store: MemberProcess, db: Client, name: str) -> None:
     semaphore = Semaphore(db, name, permits=2)
     order = []
 
     def acquire_and_record(number: int) -> None:
-        with semaphore.take():
+        with Client(store.endpoint) as own, Semaphore(own, name, permits=2).take():
             order.append(number)
 
     with ThreadPoolExecutor(2) as pool, semaphore.take():
@@ -75,3 +78,45 @@ async def test_async_semaphore_times_out_and_cleans_up(store: MemberProcess, nam
 def test_semaphore_requires_at_least_one_permit(db: Client) -> None:
     with pytest.raises(ValueError, match="permits"):
         Semaphore(db, "a", permits=0)
+
+
+@async_test
+async def test_long_holder_and_leaving_waiters_block_nobody(
+    store: MemberProcess, name: str, seed: int
+) -> None:
+    """There are so many clients that most of them only watch their predecessor."""
+    rng, holders = random.Random(seed), list[int]()
+
+    async def take(db: AsyncClient) -> None:
+        async with AsyncSemaphore(db, name, PERMITS).take(ttl=600) as claim:
+            holders.append(claim.token)
+            assert len(holders) < PERMITS
+            assert await db.commit(when=claim)
+            holders.remove(claim.token)
+
+    async with AsyncExitStack() as stack:
+        clients = [await stack.enter_async_context(AsyncClient(store.endpoint)) for _ in range(40)]
+        semaphore = AsyncSemaphore(clients[0], name, PERMITS)
+        async with semaphore.take():
+            async with semaphore.take(), semaphore.take():
+                tasks = [asyncio.create_task(take(db)) for db in clients]
+                while await clients[0].count(prefix=f"{name}/") < PERMITS + len(tasks):
+                    pass
+                for _ in range(15):
+                    tasks.pop(rng.randrange(len(tasks))).cancel()
+            await asyncio.wait_for(asyncio.gather(*tasks), HANG_SECONDS)
+
+
+def test_each_caller_applies_its_own_permits(db: Client, name: str) -> None:
+    def take(permits: int) -> None:
+        with Semaphore(db, name, permits).take(timeout=HANG_SECONDS):
+            pass
+
+    db.put_many({f"{name}/{number:016x}": "" for number in range(1, 12)})
+    db.put(f"{name}/{'f' * 16}", "")
+    with ThreadPoolExecutor(1) as pool:
+        waiter = pool.submit(take, 2)
+        wait_for(lambda: db.count(prefix=f"{name}/") == 13, "the waiter")
+        take(20)
+        db.delete(prefix=f"{name}/00000000")
+        waiter.result()

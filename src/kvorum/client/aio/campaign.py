@@ -34,6 +34,8 @@ class FunctionCall(NamedTuple):
     interrupt: Callable[[], object]
     """Cancels an async function. A thread cannot be interrupted."""
     signal_stop: Callable[[], object]
+    has_failed_run: Callable[[], bool]
+    """Whether it has ended in a periodic run. The schedule then has the delay, for all leaders."""
 
 
 class Campaign:
@@ -98,8 +100,8 @@ class Campaign:
         try:
             lock = await resource.acquire(wait_for_first_server=True)
             self._is_leading, elected_at = True, boottime()
-            await self._lead(resource, self._start_call(lock))
-            if boottime() - elected_at > _MAX_RETRY_SECONDS:
+            await self._lead(resource, call := self._start_call(lock))
+            if boottime() - elected_at > _MAX_RETRY_SECONDS or call.has_failed_run():
                 self._backoff.reset()
         finally:
             self._is_leading = False

@@ -2,17 +2,24 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Awaitable, Callable
+import weakref
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from contextlib import suppress
 from contextvars import ContextVar
 from datetime import UTC, datetime, timedelta
 from functools import partial
-from inspect import iscoroutine
 from typing import Final
 
 from kvorum.client.aio.campaign import Campaign, FunctionCall
-from kvorum.client.aio.leader_primitives import check_function, start_function, wait_for_stop
+from kvorum.client.aio.leader_primitives import (
+    check_function,
+    close_django_connections,
+    isolate_django,
+    start_function,
+    wait_for_stop,
+)
 from kvorum.client.aio.leased_resources import LockResource, LockSpec
-from kvorum.client.aio.resource_lifecycle import RELEASE_TIMEOUT_SECONDS
+from kvorum.client.aio.resource_lifecycle import RELEASE_TIMEOUT_SECONDS, current_task_or_thread
 from kvorum.client.aio.retry_tasks import log
 from kvorum.client.aio.stream_primitives import Flag, wait_for_flag
 from kvorum.client.aio.transport import Transport
@@ -20,11 +27,12 @@ from kvorum.client.errors import AccessDenied, Error
 from kvorum.client.lease import Lock
 from kvorum.client.namespace import key_to_bytes
 from kvorum.client.operations.transactions import TxnGuard, commit
-from kvorum.client.results import CommitResult
+from kvorum.client.results import CommitResult, Entry
 from kvorum.client.rpc_methods import IDEMPOTENT_TXN
+from kvorum.client.schedule import MAX_ATTEMPTS, Schedule
 from kvorum.client.session import SUPPRESS_TRACING
 from kvorum.client.txn_ops import Get, Key, Put, TxnOp
-from kvorum.client.validation import check_seconds
+from kvorum.client.validation import check_has_run, check_seconds
 from kvorum.common.backoff import Backoff
 
 _CLOCK_CHECK_INTERVAL: Final = timedelta(minutes=1)
@@ -50,6 +58,12 @@ class AsyncLeadership(Lock):
         self._transport = transport
         self._view = spec.view.replace(model=bytes)
         self._schedule_key = key_to_bytes(spec.name) + b".schedule"
+        self._loop: Callable[[], object] = lambda: None
+        """Returns the iterator of `every`, for as long as the application has it."""
+        self._caller: object = None
+        self._period = timedelta()
+        self._attempt: Entry | None = None
+        """The schedule's entry during a run."""
 
     @property
     def held(self) -> bool:
@@ -75,44 +89,98 @@ class AsyncLeadership(Lock):
         self._was_told_to_stop = True
         return False
 
-    async def every(self, interval: float | timedelta) -> AsyncIterator[datetime]:
+    def every(self, interval: float | timedelta) -> AsyncIterator[datetime]:
         """Yield the time, in UTC, at which a run was due, once in each `interval` of seconds. The
         loop ends when the function must return.
 
         The schedule is stored in the key ``NAME.schedule``, so the next leader continues it. The
         first run is due at once. A run is finished when the loop asks for the next one, unless
-        `sleep` has returned False. Otherwise, it is repeated with the same time, which can serve as
-        an idempotency key. Missed runs become one. A `heartbeat` ends with its run.
+        `sleep` has returned False. Missed runs become one. A `heartbeat` ends with its run.
 
-        Raises AccessDenied if the user may not read and write that key.
+        A run that is not finished has failed, even if its process died. It is repeated with the
+        same time, which can serve as an idempotency key. The first interruption is repeated at
+        once. Otherwise, the delay doubles from half a second up to the interval or an hour, until a
+        run is finished. After three failures, a run is given up once the next one is due.
+
+        A job has one schedule, so a second loop, or another interval, raises RuntimeError. The loop
+        raises AccessDenied if the user may not read and write the key.
         """
         seconds = interval.total_seconds() if isinstance(interval, timedelta) else interval
         period = timedelta(seconds=check_seconds("interval", seconds, positive=True))
+        caller = current_task_or_thread()
+        # Who has left a run, as after an exception, can start the same loop again.
+        is_running = self._loop() and not (self._attempt and self._caller is caller)
+        if is_running or period != (self._period or period):
+            raise RuntimeError(
+                "a leader job has only one schedule: call run_as_leader with another name for each"
+            )
+        runs = self._iter_runs(period)
+        self._loop, self._caller, self._period = weakref.ref(runs), caller, period
+        return runs
+
+    async def _iter_runs(self, period: timedelta) -> AsyncIterator[datetime]:
         key = self._schedule_key
         while await self.sleep(0) and (state := await self._commit_as_leader(Get(key))):
             entry, now = next(iter(state.found.values()), None), datetime.now(UTC)
-            last = None if entry is None else datetime.fromisoformat(entry.text).astimezone(UTC)
-            if last is None:
-                last = now - period  # stored before the run, so that a repeat has the same time
-            elif last - now > period:
+            schedule = Schedule.parse(entry.text) if entry else Schedule(now - period)
+            last, retry_in = schedule.last, timedelta(seconds=schedule.retry_at - now.timestamp())
+            if last - now > period:
                 log.warning("the last run was at %s, so a clock was wrong: counting from now", last)
-                last = now
-            elif now - last < period:
-                await self.sleep(min(period - (now - last), _CLOCK_CHECK_INTERVAL).total_seconds())
-                continue
-            else:
+                await self._store(Schedule(now), entry)
+            elif schedule.failures and (not schedule.retry_at or retry_in > period):
+                await self._store(schedule.delay(now, period), entry)
+            elif (wait := max(last + period - now, retry_in)) > timedelta():
+                await self.sleep(min(wait, _CLOCK_CHECK_INTERVAL).total_seconds())
+            elif schedule.attempts >= MAX_ATTEMPTS and now >= last + 2 * period:
+                if await self._store(
+                    schedule._replace(last=last + period, attempts=0, error=""), entry
+                ):
+                    self._log_giving_up(schedule, last + period)
+            elif attempt := await self._store(schedule.start_attempt(), entry):
+                self._attempt = attempt
+                await close_django_connections()
                 yield last + period
                 if self._was_told_to_stop:
                     return
-                self._lock._heartbeat_deadline = float("inf")
-                last = now - (now - last) % period
-            await self._commit_as_leader(Put(key, last.isoformat()), entry or Key(key).missing)
+                self._attempt, self._lock._heartbeat_deadline = None, float("inf")
+                await self._store(Schedule(now - (now - last) % period), attempt)
+                await close_django_connections()
 
-    async def _commit_as_leader(self, op: TxnOp, *guards: TxnGuard) -> CommitResult | None:
+    def _log_giving_up(self, schedule: Schedule, due: datetime) -> None:
+        log.error(
+            "%s: giving up the run that was due at %s, after %d attempts. Last error: %s",
+            self._schedule_key.decode(errors="replace"),
+            due,
+            schedule.attempts,
+            schedule.error or "none, so it has crashed or was interrupted",
+        )
+
+    async def _record_failure(self, error: Exception) -> None:
+        """Keep the exception for whoever gives up the run, which may be another process."""
+        if self._attempt is not None:
+            entry, period = self._attempt, self._period
+            with suppress(AccessDenied):
+                schedule = Schedule.parse(entry.text).delay(datetime.now(UTC), period, error)
+                await self._store(schedule, entry)
+
+    async def _store(self, schedule: Schedule, old: Entry | None) -> Entry | None:
+        """Replace the schedule. Return its entry, or None if that has failed."""
+        key, text = self._schedule_key, schedule.format()
+        result = await self._commit_as_leader(
+            Put(key, text), Get(key), when=[old or Key(key).missing]
+        )
+        # If a response was lost, the key has the new value although the condition was false.
+        entries = () if result is None else result.found.values()
+        return next((entry for entry in entries if entry.text == text), None)
+
+    async def _commit_as_leader(
+        self, *ops: TxnOp, when: Sequence[TxnGuard] = ()
+    ) -> CommitResult | None:
         """Retry until a server responds. Return None if the function must return first."""
         backoff = Backoff(_MIN_RETRY_SECONDS, _MAX_RETRY_SECONDS)
         while self.held:
-            plan = commit(self._view, (op,), (self, *guards), (), method=IDEMPOTENT_TXN)
+            otherwise = Get(self._schedule_key)
+            plan = commit(self._view, ops, (self, *when), otherwise, method=IDEMPOTENT_TXN)
             try:
                 return await self._transport.run(plan)
             except AccessDenied:
@@ -172,22 +240,26 @@ class AsyncLeaderJob:
     def _start_call(self, lock: Lock) -> FunctionCall:
         lead = self._lead = AsyncLeadership(lock, self._transport, self._spec)
         result, interrupt = start_function(partial(self._call, lead), self._description)
-        return FunctionCall(result, interrupt, lead._must_stop.set)
+        return FunctionCall(
+            result, interrupt, lead._must_stop.set, lambda: lead._attempt is not None
+        )
 
     async def _call(self, lead: AsyncLeadership) -> bool:
         """Return whether the function has completed its work as the leader."""
         _current_job.set(self)
         SUPPRESS_TRACING.set(False)
-        try:
-            if lead.held:
-                result = await self._function(lead)
-                if iscoroutine(result):  # this process would remain the leader, and do nothing
-                    result.close()
-                    raise TypeError(f"function returned {result!r} instead of running it")
-        except Exception:
-            log.exception("%s has failed", self._description)
-            return False
-        return lead.held
+        async with isolate_django():
+            try:
+                if lead.held:
+                    check_has_run("function", await self._function(lead))
+            except Exception as error:
+                log.exception("%s has failed", self._description)
+                await lead._record_failure(error)
+                return False
+            finally:
+                await close_django_connections()
+        # Otherwise, this process would remain the leader, and nobody would repeat the run.
+        return lead.held and lead._attempt is None
 
 
 async def stop_jobs(transport: Transport | None = None) -> bool:

@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Coroutine
+from contextlib import AbstractAsyncContextManager, nullcontext
+from importlib import import_module
 from inspect import iscoroutinefunction
 from typing import Any
 
+from kvorum.client import django_support
 from kvorum.client.aio.retry_tasks import log
 from kvorum.client.aio.stream_primitives import wait_for_flag
 
@@ -24,6 +27,19 @@ def check_function(function: object) -> None:
         asyncio.get_running_loop()
     except RuntimeError:
         raise RuntimeError("call AsyncClient.run_as_leader in a running event loop") from None
+
+
+def isolate_django() -> AbstractAsyncContextManager[object]:
+    """Give the function its own thread for queries, as Django does for a request."""
+    if django_support.get_closer() is None:
+        return nullcontext()
+    return import_module("asgiref.sync").ThreadSensitiveContext()  # type: ignore[no-any-return]
+
+
+async def close_django_connections() -> None:
+    """Django's async queries run in another thread, which has the connections."""
+    if close := django_support.get_closer():
+        await import_module("asgiref.sync").sync_to_async(close)()
 
 
 def start_function(

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import re
 import socket
 from collections import defaultdict
 from collections.abc import Callable, Coroutine
@@ -527,7 +528,7 @@ class EphemeralKeyResource(Resource["EphemeralKeyResource"]):
 
 def warn_about_foreign_key(suffix: bytes, name: StrOrBytes) -> None:
     """Participants name their keys after their leases. Any other key may never go away."""
-    if suffix.strip(b"-0123456789abcdef") or not suffix:
+    if not re.fullmatch(rb"-?[0-9a-f]{10,16}", suffix):
         log.warning("%r waits for the key %r below its name, which is not its own", name, suffix)
 
 

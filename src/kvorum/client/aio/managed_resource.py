@@ -13,11 +13,12 @@ from typing import Any, Literal, NamedTuple, TypeVar, overload
 from kvorum.client.aio.background_runner import BackgroundRunner, LeaseLossScope
 from kvorum.client.aio.leased_resources import LockResource, LockSpec
 from kvorum.client.aio.resource_lifecycle import Resource, ResourceHandle, current_task_or_thread
+from kvorum.client.aio.retry_tasks import log
 from kvorum.client.aio.transport import Transport
 from kvorum.client.errors import WaitTimeout
 from kvorum.client.lease import Lock
 from kvorum.client.operations.kv import list_contenders
-from kvorum.client.validation import check_callback, check_seconds
+from kvorum.client.validation import check_callback, check_has_run, check_seconds
 
 R = TypeVar("R")
 T = TypeVar("T")
@@ -52,7 +53,7 @@ class AsyncManagedResource(AbstractAsyncContextManager[R]):
         self._transport = transport
         self._factory = factory
         self._wrap: Callable[[Any, BackgroundRunner], R] = wrap
-        self._on_lost = on_lost
+        self._on_lost = None if on_lost is None else partial(_call_on_lost, on_lost)
         check_callback("on_lost", on_lost)
         self._acquisitions: list[_Acquisition] = []
 
@@ -185,6 +186,13 @@ class AsyncMutex(AsyncManagedResource[Lock]):
         or the candidate's value for an election. Of those who share a lock object, only the first
         is listed."""
         return await self._transport.run(list_contenders(self._spec.view, self._spec.name))
+
+
+def _call_on_lost(on_lost: Callable[[], object]) -> None:
+    try:
+        check_has_run("on_lost", on_lost())
+    except Exception:
+        log.exception("on_lost has failed: %r", on_lost)
 
 
 def identity(value: T, _: object) -> T:

@@ -13,7 +13,7 @@ from kvorum.client.aio.resource_lifecycle import Resource
 from kvorum.client.aio.retry_tasks import cancel_and_wait, log, start_background_task
 from kvorum.client.errors import RESTORED_MESSAGE, Error, Restored
 from kvorum.client.results import WatchEvent
-from kvorum.client.validation import check_callback, check_seconds
+from kvorum.client.validation import check_callback, check_has_run, check_seconds
 from kvorum.common.clocks import boottime
 
 _FRESHNESS_CHECK_SECONDS: Final = 5.0
@@ -26,6 +26,8 @@ _MAX_PROGRESS_WAIT_SECONDS: Final = 1.0
 """The maximum wait for a change before requesting a progress notification."""
 _MIN_TIMER_SECONDS: Final = 0.001
 """The shortest delay of a timer, in seconds."""
+
+_SLOW_CALLBACK_SECONDS: Final = 1.0
 
 
 class MirrorUpdater(Resource["MirrorUpdater"]):
@@ -148,10 +150,15 @@ class MirrorUpdater(Resource["MirrorUpdater"]):
 
     def _invoke_callback(self, callback: Callable[..., object] | None, *args: object) -> None:
         if callback is not None:
+            started_at = boottime()
             try:
-                callback(*args)
+                check_has_run("the callback", callback(*args))
             except Exception:
                 log.exception("a callback of a mirror has failed: %r", callback)
+            if (seconds := boottime() - started_at) > _SLOW_CALLBACK_SECONDS:
+                log.warning(
+                    "%r has kept the client from renewing leases for %.0f s", callback, seconds
+                )
 
     def has_reached(self, revision: int) -> bool:
         timeline, reported = self._reported

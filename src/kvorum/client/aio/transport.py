@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import sys
 import warnings
 from collections.abc import Awaitable, Callable, Coroutine, Iterable
 from contextlib import suppress
@@ -253,7 +254,9 @@ class Transport:
             await _close_channels(channels)
             await wait_deferring_cancellation(list(self._detached))
 
-    def __del__(self) -> None:
+    def __del__(self, is_finalizing: Callable[[], bool] = sys.is_finalizing) -> None:
+        if is_finalizing():
+            return  # modules may be gone already, and the sockets end with the process
         loop = self._loop
         if loop is None or not self._channels:
             return

@@ -33,6 +33,7 @@ from kvorum.client.rpc_methods import DELETE, RETRYABLE_DELETE, RETRYABLE_TXN, T
 from kvorum.client.session import SharedConnectionState
 from kvorum.client.settings import DEFAULT_TIMEOUT_SECONDS, StrPath, resolve_settings
 from kvorum.client.txn_ops import Delete, Key, Put, TxnOp
+from kvorum.client.validation import check_has_run
 from kvorum.pb import etcdserverpb as pb
 
 if TYPE_CHECKING:
@@ -218,7 +219,8 @@ class Client(Generic[V]):
         without it.
 
         A stored value is converted when you read ``entry.value``, which raises InvalidValue if the
-        value does not match the type.
+        value does not match the type. Writing an object also raises it, if the object would not
+        be read back equal, such as one with a ``SecretStr``.
         """
         from kvorum.client.serialization import require_model_library
 
@@ -397,7 +399,8 @@ class Client(Generic[V]):
         the operations in `otherwise`.
 
         An operation is a `Put`, `Get` or `Delete`. A condition is a comparison made with `Key`, an
-        entry that must not have changed since you read it, or a lock that you must still hold.
+        entry that must not have changed since you read it, or a lock or a recipe's claim that you
+        must still hold.
 
         The result is true if all conditions were true. Raises LeaseLost if the client already knows
         that a lock is lost. `retry` works as in `put`.
@@ -426,6 +429,7 @@ class Client(Generic[V]):
             transaction: Transaction[V] = Transaction(self._transport, self._view)
             try:
                 result = func(transaction, *args, **kwargs)
+                check_has_run("func", result)
                 if transaction._try_commit():
                     return result
             except Compacted:
@@ -501,8 +505,8 @@ class Client(Generic[V]):
 
         `on_change` is called after each change. If the copy is older than `max_age` seconds, reads
         raise StaleMirror; by default, there is no limit. `on_stale` is called when the copy becomes
-        too old, and `on_fresh` when it is up to date again. These functions must return quickly,
-        and must not wait for calls of this client.
+        too old, and `on_fresh` when it is up to date again. These are plain functions, not
+        ``def``. They delay the client's other work, so one that takes a second is logged.
         """
         from kvorum.client.aio.range_cache import RangeCache
         from kvorum.client.aio.range_cache_updater import MirrorUpdater

@@ -5,15 +5,18 @@ from __future__ import annotations
 import asyncio
 import multiprocessing.util
 import os
+import sys
 import threading
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from functools import cache
 from importlib import import_module
 from inspect import iscoroutinefunction
 
+from kvorum.client import django_support
 from kvorum.client.aio.retry_tasks import log
 from kvorum.client.blocking import gevent_support
+from kvorum.client.validation import check_callback
 
 # The client's thread would import these later, for TLS and for some errors. If the application
 # forked at that moment, the child would inherit the module's lock, and could never import it.
@@ -36,6 +39,18 @@ def check_function(function: object) -> None:
         raise TypeError(f"function must be a function, not {function!r}")
     if iscoroutinefunction(function):
         raise TypeError(f"function is async, so it requires an AsyncClient: {function!r}")
+    check_callback("function", function)
+    if not getattr(sys.modules.get("uwsgi"), "has_threads", True):
+        raise RuntimeError("the function needs a thread: start uWSGI with --enable-threads")
+
+
+isolate_django = nullcontext
+"""The function's thread has its own connections anyway."""
+
+
+def close_django_connections() -> None:
+    if close := django_support.get_closer():
+        close()
 
 
 def start_function(

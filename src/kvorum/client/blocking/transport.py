@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import sys
 import threading
 import time
 import warnings
@@ -242,7 +243,9 @@ class Transport:
             connection.close()
         return bool(idle)
 
-    def __del__(self) -> None:
+    def __del__(self, is_finalizing: Callable[[], bool] = sys.is_finalizing) -> None:
+        if is_finalizing():
+            return  # modules may be gone already, and the sockets end with the process
         if self._pid != os.getpid():
             return
         background, self._background = self._background, None  # the thread notices this and stops

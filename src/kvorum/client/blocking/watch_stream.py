@@ -6,6 +6,8 @@ from __future__ import annotations
 
 import logging
 import os
+import sys
+from collections.abc import Callable
 from contextlib import suppress
 from itertools import chain, repeat
 from time import monotonic
@@ -167,6 +169,8 @@ class WatchStream(WatchPositionTracker):
         if call is not None and self._pid == os.getpid():
             interrupt_read(call)
 
-    def __del__(self) -> None:
+    def __del__(self, is_finalizing: Callable[[], bool] = sys.is_finalizing) -> None:
+        if is_finalizing():
+            return  # modules may be gone already, and the sockets end with the process
         if self._call is not None and self._pid == os.getpid():
             cancel_orphaned_call(self._call)

@@ -18,7 +18,11 @@ from kvorum.client.errors import (
     Unavailable,
 )
 from kvorum.client.namespace import KeyNamespace, RequestRange, key_to_bytes, key_to_str
-from kvorum.client.operations.shared_leases import SharedLeasePool, resolve_lease_id
+from kvorum.client.operations.shared_leases import (
+    SharedLeasePool,
+    note_reported_loss,
+    resolve_lease_id,
+)
 from kvorum.client.plan import Plan
 from kvorum.client.results import Entry, StrOrBytes
 from kvorum.client.rpc_methods import PUT, RANGE, RETRYABLE_PUT, TXN, RpcMethod
@@ -178,7 +182,8 @@ class SessionWithOptions:
         if isinstance(value, str):
             return value.encode()
         raise TypeError(
-            f"a value must be text or bytes, not {value!r}: convert it, for example with str()"
+            f"a value must be text or bytes, not {value!r}: convert it with json.dumps(), or"
+            " store objects with db.typed()"
         )
 
 
@@ -224,7 +229,11 @@ def put(
     if ttl is None:
         if lease is not None:
             request.lease = resolve_lease_id(lease)
-        response = yield from view.session.call(method, request, view.timeout)
+        try:
+            response = yield from view.session.call(method, request, view.timeout)
+        except LeaseLost:
+            note_reported_loss(lease)
+            raise
     elif lease is None:
         response = yield from call_with_shared_leases(
             view, method, request, [(check_int("ttl", ttl, 1), request)]

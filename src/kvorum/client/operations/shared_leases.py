@@ -68,3 +68,10 @@ def resolve_lease_id(lease: Lease | int | None) -> int:
     if not lease.held:
         raise LeaseLost(f"lease {lease.id:x} is no longer held")
     return lease.id
+
+
+def note_reported_loss(*leases: Lease | int | None) -> None:
+    """Record that the application gets the server's LeaseLost for a write with these leases."""
+    for lease in leases:
+        if isinstance(lease, Lease):
+            lease._has_reported_loss = True

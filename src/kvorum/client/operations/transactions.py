@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from time import monotonic
-from typing import Any, Final, TypeAlias
+from typing import Any, Final, Protocol, TypeAlias
 
 from kvorum.client.backoff import make_conflict_backoff
 from kvorum.client.errors import LeaseLost, WaitTimeout
@@ -15,16 +15,24 @@ from kvorum.client.operations.kv import (
     call_with_shared_leases,
     resolve_delete_range,
 )
-from kvorum.client.operations.shared_leases import resolve_lease_id
+from kvorum.client.operations.shared_leases import note_reported_loss, resolve_lease_id
 from kvorum.client.plan import Plan, SleepStep
 from kvorum.client.results import CommitResult, Entry
 from kvorum.client.rpc_methods import IDEMPOTENT_TXN, TXN, RpcMethod
-from kvorum.client.txn_ops import EQUAL, Condition, Delete, Get, Put, TxnOp
+from kvorum.client.txn_ops import EQUAL, Condition, Delete, Get, Put, Scan, Touch, TxnOp
 from kvorum.pb import etcdserverpb as pb
 
-TxnGuard: TypeAlias = Condition | Entry[Any] | Lock
+
+class HasEntry(Protocol):
+    """A claim of a recipe, such as a job."""
+
+    @property
+    def entry(self) -> Entry[Any]: ...
+
+
+TxnGuard: TypeAlias = Condition | Entry[Any] | Lock | HasEntry
 """What must be true for a transaction: a condition, an entry that has not changed since it was
-read, or a lock that is still held."""
+read, or a lock or claim that is still held."""
 
 _COMPARE_TARGETS: Final = {
     "version": pb.Compare.VERSION,
@@ -63,10 +71,14 @@ def commit(
     if all(isinstance(op, Get) for op in all_ops):
         method = IDEMPOTENT_TXN
     puts = _find_puts_with_ttl(request, all_ops)
-    if puts:
-        txn_response = yield from call_with_shared_leases(view, method, request, puts)
-    else:
-        txn_response = yield from view.call(method, request)
+    try:
+        if puts:
+            txn_response = yield from call_with_shared_leases(view, method, request, puts)
+        else:
+            txn_response = yield from view.call(method, request)
+    except LeaseLost:
+        note_reported_loss(*(op.lease for op in all_ops if isinstance(op, Put)))
+        raise
     return _build_commit_result(view, txn_response)
 
 
@@ -86,12 +98,13 @@ def _find_puts_with_ttl(
 def _build_compare(view: SessionWithOptions, guard: TxnGuard) -> pb.Compare:
     if isinstance(guard, Lock):
         return pb.Compare(key=guard.raw_key, target=pb.Compare.CREATE, create_revision=guard.token)
+    guard = getattr(guard, "entry", guard)
     if isinstance(guard, Entry):
         # An entry that represents a missing key has revision 0, like missing keys in etcd. So this
         # also checks that the key is still missing.
         guard = Condition(guard.key, "mod_revision", EQUAL, guard.mod_revision)
     if not isinstance(guard, Condition):
-        raise TypeError(f"when= accepts conditions, entries and locks, not {guard!r}")
+        raise TypeError(f"when= accepts conditions, entries, locks and claims, not {guard!r}")
     value = guard.value
     operand: Any = value.encode() if isinstance(value, str) else value
     compare = pb.Compare(
@@ -109,6 +122,7 @@ def _build_request_op(view: SessionWithOptions, op: TxnOp[Any]) -> pb.RequestOp:
             key=view.encode_writable_key(op.key),
             value=view.encode_value(op.value),
             lease=resolve_lease_id(op.lease),
+            ignore_value=isinstance(op, Touch),
         )
         return pb.RequestOp(request_put=put)
     if not isinstance(op, Get | Delete):
@@ -116,7 +130,12 @@ def _build_request_op(view: SessionWithOptions, op: TxnOp[Any]) -> pb.RequestOp:
     selector = {"key": op.key, "prefix": op.prefix, "start": op.start, "end": op.end}
     if isinstance(op, Get):
         key, end = view.namespace.resolve_range(**selector)  # type: ignore[arg-type]
-        return pb.RequestOp(request_range=pb.RangeRequest(key=key, range_end=end))
+        read = pb.RangeRequest(key=key, range_end=end)
+        if isinstance(op, Scan):
+            read.keys_only, read.limit, read.max_create_revision = True, op.limit, op.created_by
+            read.sort_order = read.DESCEND if op.reverse else read.NONE
+            read.sort_target = read.CREATE if op.by_creation else read.KEY
+        return pb.RequestOp(request_range=read)
     key, end = resolve_delete_range(view.namespace, **selector)
     return pb.RequestOp(request_delete_range=pb.DeleteRangeRequest(key=key, range_end=end))
 
@@ -125,13 +144,16 @@ def _build_commit_result(
     view: SessionWithOptions, txn_response: pb.TxnResponse
 ) -> CommitResult[Any]:
     entries = {}
-    deleted = 0
+    deleted, counts = 0, []
     for response in txn_response.responses:
+        if response.HasField("response_range"):
+            counts.append(response.response_range.count)
         for pair in response.response_range.kvs:
             entry = view.to_entry(pair)
             entries[entry.key] = entry
         deleted += response.response_delete_range.deleted
-    return CommitResult(txn_response.succeeded, txn_response.header.revision, entries, deleted)
+    revision = txn_response.header.revision
+    return CommitResult(txn_response.succeeded, revision, entries, deleted, tuple(counts))
 
 
 class ConflictBackoff:

@@ -102,7 +102,8 @@ class AsyncBarrier:
     async def _wait_for_release(self, key: str, context: RecipeCallContext) -> int:
         """Wait until this party is released, and return its number."""
         while True:
-            state = await self._release_if_full(context)
+            async with context.take_turn():
+                state = await self._release_if_full(context)
             try:
                 return await context.retry_while_unavailable(
                     partial(self._wait_for_number, state, key, context)

@@ -1,18 +1,18 @@
-"""How recipes wait for other processes, and for servers during an outage.
-
-This is the only module of the recipes that uses more than the client's public interface.
-"""
+"""How recipes wait for other processes, and for servers during an outage."""
 
 from __future__ import annotations
 
+import os
 from asyncio import sleep
+from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
 from functools import partial
 from math import inf
 from time import monotonic
 from typing import Any, Final, Self, TypeVar
+from weakref import WeakValueDictionary
 
 from kvorum.client import (
     AsyncClient,
@@ -31,8 +31,10 @@ from kvorum.client import (
     WaitTimeout,
     WatchEvent,
 )
+from kvorum.client.aio.stream_primitives import Flag, wait_for_flag
 from kvorum.client.backoff import OutageBackoff, make_conflict_backoff
 from kvorum.client.errors import convert_error
+from kvorum.client.internal import derive, get_view
 from kvorum.client.validation import check_callback, check_seconds
 
 T = TypeVar("T")
@@ -41,9 +43,20 @@ _LEASE_CHECK_SECONDS: Final = 3.0
 """Seconds between checks of the lease."""
 _MIN_CONFLICT_RETRY_SECONDS: Final = 2.0
 """Seconds during which conflicts are retried even with a shorter timeout, such as 0."""
+_SERVED_CHECK_SECONDS: Final = 0.05
 _RETRY_SHARE: Final = 0.8
 """The part of a call's time in which it retries conflicts. A write that starts later could be cut
 short, and have an unknown outcome although the servers are healthy."""
+
+
+class Callers(deque[Flag]):
+    """The threads or tasks of one client that want the same thing, in order."""
+
+    served: Sequence[Flag] = ()
+    """Those whose work the first caller is doing, or has done, together with its own."""
+
+
+_callers: Final[WeakValueDictionary[object, Callers]] = WeakValueDictionary()
 
 
 def check_client_type(db: AsyncClient[T]) -> AsyncClient[T]:
@@ -73,39 +86,83 @@ class RecipeCallContext:
         """When to stop starting over after a conflict, or after the loss of the lease."""
         self._outage_backoff = OutageBackoff(description, self._deadline)
         self._conflict_backoff = make_conflict_backoff()
-        self._view = db._view
-        self.db: AsyncClient = db._derive(model=bytes, serializable=False, deadline=self._deadline)
+        self._caller = get_view(db)
+        self._turn: tuple[Callers, Flag] | None = None
+        self.db: AsyncClient = derive(db, model=bytes, serializable=False, deadline=self._deadline)
         """The client for this call. It is untyped, and its reads are never out of date."""
 
     @classmethod
     def without_waiting(cls, db: AsyncClient[Any], description: str, timeout: float | None) -> Self:
         """Return the context of a call that does not wait for other processes. All its requests end
         within ``timeout`` seconds, or by default within the client's timeout. 0 tries once."""
-        seconds = db._view.timeout if timeout is None else timeout
+        seconds = get_view(db).timeout if timeout is None else timeout
         context = cls(db, description, seconds)
         if seconds:
-            context.db._view.ends_at = context._deadline
+            get_view(context.db).ends_at = context._deadline
             context._retry_until = monotonic() + seconds * _RETRY_SHARE
         return context
 
     def encode_value(self, value: object) -> bytes:
         """Return a value as the caller's client, which may be typed, would store it."""
-        return self._view.encode_value(value)
+        return self._caller.encode_value(value)
 
     def to_typed_entry(self, entry: Entry) -> Entry[Any]:
         """Return an entry as the caller's client would have read it."""
-        return replace(entry, model=self._view.model)
+        return replace(entry, model=self._caller.model)
 
     # --- waiting for other processes ------------------------------------------------------------
 
+    @asynccontextmanager
+    async def take_turn(self, *key: object) -> AsyncIterator[Callers | None]:
+        """Wait for the earlier callers with this client, description and key, so that only one of
+        them asks the server. Provide the callers, or None if the time is up first. The block then
+        runs anyway, because only the server can refuse. `hold_lease` ends the turn early."""
+        view, flag = self._caller, Flag()
+        key = os.getpid(), view.session, view.namespace.prefix, self._description, *key
+        callers = _callers.setdefault(key, Callers())
+        self._turn = callers, flag
+        try:
+            callers.append(flag)
+            ends_at = min(self._deadline or inf, self._retry_until)
+            while not (is_first := callers[0] is flag):
+                # Who is being served must stay, or its permit would count without being used.
+                if (left := ends_at - monotonic()) <= 0 and flag not in callers.served:
+                    break
+                await wait_for_flag(
+                    flag, min(left, _LEASE_CHECK_SECONDS) if left > 0 else _SERVED_CHECK_SECONDS
+                )
+            if not is_first:
+                self._end_turn()
+            yield callers if is_first else None
+        finally:
+            self._end_turn()
+
+    def _end_turn(self) -> None:
+        if self._turn is not None:
+            callers, flag = self._turn
+            with suppress(ValueError, IndexError):  # it has ended before, or nobody else waits
+                callers.remove(flag)
+                callers[0].set()
+
+    def get_remaining_seconds(self) -> float:
+        return inf if self._deadline is None else max(self._deadline - monotonic(), 0)
+
     async def wait_for_event(self, changes: AsyncWatch[WatchEvent]) -> WatchEvent:
         """Return the next change. Raises WaitTimeout or LeaseLost."""
-        while True:
-            remaining = self._clamp_to_deadline(_LEASE_CHECK_SECONDS)
-            try:
+        change = await self.poll_event(changes, inf)
+        assert change is not None
+        return change
+
+    async def poll_event(
+        self, changes: AsyncWatch[WatchEvent], seconds: float
+    ) -> WatchEvent | None:
+        """Like `wait_for_event`, but return None after this many seconds."""
+        ends_at = monotonic() + seconds
+        while (left := ends_at - monotonic()) > 0:
+            remaining = self._clamp_to_deadline(min(left, _LEASE_CHECK_SECONDS))
+            with suppress(TimeoutError):
                 return await changes.wait(remaining)
-            except TimeoutError:
-                continue
+        return None
 
     async def sleep_within_deadline(self, duration: float) -> None:
         """Wait for this many seconds, or for the time that is left. Raises WaitTimeout if none is
@@ -119,6 +176,10 @@ class RecipeCallContext:
         if monotonic() + delay > self._retry_until:
             raise WaitTimeout(f"gave up waiting for {self._description}")
         await sleep(delay)
+
+    def check_deadline(self) -> None:
+        """Raise WaitTimeout if the time is up."""
+        self._clamp_to_deadline(0)
 
     def _clamp_to_deadline(self, duration: float) -> float:
         self._check_lease()
@@ -139,7 +200,7 @@ class RecipeCallContext:
         """Wait before the next attempt to reach a server. Raises LeaseLost, and Unavailable if the
         time is up or the client has never reached a server, in which case its address may be
         wrong."""
-        if not self._view.session.has_reached_server:
+        if not self._caller.session.has_reached_server:
             raise convert_error(error, Unavailable) from None
         self._check_lease()
         await sleep(self._outage_backoff.next_delay(error))
@@ -187,7 +248,7 @@ class RecipeCallContext:
         unchanged = state.found.get(fence) or Key(fence).missing
         try:
             # If the server hangs, half of the time is left to find out what has happened.
-            db = self.db._derive(ends_at=self._get_halfway_time())
+            db = derive(self.db, ends_at=self._get_halfway_time())
             return bool(await db.commit(*puts, when=[unchanged, *when]))
         except Unavailable as error:
             await self.wait_before_retry(error)
@@ -203,7 +264,7 @@ class RecipeCallContext:
         return puts[0].value in written
 
     def _get_halfway_time(self) -> float | None:
-        ends_at = self.db._view.ends_at
+        ends_at = get_view(self.db).ends_at
         return None if ends_at is None else (monotonic() + ends_at) / 2
 
     async def fence_and_read_history(
@@ -218,7 +279,7 @@ class RecipeCallContext:
             async with self.db.watch(prefix=prefix, after=after) as changes:
                 try:
                     while (
-                        change := await changes.wait(self.db._view.get_request_timeout())
+                        change := await changes.wait(get_view(self.db).get_request_timeout())
                     ).revision < end_revision:
                         if change.key == key and change.entry is not None:
                             values.append(change.entry.value)
@@ -240,9 +301,8 @@ class RecipeCallContext:
         check_callback("on_lost", on_lost)
         entered: list[Lease] = []
 
-        def notify_lost() -> None:
-            if on_lost is not None and entered and not entered[0].held:
-                on_lost()
+        def notify_lost() -> object:
+            return on_lost() if on_lost is not None and entered and not entered[0].held else None
 
         while True:
             try:
@@ -253,6 +313,7 @@ class RecipeCallContext:
                     # `notify_lost`.
                     entered.append(lease)
                     if lease.held:
+                        self._end_turn()
                         yield acquired
                         return
                     entered.clear()

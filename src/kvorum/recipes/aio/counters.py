@@ -41,6 +41,10 @@ class AsyncCounter:
         """
         amount = check_int("amount", amount, INT64_MIN)
         context = RecipeCallContext.without_waiting(self._db, self._description, timeout)
+        async with context.take_turn():
+            return await self._add(amount, context)
+
+    async def _add(self, amount: int, context: RecipeCallContext) -> int:
         writer_key = self._writer_key
         while True:
             state = await context.commit(Get(self._value_key), Get(writer_key))

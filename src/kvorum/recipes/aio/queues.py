@@ -3,7 +3,9 @@
 The keys below a queue's name are:
 
 - ``jobs/POSITION``: the jobs, in order. The position of a new job is its ID. After a failure, it is
-  ``REVISION_ID.ATTEMPTS``.
+  ``REVISION_ID.ATTEMPTS``. A worker writes the key again before it starts, so a free job with a
+  later version was interrupted.
+- ``waiting/REVISION-LEASE``: the workers that look for a job. Only the first watches the queue.
 - ``taken/POSITION``: marks a job that a worker has, with the worker's lease.
 - ``jobs-delayed/SECONDS/POSITION``: a job that waits for its next attempt.
 - ``timers/SECONDS/POSITION``: expires when that job is due, so no clocks have to agree. Jobs with
@@ -16,14 +18,15 @@ from __future__ import annotations
 import logging
 from collections.abc import AsyncIterator, Iterable, Iterator
 from contextlib import asynccontextmanager, suppress
-from functools import partial
+from functools import lru_cache, partial
 from math import inf
 from secrets import token_hex
 from time import monotonic
-from typing import Final, Generic
+from typing import Final, Generic, NamedTuple
 
 from kvorum.client import (
     AsyncClient,
+    AsyncWatch,
     Compacted,
     Delete,
     Entry,
@@ -35,24 +38,74 @@ from kvorum.client import (
     LeaseLost,
     Put,
     TxnGuard,
+    Unavailable,
+    WatchEvent,
 )
+from kvorum.client.aio.resource_lifecycle import current_task_or_thread
+from kvorum.client.backoff import MAX_RETRY_DELAY_SECONDS, get_retry_delay
 from kvorum.client.operations.kv import TOO_MANY_OPS_MESSAGE
 from kvorum.client.results import V
+from kvorum.client.txn_ops import Scan, Touch
 from kvorum.client.validation import check_int, check_nonempty_str
 from kvorum.recipes.aio.call_context import RecipeCallContext, check_client_type
-from kvorum.recipes.claim_types import Job
+from kvorum.recipes.claim_types import Job, Position
 
-_CANDIDATE_JOBS: Final = 8
-"""How many free jobs a worker reads, because other workers may take the first ones."""
+_CANDIDATE_JOBS: Final = 4
+"""How many jobs a worker reads, besides one for each other worker."""
+_DUE_JOBS: Final = 8
+"""How many jobs with the same delay a worker checks at once."""
 _MAX_BATCH_OPS: Final = 128
 """Jobs per transaction, which is etcd's default for --max-txn-ops."""
 _MAX_BATCH_BYTES: Final = 1 << 20
 """etcd accepts requests of up to 1.5 MiB."""
-_MAX_DELAY_SECONDS: Final = 3600
+_POLL_SECONDS: Final = 0.4
+"""The worker behind the first looks this often, in case that one is frozen. The next one looks half
+as often, and so on."""
+_CLEANUP_SECONDS: Final = 2.0
+"""How long a worker that was interrupted tries to give back a job."""
+_RECEIPT_SECONDS: Final = 10
 _DUE_CHECK_SECONDS: Final = 1.0
 """How often a worker that has free jobs also looks for delayed ones."""
 
 log: Final = logging.getLogger("kvorum.client")
+
+
+class _State(NamedTuple):
+    """What a worker has read."""
+
+    revision: int
+    free: list[Entry]
+    """The first free jobs in order, without their values."""
+    workers: int = 0
+    """How many look for a job."""
+    position: int = 0
+    """How many of those are ahead of this one."""
+    watch_from: str = ""
+    """The key of the worker that is two places ahead, or of the first."""
+
+
+class _Hints:
+    """What this process has last seen of a queue. It only saves requests, and may be wrong."""
+
+    revision = 0
+    scan_limit = _CANDIDATE_JOBS
+    contended_until = 0.0
+    """Until then, another worker would probably be quicker to take the first job."""
+    _first_job = ""
+
+    def choose_job(self, state: _State) -> int:
+        """Return the index of the free job for the worker that has joined last."""
+        previous, self._first_job = self._first_job, state.free[0].key if state.free else ""
+        # If a job is still the first, the worker that should have taken it may be dead.
+        if self._first_job in (previous, "") or state.workers <= 1:
+            return 0
+        self.contended_until = monotonic() + _POLL_SECONDS
+        return state.workers - 1
+
+
+@lru_cache(maxsize=100)
+def _get_hints(name: str) -> _Hints:
+    return _Hints()
 
 
 class AsyncQueue(Generic[V]):
@@ -70,18 +123,20 @@ class AsyncQueue(Generic[V]):
     without an error. If the worker dies, another one gets the job after ``ttl`` seconds. Jobs are
     taken in the order in which they were added.
 
-    If the block raises an exception, the job waits for at least `retry_delay` seconds, and then
-    returns to the end of the queue. The delay doubles with each attempt, up to an hour. After
-    `max_attempts`, the job is set aside: see `failed`. By default, it is retried forever.
+    An attempt that is not finished has failed, whether it raised an exception, was cancelled, or
+    killed its worker. The job then waits for at least `retry_delay` seconds, and returns to the end
+    of the queue. The delay doubles with each attempt, up to an hour. Only the first interruption is
+    retried at once. After `max_attempts`, the job is set aside with an error in the log: see
+    `failed`. By default, it is retried forever.
 
     A job can be done twice, for example if a worker freezes for longer than ``ttl``. Make sure that
     this does no harm, or prevent late writes as described in `Claim`.
 
     With a `typed` client, jobs are objects of that type.
 
-    Taking a job needs six requests, and all idle workers check when a new job arrives. The queue is
-    therefore made for jobs that take longer than that, and for up to a hundred workers, not for
-    thousands of messages per second. Do not create other keys that start with ``name + "/"``.
+    Taking a job needs about five requests, however many workers there are. The queue is therefore
+    made for jobs that take longer than that, not for thousands of messages per second. Do not
+    create other keys that start with ``name + "/"``.
     """
 
     def __init__(
@@ -98,16 +153,18 @@ class AsyncQueue(Generic[V]):
         self._max_attempts = (
             inf if max_attempts is None else check_int("max_attempts", max_attempts, 1)
         )
-        self._retry_delay = check_int("retry_delay", retry_delay, maximum=_MAX_DELAY_SECONDS)
+        self._retry_delay = check_int("retry_delay", retry_delay, maximum=MAX_RETRY_DELAY_SECONDS)
         self._next_due_check = 0.0
+        self._hints = _get_hints(name)
 
-    async def put(self, value: V | str, *, timeout: float | None = None) -> None:  # noqa: ASYNC109
-        """Add a job exactly once, even if a server fails in the meantime.
+    async def put(self, value: V | str, *, timeout: float | None = None) -> str:  # noqa: ASYNC109
+        """Add a job exactly once, even if a server fails in the meantime, and return its ID.
 
         This takes up to `timeout` seconds; by default, the client's timeout. It then raises
         Unavailable, or OutcomeUnknown if it could not find out whether the job was added.
         """
-        await self.put_many([value], timeout=timeout)
+        context = RecipeCallContext.without_waiting(self._db, self._description, timeout)
+        return await self._add_batch([context.encode_value(value)], context)
 
     async def put_many(
         self,
@@ -129,7 +186,8 @@ class AsyncQueue(Generic[V]):
             added += len(batch)
         return added
 
-    async def _add_batch(self, batch: list[bytes], context: RecipeCallContext) -> None:
+    async def _add_batch(self, batch: list[bytes], context: RecipeCallContext) -> str:
+        """Return the ID of the last job."""
         fence = f"{self._name}/fence"
         while True:
             state = await context.commit(Get(fence))
@@ -146,7 +204,7 @@ class AsyncQueue(Generic[V]):
                 if await context.write_at_most_once(
                     puts, state=state, fence=fence, prefix=f"{self._name}/", when=padding
                 ):
-                    return
+                    return _parse_position(str(puts[-1].key))
             except InvalidRequest as error:
                 if TOO_MANY_OPS_MESSAGE not in error.message or len(batch) == 1:
                     raise
@@ -195,53 +253,129 @@ class AsyncQueue(Generic[V]):
         the ``async with`` block ends without an error.
 
         Raises WaitTimeout, which is a TimeoutError, if there is no job within `timeout` seconds. By
-        default, this waits indefinitely; 0 checks once. Raises LeaseLost at the end of the block if
-        another worker may have taken over the job, because no server could be reached for `ttl`
-        seconds.
+        default, this waits indefinitely; 0 checks once.
+
+        The claim on the job is lost if it cannot be renewed for `ttl` seconds. The end of the
+        block then raises LeaseLost, unless the job can still be finished: no other worker has
+        touched it, and the block has not learned of the loss, which may have made it return early.
         """
         context = RecipeCallContext(self._db, f"a job in {self._name!r}", timeout)
-        while True:
-            free = await context.retry_while_unavailable(partial(self._find_free_jobs, context))
-            job = None
-            try:
-                # The lease is only granted now, so that an idle worker has none to renew.
-                async with context.hold_lease(partial(self._claim_job, free, context), ttl) as job:
-                    if job is not None:
-                        try:
-                            yield job
-                        except Exception:
-                            await self._put_back(job)
-                            raise
-                        await self._finish_job(job)
-                        return
-            except LeaseLost:
-                if job is not None:
-                    raise
-            context.lease = None
+        succeeded, is_finished = None, False
+        try:
+            async with context.take_turn():
+                state = None
+                if monotonic() >= self._hints.contended_until:
+                    state = await self._read_state(context)
+                    if not state.free:
+                        context.check_deadline()
+                claim = partial(self._claim_next_job, state, context)
+                async with context.hold_lease(claim, ttl) as job:
+                    cancellations = _count_cancellations()
+                    try:
+                        yield job
+                    except Exception as error:
+                        await self._put_back(job.entry, job.lease, error)
+                        raise
+                    if job.lease._has_reported_loss or (
+                        _count_cancellations() > cancellations and not job.held
+                    ):
+                        raise LeaseLost(f"the claim on the job was lost: {job.entry.key}")
+                    succeeded = job
+                    await self._finish_job(job)
+                    is_finished = True
+        except LeaseLost:
+            if succeeded is None:
+                raise
+            if not is_finished:
+                await self._finish_job(succeeded, is_late=True)
 
-    async def _find_free_jobs(self, context: RecipeCallContext) -> list[Entry]:
-        """Return the first free jobs in order. There is at least one."""
+    async def _claim_next_job(
+        self, state: _State | None, context: RecipeCallContext, lease: Lease
+    ) -> Job[V]:
+        """Try the first free job. Who loses it joins the waiting workers, and each of those tries
+        another one."""
+        own, index = f"{self._name}/waiting/{self._hints.revision:016x}-{lease.id:x}", 0
+        if state is not None and not state.free:
+            state = await self._read_state(context, own, Put(own, "", lease=lease))
         while True:
-            # Read these before the jobs. A wait continues from this revision, so it misses no job
-            # that is added after they were read.
-            taken = await context.commit(Get(prefix=f"{self._name}/taken/"))
-            positions = set(map(_parse_position, taken.found))
-            # Even if all taken jobs come first, this includes some free ones.
-            candidates = context.db.range(
-                prefix=f"{self._name}/jobs/", limit=len(positions) + _CANDIDATE_JOBS
+            if state is None:
+                state = await self._read_state(context, own, Put(own, "", lease=lease))
+                index = self._hints.choose_job(state)
+            if not state.free:
+                state, index = await self._wait_for_job(state, own, context), 0
+                continue
+            job, entry, state = state.free[index % len(state.free)], None, None
+            if self._is_due_for_delay(job):
+                await self._delay_interrupted(job, context)
+                continue
+            try:
+                entry = await self._claim(job, lease, context, own)
+                if entry is not None and not lease.held:
+                    raise LeaseLost(f"the claim on the job was lost: {job.key}")
+            except BaseException:
+                await self._give_back(job, entry, lease, own)
+                raise
+            if entry is not None:
+                lease._has_reported_loss = False
+                return Job(lease, context.to_typed_entry(entry))
+
+    async def _claim(
+        self, job: Entry, lease: Lease, context: RecipeCallContext, own: str
+    ) -> Entry | None:
+        """Return the job's new entry if this worker has it. Writing the key again counts the
+        attempt, and lets a previous worker that resumes late detect that it has lost the job."""
+        marker = self._make_marker_key(job)
+        reads = Get(marker), Get(job.key)
+        result = await context.commit(
+            Put(marker, "", lease=lease.id),
+            Touch(job.key),
+            Delete(own),
+            *reads,
+            when=job,
+            otherwise=reads,
+        )
+        # The lease also identifies an earlier request whose response was lost.
+        is_own = marker in result.found and result.found[marker].lease == lease.id
+        return result.found.get(job.key) if is_own else None
+
+    def _make_marker_key(self, job: Entry[object]) -> str:
+        return f"{self._name}/taken/{_parse_position(job.key)}"
+
+    def _scan(self, own: str) -> list[Scan]:
+        prefix = self._name
+        scans = [
+            Scan(f"{prefix}/jobs/", self._hints.scan_limit),
+            Scan(f"{prefix}/jobs-delayed/", 1),
+            Scan(f"{prefix}/taken/"),
+        ]
+        if own:
+            scans += (
+                Scan(f"{prefix}/waiting/", 1),
+                Scan(f"{prefix}/waiting/", 2, end=own, reverse=True),
             )
-            with suppress(Compacted):
-                free = [
-                    job async for job in candidates if _parse_position(job.key) not in positions
-                ]
-                has_due_jobs = False
-                if not free or monotonic() >= self._next_due_check:
-                    has_due_jobs = await self._return_due_jobs(context)
-                    self._next_due_check = 0 if has_due_jobs else monotonic() + _DUE_CHECK_SECONDS
-                if free:
-                    return free
-                if not has_due_jobs:
-                    await self._wait_for_job(taken.revision, context)
+        return scans
+
+    async def _read_state(self, context: RecipeCallContext, own: str = "", *join: Put) -> _State:
+        """``own`` is the worker's key in ``waiting/``, which ``join`` writes first."""
+        while True:
+            result = await context.commit(*join, *self._scan(own))
+            found, revision, join = result.found, result.revision, ()
+            total, delayed, taken, *waiting = result.counts
+            jobs = [job for key, job in found.items() if key.startswith(f"{self._name}/jobs/")]
+            free = [job for job in jobs if self._make_marker_key(job) not in found]
+            workers, position = waiting or (0, 0)
+            self._hints.revision = revision
+            self._hints.scan_limit = taken + workers + _CANDIDATE_JOBS
+            has_more = total > len(jobs)
+            if delayed and (not (free or has_more) or monotonic() >= self._next_due_check):
+                has_due_jobs = await context.retry_while_unavailable(
+                    partial(self._return_due_jobs, context)
+                )
+                self._next_due_check = 0 if has_due_jobs else monotonic() + _DUE_CHECK_SECONDS
+                has_more |= has_due_jobs
+            if free or not has_more:
+                ahead = sorted(key for key in found if f"{self._name}/waiting/" < key < own)
+                return _State(revision, free, workers, position, min(ahead[-2:], default=""))
 
     async def _return_due_jobs(self, context: RecipeCallContext) -> bool:
         """Move the first delayed jobs whose timers have expired. Return whether there were any."""
@@ -249,7 +383,7 @@ class AsyncQueue(Generic[V]):
         start, end = prefix, _get_prefix_end(prefix)
         while jobs := {
             f"{self._name}/timers/{job.key.removeprefix(prefix)}": job
-            async for job in context.db.range(start=start, end=end, limit=_CANDIDATE_JOBS)
+            async for job in context.db.range(start=start, end=end, limit=_DUE_JOBS)
         }:
             timers = await context.commit(*map(Get, jobs))
             for timer, job in jobs.items():
@@ -262,87 +396,140 @@ class AsyncQueue(Generic[V]):
             start = _get_prefix_end(last.removesuffix(_parse_position(last)))
         return has_due_jobs
 
-    async def _wait_for_job(self, after: int, context: RecipeCallContext) -> None:
+    async def _wait_for_job(self, state: _State, own: str, context: RecipeCallContext) -> _State:
+        """Wait until there may be a job, or this worker may have advanced."""
+
+        async def wait() -> _State | None:
+            db, after = context.db, state.revision
+            if not state.position:
+                async with db.watch(prefix=f"{self._name}/", after=after) as changes:
+                    await self._wait_for_free_job(changes, context)
+                return None
+            # Two workers, because the one in between may be frozen.
+            async with db.watch(start=state.watch_from, end=own, after=after) as changes:
+                position = state.position
+                while not await context.poll_event(changes, position * _POLL_SECONDS):
+                    context.check_deadline()
+                    polled = await self._read_state(context, own)
+                    if polled.free or not (position := polled.position):
+                        return polled
+            return None
+
+        context.check_deadline()
+        with suppress(Compacted):
+            if polled := await context.retry_while_unavailable(wait):
+                return polled
+        return await self._read_state(context, own)
+
+    async def _wait_for_free_job(
+        self, changes: AsyncWatch[WatchEvent], context: RecipeCallContext
+    ) -> None:
         """Wait until a job is added, becomes free again, or is due."""
         finished = ""
-        async with context.db.watch(prefix=f"{self._name}/", after=after) as changes:
-            while True:
-                change = await context.wait_for_event(changes)
-                is_job = change.key.startswith(f"{self._name}/jobs/")
-                # A worker that has finished a job deletes it and then its marker, in one
-                # transaction. If only the marker is deleted, the job is free again.
-                if change.entry is None:
-                    if is_job:
-                        finished = _parse_position(change.key)
-                    elif change.key.startswith(f"{self._name}/timers/") or (
-                        change.key.startswith(f"{self._name}/taken/")
-                        and _parse_position(change.key) != finished
-                    ):
-                        return
-                # Later versions are written by workers that take the job.
-                elif is_job and change.entry.version == 1:
+        while True:
+            change = await context.wait_for_event(changes)
+            is_job = change.key.startswith(f"{self._name}/jobs/")
+            # A worker that has finished a job deletes it and then its marker, in one transaction.
+            # If only the marker is deleted, the job is free again.
+            if change.entry is None:
+                if is_job:
+                    finished = _parse_position(change.key)
+                elif change.key.startswith(f"{self._name}/timers/") or (
+                    change.key.startswith(f"{self._name}/taken/")
+                    and _parse_position(change.key) != finished
+                ):
                     return
+            # Later versions are written by workers that take the job.
+            elif is_job and change.entry.version == 1:
+                return
 
-    async def _claim_job(
-        self, free: list[Entry], context: RecipeCallContext, lease: Lease
-    ) -> Job[V] | None:
-        """Claim the first job that is still free. Rewriting the job's key counts the attempt, and
-        lets a previous worker that resumes late detect that it no longer owns the job."""
-        for job in free:
-            marker = Key(f"{self._name}/taken/{_parse_position(job.key)}")
-            reads = Get(marker), Get(job.key)
-            claim = await context.commit(
-                Put(marker, "", lease=lease),
-                Put(job.key, job.value),
-                *reads,
-                when=[marker.missing, job],
-                otherwise=reads,
-            )
-            # The lease also identifies an earlier attempt whose response was lost.
-            entries = claim.found
-            if marker in entries and entries[marker].lease == lease.id and job.key in entries:
-                claimed: Job[V] = Job(lease, context.to_typed_entry(entries[job.key]))
-                if claimed.attempt <= self._max_attempts:
-                    return claimed
-                await self._put_back(claimed)  # the worker of its last attempt has died
-        return None
+    def _is_due_for_delay(self, job: Entry) -> bool:
+        """Whether a free job was interrupted, and must not be retried at once."""
+        position, interruptions = Position.parse(job), job.version - 1
+        if interruptions and position.attempts >= self._max_attempts:
+            return True
+        return interruptions > (0 if position.was_interrupted else 1)
 
-    async def _put_back(self, job: Job[V]) -> None:
-        """Delay a job that has failed, or set it aside, unless another worker has taken over."""
-        key, value = job.entry.key, job.entry.raw
-        context = RecipeCallContext(self._db, f"the job {key!r}", None, job.lease)
-        delay = min(self._retry_delay << (job.attempt - 1), _MAX_DELAY_SECONDS)
+    async def _delay_interrupted(self, job: Entry, context: RecipeCallContext) -> None:
+        for entry in (await context.commit(Get(job.key), when=job)).found.values():
+            await self._delay(entry, context, None)
+
+    async def _put_back(self, job: Entry[V], lease: Lease, error: Exception) -> None:
         try:
-            revision = (await context.commit(Get(key))).revision
-            position = f"{revision:016x}_{job.id}.{job.attempt}"
-            if job.attempt >= self._max_attempts:
-                puts = [Put(f"{self._name}/failed/{job.id}", value)]
-            elif delay:
-                puts = [
-                    Put(f"{self._name}/jobs-delayed/{delay}/{position}", value),
-                    Put(f"{self._name}/timers/{delay}/{position}", "", ttl=delay),
-                ]
-            else:
-                puts = [Put(f"{self._name}/jobs/{position}", value)]
-            marker = f"{self._name}/taken/{_parse_position(key)}"
-            await context.commit(Delete(key), Delete(marker), *puts, when=job.entry)
-        except Error as error:
-            log.warning("the job %r has failed, but keeps its position: %s", key, error)
+            await self._delay(
+                job, RecipeCallContext(self._db, f"the job {job.key!r}", None, lease), error
+            )
+        except Error as problem:
+            log.warning("the job %r has failed, and counts as interrupted: %s", job.key, problem)
 
-    async def _finish_job(self, job: Job[V]) -> None:
+    async def _delay(
+        self, job: Entry[object], context: RecipeCallContext, error: Exception | None
+    ) -> None:
+        """Delay a job that has failed, or set it aside, unless another worker has touched it."""
+        position = Position.parse(job)
+        if error is None or job.version > 2:
+            position = position._replace(was_interrupted=True)
+        revision = (await context.commit(Get(self._make_marker_key(job)))).revision
+        name = position._replace(order=f"{revision:016x}").format()
+        # Even without a delay for exceptions, a job must not kill one worker after another.
+        first = max(self._retry_delay, 1) if error is None else self._retry_delay
+        delay = int(get_retry_delay(first, position.attempts))
+        if is_last := position.attempts >= self._max_attempts:
+            puts = [Put(f"{self._name}/failed/{position.id}", job.raw)]
+        elif delay:
+            puts = [
+                Put(f"{self._name}/jobs-delayed/{delay}/{name}", job.raw),
+                Put(f"{self._name}/timers/{delay}/{name}", "", ttl=delay),
+            ]
+        else:
+            puts = [Put(f"{self._name}/jobs/{name}", job.raw)]
+        deletes = Delete(job.key), Delete(self._make_marker_key(job))
+        if await context.commit(*deletes, *puts, when=job) and is_last:
+            message = "%s has set aside the job %s after %d attempts%s"
+            cause = "" if error else ", because its worker has crashed or was interrupted"
+            log.error(
+                message, self._description, position.id, position.attempts, cause, exc_info=error
+            )
+
+    async def _give_back(self, job: Entry, claimed: Entry | None, lease: Lease, own: str) -> None:
+        """Undo a claim whose block has not started, so that the attempt does not count."""
+        context = RecipeCallContext.without_waiting(self._db, self._description, _CLEANUP_SECONDS)
+        with suppress(Error, RuntimeError):  # the client may be closed
+            # The first request may still be on its way. After a second, it can have no effect.
+            if claimed := claimed or await self._claim(job, lease, context, own):
+                # A version cannot be taken back, so the job gets a new key in the same place.
+                position = Position.parse(job)
+                position = position._replace(
+                    order=f"{position.order.partition('+')[0]}+{claimed.mod_revision:x}",
+                    was_interrupted=position.was_interrupted or job.version > 1,
+                )
+                put = Put(f"{self._name}/jobs/{position.format()}", claimed.raw)
+                marker = self._make_marker_key(job)
+                await context.commit(Delete(job.key), Delete(marker), put, when=claimed)
+
+    async def _finish_job(self, job: Job[V], *, is_late: bool = False) -> None:
         """Delete the job. If the response is lost, a receipt shows the next attempt that this
         worker has deleted it, and not another one. The receipt is deleted with the lease."""
-        key = job.entry.key
-        receipt = f"{self._name}/done/{job.lease.id:x}"
-        finished = await RecipeCallContext(self._db, f"the job {key!r}", None, job.lease).commit(
-            Delete(key),
-            Delete(f"{self._name}/taken/{_parse_position(key)}"),
-            Put(receipt, "", lease=job.lease.id),
-            when=job.entry,
-            otherwise=Get(receipt),
-        )
+        key, lease = job.entry.key, job.lease
+        description, receipt = f"the job {key!r}", f"{self._name}/done/{lease.id:x}"
+        if is_late:
+            context = RecipeCallContext.without_waiting(self._db, description, None)
+            put = Put(receipt, "", ttl=_RECEIPT_SECONDS)
+        else:
+            context = RecipeCallContext(self._db, description, None, lease)
+            put = Put(receipt, "", lease=lease)
+        try:
+            deletes = Delete(key), Delete(self._make_marker_key(job.entry))
+            finished = await context.commit(*deletes, put, when=job, otherwise=Get(receipt))
+        except Unavailable as error:
+            raise LeaseLost(f"the claim on {description} was lost: {error}") from None
         if not (finished or finished.found):
             raise LeaseLost(f"another worker has taken over the job: {key}")
+
+
+def _count_cancellations() -> int:
+    """Return how often the current task was cancelled. A thread never is."""
+    return int(getattr(current_task_or_thread(), "cancelling", int)())
 
 
 def _split_into_batches(values: Iterable[bytes]) -> Iterator[list[bytes]]:

@@ -1,14 +1,42 @@
-"""Rate limits that apply to several processes together."""
+"""Rate limits that apply to several processes together.
+
+Each call has a key ``calls/TIME-RANDOM``. It is written without a condition, and the same
+transaction counts the calls of the period. So nobody has to start over, and only a call that turns
+out to be above the limit is taken back. Callers that have to wait do so at the lock ``waiting``.
+"""
 
 from __future__ import annotations
 
-from math import ceil
+from contextlib import suppress
+from math import ceil, inf
+from secrets import token_hex
 from time import time
-from typing import Any
+from typing import Any, Final
 
-from kvorum.client import AsyncClient, Get, Key, LeaseLost, OutcomeUnknown, Put, Unavailable
+from kvorum.client import (
+    AsyncClient,
+    CommitResult,
+    Delete,
+    Error,
+    Get,
+    InvalidRequest,
+    LeaseLost,
+    OutcomeUnknown,
+    Put,
+    RateLimited,
+    Unavailable,
+    WaitTimeout,
+)
+from kvorum.client.operations.kv import TOO_MANY_OPS_MESSAGE
+from kvorum.client.txn_ops import Scan
 from kvorum.client.validation import check_int, check_nonempty_str, check_seconds
-from kvorum.recipes.aio.call_context import RecipeCallContext, check_client_type
+from kvorum.recipes.aio.call_context import Callers, RecipeCallContext, check_client_type
+
+_MAX_BATCH: Final = 32
+"""How many permits a caller takes at once, for itself and for those behind it."""
+_WAITER_TTL_SECONDS: Final = 5
+"""How long a waiting process that dies can delay the others."""
+_MICROSECONDS: Final = 1_000_000
 
 
 class AsyncRateLimiter:
@@ -20,56 +48,121 @@ class AsyncRateLimiter:
         await mails.wait()
         send()
 
-    The calls may come in a burst, and waiting processes are served in no particular order. A call
-    counts from the moment when its request is sent, so a slow response shortens the gap to later
-    calls. If a response is lost, that attempt may count without being used.
+    The calls may come in a burst. Processes that wait take turns, but a new call can get ahead of
+    them. A call counts from the moment when its request is sent, so a slow response shortens the
+    gap to later calls. If a response is lost, or a call is cancelled, it may count without being
+    used.
 
     Each process applies its own `limit` to the calls of all processes, so you can change it at any
-    time. All processes must use the same `per`. The hosts' clocks must agree, because a clock
-    that is a second off can shorten the period by a second. Each call needs three requests and
-    leaves a key for `per` seconds, so the limiter is made for up to a few hundred calls per second.
-    Do not create other keys that start with ``name + "/"``.
+    time. The hosts' clocks must agree, because a clock that is a second off can shorten the period
+    by a second. Each call needs two requests and leaves a key for `per` seconds, so the limiter is
+    made for up to a few hundred calls per second. Do not create other keys that start with
+    ``name + "/"``.
     """
 
     def __init__(self, db: AsyncClient[Any], name: str, limit: int, *, per: float) -> None:
         self._db = check_client_type(db)
         self._name = check_nonempty_str("name", name)
         self._limit = check_int("limit", limit, 1)
-        self._period = check_seconds("per", per, positive=True)
+        self._period = float(check_seconds("per", per, positive=True))
+        self._period_key = f"{name}/period"
+        self._max_batch = _MAX_BATCH
 
     async def wait(self, *, timeout: float | None = None) -> None:  # noqa: ASYNC109
         """Wait until the limit allows one more call, even through outages, and count that call.
 
-        Raises WaitTimeout, which is a TimeoutError, if that does not happen within `timeout`
-        seconds. By default, this waits indefinitely; 0 checks once.
+        Raises RateLimited, which is a WaitTimeout, if the limit is still reached after `timeout`
+        seconds. Its ``retry_after`` says when to try again. By default, this waits indefinitely; 0
+        checks once. Raises ValueError while calls with another ``per`` still count.
         """
         context = RecipeCallContext(self._db, f"the rate limit {self._name!r}", timeout)
-        # Calls are numbered, and each has a key with its time. This key holds the next number.
-        counter_key = Key(f"{self._name}/next")
-        ttl = ceil(self._period)
+        async with context.take_turn(self._limit, self._period) as callers:
+            if callers and callers[0] in callers.served:
+                return
+            delay = await self._take_permits(context, callers)
+            while delay and context.get_remaining_seconds():
+                delay = await self._wait_in_line(context, callers)
+            if delay:
+                advice = f"try again in {ceil(delay * 10) / 10} seconds"
+                message = f"the rate limit {self._name!r} is reached: {advice}"
+                raise RateLimited(message, retry_after=delay)
+
+    async def _wait_in_line(self, context: RecipeCallContext, callers: Callers | None) -> float:
+        """Let only one process wait for the next permit. Return what `_take_permits` does."""
+        seconds = context.get_remaining_seconds()
+        line = context.db.lock(
+            f"{self._name}/waiting",
+            ttl=_WAITER_TTL_SECONDS,
+            timeout=None if seconds == inf else seconds,
+        )
+        delay = None
+        with suppress(LeaseLost, WaitTimeout):
+            async with line:
+                while delay := await self._take_permits(context, callers):
+                    await context.sleep_within_deadline(delay)
+        return await self._take_permits(context, callers) if delay is None else delay
+
+    async def _take_permits(self, context: RecipeCallContext, callers: Callers | None) -> float:
+        """Return 0 if this call is allowed, or else the seconds until the next one is."""
         while True:
-            counter = (await context.commit(Get(counter_key))).found.get(counter_key)
-            number = int(counter.value) if counter else 0
-            slot_key = f"{self._name}/calls/{number - self._limit}"
-            unchanged = counter or counter_key.missing
-            # This call is allowed if the one ``limit`` calls ago is old enough, or does not exist.
-            result = await context.commit(Get(slot_key), when=unchanged)
-            oldest = result.found.get(slot_key)
-            now = time()
-            if oldest and (delay := float(oldest.value) + self._period - now) > 0:
-                # If the writer's clock is far ahead, the slot expires before that time.
-                await context.sleep_within_deadline(min(delay, self._period))
-                continue
+            state = await context.commit(self._scan_period(time()), Get(self._period_key))
+            if (period := state.found.get(self._period_key)) and float(period.raw) != self._period:
+                raise ValueError(
+                    f"the rate limit {self._name!r} is in use with per={period.text}, not"
+                    f" {self._period}: use another name"
+                )
+            if state.counts[0] >= self._limit:
+                return await self._get_delay(state, context)
+            room = min(self._limit - state.counts[0], self._max_batch)
             try:
-                if result and await context.db.commit(
-                    Put(f"{self._name}/calls/{number}", repr(now), ttl=ttl),
-                    Put(counter_key, str(number + 1), ttl=ttl),
-                    when=unchanged,
-                ):
-                    return
+                taken, state = await self._add_calls(room, context, callers or Callers())
             except LeaseLost:
-                continue  # the request took so long that the slot's lease has expired
+                continue  # the request took so long that the keys' lease has expired
             except (Unavailable, OutcomeUnknown) as error:
                 await context.wait_before_retry(error)
+            except InvalidRequest as error:
+                if TOO_MANY_OPS_MESSAGE not in error.message or room == 1:
+                    raise
+                self._max_batch = room // 2
             else:
-                await context.back_off()
+                return 0 if taken else self._get_expiry(state)
+
+    async def _add_calls(
+        self, room: int, context: RecipeCallContext, callers: Callers
+    ) -> tuple[int, CommitResult]:
+        """Add calls for the first callers. Return how many are within the limit, and the scan."""
+        now, ttl = time(), ceil(self._period)
+        prefix = f"{self._make_key(now)}-{token_hex(8)}"
+        callers.served, allowed = list(callers)[:room], 0
+        keys = [f"{prefix}-{number}" for number in range(len(callers.served) or 1)]
+        try:
+            state = await context.db.commit(
+                self._scan_period(now),
+                *(Put(key, "", ttl=ttl) for key in keys),
+                Put(self._period_key, repr(self._period), ttl=ttl),
+            )
+            allowed = max(min(self._limit - state.counts[0], len(keys)), 0)
+        finally:
+            callers.served = callers.served[:allowed]
+        if allowed < len(keys):
+            with suppress(Error):  # they only count for one period
+                await context.db.commit(*map(Delete, keys[allowed:]), retry=True)
+        return allowed, state
+
+    async def _get_delay(self, state: CommitResult, context: RecipeCallContext) -> float:
+        if excess := state.counts[0] - self._limit:  # as after the limit was lowered
+            state = await context.commit(self._scan_period(time(), excess + 1))
+        return self._get_expiry(state)
+
+    def _get_expiry(self, state: CommitResult) -> float:
+        """Return the seconds until the last call in a scan stops counting. They are above 0."""
+        names = [key.rpartition("/")[2] for key in state.found if key != self._period_key]
+        called_at = int(max(names, default="0").partition("-")[0], 16) / _MICROSECONDS
+        # If the caller's clock was far ahead, its key expires before that time.
+        return min(max(called_at + self._period - time(), 1 / _MICROSECONDS), self._period)
+
+    def _scan_period(self, now: float, limit: int = 1) -> Scan:
+        return Scan(f"{self._name}/calls/", limit, start=self._make_key(max(now - self._period, 0)))
+
+    def _make_key(self, time: float) -> str:
+        return f"{self._name}/calls/{int(time * _MICROSECONDS):016x}"

@@ -3,14 +3,22 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable
-from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext, suppress
 from functools import partial
-from typing import Any
+from math import inf
+from typing import Any, Final
 
-from kvorum.client import AsyncClient, Compacted, Get, Lease, LeaseLost
+from kvorum.client import AsyncClient, CommitResult, Compacted, Get, Key, Lease, LeaseLost, Put
+from kvorum.client.aio.leased_resources import warn_about_foreign_key
+from kvorum.client.txn_ops import Scan
 from kvorum.client.validation import check_int, check_nonempty_str
 from kvorum.recipes.aio.call_context import RecipeCallContext, check_client_type
 from kvorum.recipes.claim_types import Claim
+
+_WATCHING_WAITERS: Final = 8
+_POLL_SECONDS_PER_KEY: Final = 0.2
+"""A predecessor may be frozen, or have other permits. So the waiters further back also read the
+keys, about five times a second between them."""
 
 
 class AsyncSemaphore:
@@ -22,13 +30,13 @@ class AsyncSemaphore:
         async with licenses.take(timeout=60):
             render()
 
-    Permits are granted in the order in which they were requested. If a holder dies, its permit
+    Permits are granted in the order in which the callers join the queue. Those that share a client
+    join it one at a time, so they cannot crowd out the others. If a holder dies, its permit
     becomes free after ``ttl`` seconds.
 
-    All processes must use the same number of `permits`. A holder that freezes for longer than
-    ``ttl`` may continue without its permit; `Claim` explains how to prevent late writes. Every
-    waiting process is notified whenever another one joins or leaves the queue, so no more than a
-    few hundred should wait. Do not create other keys that start with ``name + "/"``.
+    Each process applies its own number of `permits` to all holders, so you can change it at any
+    time. A holder that freezes for longer than ``ttl`` may continue without its permit; `Claim`
+    explains how to prevent late writes. Do not create other keys that start with ``name + "/"``.
     """
 
     def __init__(self, db: AsyncClient[Any], name: str, permits: int) -> None:
@@ -73,16 +81,15 @@ class AsyncReadWriteLock:
         async with files.read():
             ...
         async with files.write(timeout=60) as claim:
-            await db.commit(Put("files/newest", "7"), when=claim.entry)
+            await db.commit(Put("files/newest", "7"), when=claim)
 
     Processes get the lock in the order in which they requested it, so readers cannot keep a writer
     waiting forever. If a holder dies, its lock is released after ``ttl`` seconds. Go's ``RWMutex``
     for etcd uses the same keys, and respects these locks.
 
     A holder that freezes for longer than ``ttl`` may continue without the lock; `Claim` explains
-    how to prevent late writes. A reader that also requests the write lock waits for itself. Every
-    waiting process is notified whenever another one joins or leaves the queue, so no more than a
-    few hundred should wait. Do not create other keys that start with ``name + "/"``.
+    how to prevent late writes. A reader that also requests the write lock waits for itself. Do not
+    create other keys that start with ``name + "/"``.
     """
 
     def __init__(self, db: AsyncClient[Any], name: str) -> None:
@@ -124,41 +131,90 @@ async def _acquire_in_order(
     own_prefix: str,
     blocker_prefix: str,
     *,
-    permits: int = 1,
+    permits: int = 0,
     ttl: int,
     timeout: float | None,  # noqa: ASYNC109
     on_lost: Callable[[], object] | None,
 ) -> AsyncIterator[Claim]:
     """Join the queue with a key under the prefix ``own_prefix``, and wait until fewer than
-    ``permits`` keys under ``blocker_prefix`` are older than that key."""
+    ``permits`` keys under ``blocker_prefix`` are older than that key. A lock has no permits,
+    and waits until there is none."""
     context = RecipeCallContext(db, f"a queue position in {own_prefix!r}", timeout)
+    position = _Position(context, own_prefix, blocker_prefix, permits or 1)
+    # Without turns, a thousand tasks would each renew a lease while they wait.
+    async with (
+        context.take_turn(permits) if permits else nullcontext(),
+        context.hold_lease(position.wait, ttl, on_lost) as claim,
+    ):
+        yield claim
 
-    async def enqueue_and_wait(lease: Lease) -> Claim:
-        key = f"{own_prefix}{lease.id:x}"
-        await context.create_leased_key(key, lease)
+
+class _Position:
+    """A place in the queue. Only the first waiters watch all keys. The others watch the one before
+    their own, which is deleted, or written again when its owner has advanced far enough."""
+
+    def __init__(self, context: RecipeCallContext, own: str, blockers: str, permits: int) -> None:
+        self._context = context
+        self._own_prefix = own
+        self._blockers = blockers
+        self._permits = permits
+        self._front = permits + _WATCHING_WAITERS if permits > 1 else 0
+        """With up to this many older keys, a waiter watches all. With a single permit, nobody has
+        to: its predecessor is the last to leave."""
+
+    async def wait(self, lease: Lease) -> Claim:
+        context, key = self._context, Key(f"{self._own_prefix}{lease.id:x}")
+        scan = partial(Scan, self._blockers, self._front + 2, reverse=True, by_creation=True)
+        state = await context.commit(
+            Put(key, "", lease=lease), scan(), Get(key), when=key.missing, otherwise=Get(key)
+        )
+        self._entry, self._must_signal = state.found[key], False
+        is_current = state.succeeded
         while True:
-            queue = await context.commit(Get(key), Get(prefix=blocker_prefix))
-            entry = queue.found.get(key)
-            if entry is None:
+            created = self._entry.create_revision
+            if not is_current:
+                state = await context.commit(scan(created_by=created), Get(key))
+            if key not in state.found or state.found[key].create_revision != created:
                 raise LeaseLost(f"the queue position was lost: {key}")
-            own_revision = entry.create_revision
-            older = {
-                other.key for other in queue.found.values() if other.create_revision < own_revision
-            }
-            if len(older) < permits:
-                return Claim(lease, entry)
+            self._entry, is_current = state.found[key], False
+            # Newest first
+            older = {name: None for name, e in state.found.items() if e.create_revision < created}
+            self._must_signal |= 0 < self._front <= len(older)
             with suppress(Compacted):  # some keys may have been deleted: check again
-                await context.retry_while_unavailable(
-                    partial(wait_for_predecessors, older, queue.revision)
-                )
+                if await context.retry_while_unavailable(partial(self._advance, older, state)):
+                    return Claim(lease, self._entry)
 
-    async def wait_for_predecessors(older: set[str], after: int) -> None:
-        async with context.db.watch(prefix=blocker_prefix, after=after) as changes:
-            while len(older) >= permits:
+    async def _advance(self, older: dict[str, None], state: CommitResult) -> bool:
+        """Return True when it is this waiter's turn, or False if the keys must be read again."""
+        context, after = self._context, state.revision
+        await self._signal(len(older))
+        if len(older) < self._permits:
+            return True
+        context.check_deadline()
+        if len(older) > self._front:
+            predecessor = next(iter(older))
+            warn_about_foreign_key(predecessor.rpartition("/")[2].encode(), self._blockers)
+            async with context.db.watch(predecessor, after=after) as changes:
+                seconds = state.counts[0] * _POLL_SECONDS_PER_KEY if self._front else inf
+                await context.poll_event(changes, seconds)
+            return False
+        async with context.db.watch(prefix=self._blockers, after=after) as changes:
+            while len(older) >= self._permits:
                 change = await context.wait_for_event(changes)
                 # New keys are behind this one in the queue, so only deletions matter.
                 if change.entry is None:
-                    older.discard(change.key)
+                    if change.key == self._entry.key:
+                        return False
+                    older.pop(change.key, None)
+                    await self._signal(len(older))
+        return True
 
-    async with context.hold_lease(enqueue_and_wait, ttl, on_lost) as claim:
-        yield claim
+    async def _signal(self, older: int) -> None:
+        """Tell the next waiter that it is among the first."""
+        if self._must_signal and older < self._front:
+            key, read = self._entry.key, Get(self._entry.key)
+            put = Put(key, "", lease=self._entry.lease)
+            state = await self._context.commit(put, read, when=self._entry, otherwise=read)
+            if key not in state.found:
+                raise LeaseLost(f"the queue position was lost: {key}")
+            self._entry, self._must_signal = state.found[key], False

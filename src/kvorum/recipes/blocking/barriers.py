@@ -101,7 +101,8 @@ class Barrier:
     def _wait_for_release(self, key: str, context: RecipeCallContext) -> int:
         """Wait until this party is released, and return its number."""
         while True:
-            state = self._release_if_full(context)
+            with context.take_turn():
+                state = self._release_if_full(context)
             try:
                 return context.retry_while_unavailable(
                     partial(self._wait_for_number, state, key, context)

@@ -43,6 +43,10 @@ class Counter:
         """
         amount = check_int("amount", amount, INT64_MIN)
         context = RecipeCallContext.without_waiting(self._db, self._description, timeout)
+        with context.take_turn():
+            return self._add(amount, context)
+
+    def _add(self, amount: int, context: RecipeCallContext) -> int:
         writer_key = self._writer_key
         while True:
             state = context.commit(Get(self._value_key), Get(writer_key))

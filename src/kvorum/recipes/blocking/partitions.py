@@ -5,6 +5,7 @@
 from __future__ import annotations
 
 import random
+import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
@@ -95,13 +96,14 @@ class Partitions:
 
 
 class PartitionAssignment:
-    """One worker's share of the partitions. Only one thread or task at a time may use it."""
+    """One worker's share of the partitions. Only one thread or task at a time can use it."""
 
     def __init__(self, db: Client[Any], name: str, count: int, lease: Lease) -> None:
         self._db = db
         self._name = name
         self._count = count
         self._lease = lease
+        self._in_use = threading.Lock()
         self._tokens: dict[int, int] = {}
         """The token of each partition that the process may work on."""
         self._releasing: list[Entry] = []
@@ -115,8 +117,15 @@ class PartitionAssignment:
 
         If the worker has no partition, this waits for one, and raises WaitTimeout after `timeout`
         seconds; by default, it waits indefinitely. Raises LeaseLost if the worker's lease was lost.
-        After an error, continue only with partitions that are still ``held``.
+        After an error, continue only with partitions that are still ``held``. Raises RuntimeError
+        while another call is running.
         """
+        if self._in_use.locked():
+            raise RuntimeError("another thread or task is rebalancing: let each one call join()")
+        with self._in_use:
+            return self._rebalance(timeout)
+
+    def _rebalance(self, timeout: float | None) -> list[Partition]:
         context = RecipeCallContext(
             self._db, f"a partition of {self._name!r}", timeout, self._lease
         )
