@@ -15,7 +15,6 @@ from urllib.request import urlopen
 import pytest
 
 from kvorum import AccessDenied, Client, Put
-from kvorum.recipes import Queue
 from tests.harness.example_process import ExampleProcess
 from tests.harness.free_ports import free_port
 from tests.harness.member_process import MemberProcess
@@ -104,7 +103,9 @@ def test_work_queue(run_example: ExampleRunner, db: Client) -> None:
     command = ("sh", "-c", 'echo "$1"; test "$1" != bad', "sh")
     worker = run_example("work_queue.py", "photos", "work", *command)
     assert sorted(worker.read_line() for _ in range(5)) == ["1", "3", "bad", "bad", "bad"]
-    wait_for(lambda: Queue(db, "queue/photos").failed(), "end of the last attempt")
+    assert "has set aside the job" in worker.read_line()
+    while not worker.read_line().startswith("subprocess.CalledProcessError"):
+        pass
     run_example("work_queue.py", "photos", "retry").read_until_exit()
     assert worker.read_line() == "bad"
     worker.interrupt()

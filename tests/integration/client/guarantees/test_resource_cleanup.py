@@ -182,3 +182,15 @@ def test_mirror_reports_becoming_stale_and_fresh(cluster: Cluster) -> None:
         while mirror.age > 4:  # on a busy machine, the mirror may go stale again
             time.sleep(0.01)
         assert mirror["a"].text == ""
+
+
+def test_client_that_outlives_the_modules_exits_quietly() -> None:
+    script = """
+import os, sys
+from kvorum import Client
+from kvorum.client.blocking import transport
+
+os.client, sys.modules_to_keep = Client("127.0.0.1:1"), (os, transport)
+"""
+    result = subprocess.run(make_python_command(script), capture_output=True, text=True, check=True)
+    assert result.stderr == ""
