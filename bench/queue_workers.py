@@ -15,7 +15,7 @@ from bench.process_usage import list_descendants
 KVORUM: Final = """
 from kvorum import embed
 from kvorum.recipes import Queue
-queue = Queue(embed.local("data"), "jobs")
+queue = Queue(embed.local(sys.argv[1]), "jobs")
 put = lambda count: queue.put_many([""] * count)
 
 def work():
@@ -59,7 +59,9 @@ def _measure_workload(
     program: str, directory: Path, server: int, workers: int, batches: int, size: int
 ) -> float:
     def start(code: str, **options: Any) -> Any:
-        process = subprocess.Popen([sys.executable, "-c", program + code], cwd=directory, **options)
+        # A new store, because the member of an earlier one would not be among these processes.
+        command = [sys.executable, "-c", program + code, f"jobs-{workers}-{size}"]
+        process = subprocess.Popen(command, cwd=directory, **options)
         stack.enter_context(process)
         stack.callback(process.terminate)
         return process
