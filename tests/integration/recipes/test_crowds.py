@@ -93,7 +93,7 @@ def measure(
 @pytest.mark.parametrize(
     "kind", ["below the limit", "at the limit", "one permit", "five permits", "counter"]
 )
-def test_crowd_needs_at_most_twice_the_requests(
+def test_crowd_needs_few_more_requests(
     request: pytest.FixtureRequest, members: MemberFactory, server: str, kind: str
 ) -> None:
     binary: Path = request.getfixturevalue(server)
@@ -102,4 +102,5 @@ def test_crowd_needs_at_most_twice_the_requests(
     tasks = measure(member, kind, "tasks", 1, 1000, 1000)
     threads = measure(member, kind, "threads", 8, 10, 60)
     print(f"{kind}: {alone:.1f} alone, {tasks:.1f} with tasks, {threads:.1f} with threads")
-    assert max(tasks, threads) <= 2 * alone
+    # Processes still compete for a counter, and back off at random.
+    assert max(tasks, threads) <= (4 if kind == "counter" else 2) * alone
