@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable
 
 from kvorum.autocluster import __main__ as node_main
 from kvorum.cli.ctl import recover
-from kvorum.embed.join_ipc import HANDOVER_SECONDS, JoinOptions
+from kvorum.embed.app.ipc import HANDOVER_SECONDS, JoinOptions
 from kvorum.provisioning.errors import SetupError
 from kvorum.provisioning.member_dir import MemberDir
 from sim.lifecycle.world import SERVICE_NAME, Machine, Process, World

@@ -15,7 +15,7 @@ from kvorum.autocluster.bootstrap_protocol import (
 )
 from kvorum.autocluster.identity import KnownCluster
 from kvorum.autocluster.status_exchange import NodeStatusExchanger
-from kvorum.embed import join_reports as reports
+from kvorum.embed.app import reports
 from kvorum.net.urls import URL
 from kvorum.provisioning.member_dir import MemberDir
 from sim.lifecycle.checker import Checker

@@ -11,7 +11,7 @@ from greenlet import GreenletExit
 
 from kvorum.autocluster.bootstrap_protocol import PersistentNodeState
 from kvorum.autocluster.identity import KnownCluster
-from kvorum.embed.join_ipc import JoinOptions
+from kvorum.embed.app.ipc import JoinOptions
 from kvorum.member.membership import ClusterMember
 from sim.lifecycle.scheduler import Scheduler
 

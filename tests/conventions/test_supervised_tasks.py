@@ -40,7 +40,7 @@ RESULT_IS_READ = {
 CANNOT_USE_THE_LOG = {
     "common/failpoint_http.py": 1,  # in a layer below the log
     "common/log_sinks.py": 1,  # part of the log
-    "embed/join_supervisor.py": 1,  # runs in the application, and uses its logging
+    "embed/app/supervisor.py": 1,  # runs in the application, and uses its logging
     "http2/client/channel.py": 1,  # part of the client
     "http2/server/http_dispatcher.py": 1,  # passes its errors to an `ErrorReporter`
     "net/lookup.py": 1,  # part of the client

@@ -24,9 +24,9 @@ from kvorum.daemon.attached_app_processes import (
     run_and_report_errors,
 )
 from kvorum.daemon.startup import start_from_args
-from kvorum.embed import join_reports as reports
 from kvorum.embed import peer_locator
-from kvorum.embed.join_ipc import RETRY_SECONDS
+from kvorum.embed.app import reports
+from kvorum.embed.app.ipc import RETRY_SECONDS
 from kvorum.member.ipc.exit_report import MemberExitReport
 from kvorum.provisioning.default_settings import build_join_settings
 

@@ -9,7 +9,7 @@ from kvorum.autocluster.local_node import POLL_SECONDS, FixedEndpointClient, Loc
 from kvorum.client.errors import Error
 from kvorum.client.internal import send
 from kvorum.client.rpc_methods import RpcMethod
-from kvorum.embed import join_reports as reports
+from kvorum.embed.app import reports
 from kvorum.pb import insightpb as pb
 
 _BACKUPS: Final = RpcMethod(

@@ -13,7 +13,7 @@ from kvorum.autocluster.bootstrap_protocol import (
     get_directory_id,
 )
 from kvorum.autocluster.local_node import LocalNode, build_proposed_cluster
-from kvorum.embed import join_reports as reports
+from kvorum.embed.app import reports
 from kvorum.local_store.lease_deadlines import list_ended_leases
 from kvorum.member.bootstrap.initial_cluster import InitialCluster
 from kvorum.member.server.errors import AlreadyBootstrappedError, MemberRemovedError

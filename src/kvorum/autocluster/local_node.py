@@ -41,8 +41,8 @@ from kvorum.client.internal import get_view
 from kvorum.client.results import Member
 from kvorum.common.reserved_names import ADMIN_USER
 from kvorum.daemon.attached_app_processes import AttachedAppProcesses, DataLostError
-from kvorum.embed import join_reports as reports
-from kvorum.embed.join_ipc import JoinOptions
+from kvorum.embed.app import reports
+from kvorum.embed.app.ipc import JoinOptions
 from kvorum.provisioning.default_settings import build_member_settings
 from kvorum.provisioning.errors import SetupError
 from kvorum.provisioning.member_dir import AdminConnectionSettings

@@ -34,7 +34,7 @@ from kvorum.autocluster.node_addresses import address_from_peer_url, peer_url_fo
 from kvorum.client.errors import Error
 from kvorum.client.results import Member
 from kvorum.common.log import get_logger
-from kvorum.embed import join_reports as reports
+from kvorum.embed.app import reports
 from kvorum.provisioning.member_replacement import is_transient_error, send_step
 
 _MAX_OBSERVATION_GAP_SECONDS: Final = 5.0

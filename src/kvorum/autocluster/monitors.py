@@ -9,7 +9,7 @@ from typing import Final, NoReturn
 
 from kvorum.autocluster.bootstrap_protocol import is_successor
 from kvorum.autocluster.local_node import POLL_SECONDS, LocalNode
-from kvorum.embed import join_reports as reports
+from kvorum.embed.app import reports
 
 _LOOKUP_INTERVAL_SECONDS: Final = 10.0
 

@@ -25,7 +25,7 @@ from kvorum.autocluster.local_node import FAST_POLL_SECONDS, POLL_SECONDS, Local
 from kvorum.autocluster.membership_policy import find_new_learner
 from kvorum.client.errors import Error
 from kvorum.client.results import Member
-from kvorum.embed import join_reports as reports
+from kvorum.embed.app import reports
 from kvorum.provisioning.cluster_settings import prepare_for_new_member
 from kvorum.provisioning.default_settings import format_initial_cluster
 from kvorum.provisioning.errors import SetupError

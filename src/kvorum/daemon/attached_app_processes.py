@@ -1,10 +1,10 @@
-"""The connections to the applications that use this member. `kvorum.embed.join_supervisor` is
+"""The connections to the applications that use this member. `kvorum.embed.app.supervisor` is
 their other end.
 
 The application that started this process is connected to standard input. Others, such as additional
 workers of a web server, connect to a Unix socket in the data directory. Each sends its
 `JoinOptions` first, so that the secret is in neither the command line nor the environment. Any
-further line means that it is leaving. This process sends `kvorum.embed.join_reports`.
+further line means that it is leaving. This process sends `kvorum.embed.app.reports`.
 """
 
 from __future__ import annotations
@@ -27,8 +27,8 @@ from kvorum.common.supervision import (
     start_thread,
     start_thread_with_restarts,
 )
-from kvorum.embed import join_reports as reports
-from kvorum.embed.join_ipc import (
+from kvorum.embed.app import reports
+from kvorum.embed.app.ipc import (
     LONG_WAIT_SECONDS,
     STOP_TIMEOUT_SECONDS,
     JoinOptions,

@@ -16,7 +16,7 @@ from kvorum.common.member_env_file import (
 )
 from kvorum.common.run_dir import RUN_DIR, check_owner, check_run_dir
 from kvorum.daemon.attached_app_processes import AlreadyRunningError, AttachedAppProcesses
-from kvorum.embed.join_ipc import STOP_TIMEOUT_SECONDS, connect_to_member_process
+from kvorum.embed.app.ipc import STOP_TIMEOUT_SECONDS, connect_to_member_process
 from kvorum.provisioning.errors import SetupError
 
 _POLL_SECONDS: Final = 0.02

@@ -32,9 +32,7 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from kvorum.config import ServerConfig
     from kvorum.config import make_config as config
-    from kvorum.embed.background_member import BackgroundMember, run, start
-    from kvorum.embed.cluster import Cluster
-    from kvorum.embed.cluster_join import (
+    from kvorum.embed.app.api import (
         AsyncInstanceClient,
         InstanceClient,
         join,
@@ -42,6 +40,8 @@ if TYPE_CHECKING:
         local,
         local_async,
     )
+    from kvorum.embed.background_member import BackgroundMember, run, start
+    from kvorum.embed.cluster import Cluster
     from kvorum.embed.logging_bridge import log_to
     from kvorum.embed.member import Member
 else:
@@ -49,17 +49,17 @@ else:
     # server, which takes three times as long to import as the client, and a member does not need
     # `join`.
     _LAZY_EXPORTS = {
-        "AsyncInstanceClient": "embed.cluster_join",
+        "AsyncInstanceClient": "embed.app.api",
         "BackgroundMember": "embed.background_member",
         "Cluster": "embed.cluster",
-        "InstanceClient": "embed.cluster_join",
+        "InstanceClient": "embed.app.api",
         "Member": "embed.member",
         "ServerConfig": "config",
         "config": "config",
-        "join": "embed.cluster_join",
-        "join_async": "embed.cluster_join",
-        "local": "embed.cluster_join",
-        "local_async": "embed.cluster_join",
+        "join": "embed.app.api",
+        "join_async": "embed.app.api",
+        "local": "embed.app.api",
+        "local_async": "embed.app.api",
         "log_to": "embed.logging_bridge",
         "run": "embed.background_member",
         "start": "embed.background_member",

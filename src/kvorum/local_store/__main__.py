@@ -11,7 +11,7 @@ from kvorum.common.current_process import pause_gc_then_freeze
 from kvorum.common.supervision import start_thread_with_restarts
 from kvorum.daemon import process_setup
 from kvorum.daemon.attached_app_processes import AttachedAppProcesses, run_and_report_errors
-from kvorum.embed import join_reports as reports
+from kvorum.embed.app import reports
 from kvorum.local_store.directory import StoreDirectory
 from kvorum.member.ipc.exit_report import MemberExitReport
 

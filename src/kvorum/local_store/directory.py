@@ -22,7 +22,7 @@ from kvorum.common.run_dir import CLIENT_SOCKET, HOLDERS_DIR, RUN_DIR
 from kvorum.config import ServerConfig, cluster_settings, make_config
 from kvorum.daemon.attached_app_processes import AttachedAppProcesses, DataLostError
 from kvorum.daemon.run_dir_lock import RunDirLock, check_empty
-from kvorum.embed.join_ipc import JoinOptions
+from kvorum.embed.app.ipc import JoinOptions
 from kvorum.member.wal.segment_names import wal_exists
 from kvorum.net.urls import URL, parse_url
 from kvorum.provisioning.errors import ModeError, SetupError

@@ -11,7 +11,7 @@ import uvloop
 from kvorum.common.errors import Code
 from kvorum.config import ServerConfig
 from kvorum.daemon.attached_app_processes import AttachedAppProcesses
-from kvorum.embed import join_reports as reports
+from kvorum.embed.app import reports
 from kvorum.embed.member import Member
 from kvorum.http2.server import GrpcMethod, ServerCall
 from kvorum.local_store import disk_space

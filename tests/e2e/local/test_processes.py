@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from kvorum import embed
-from kvorum.embed.join_supervisor import MemberSupervisor
+from kvorum.embed.app.supervisor import MemberSupervisor
 from tests.e2e.local.stores import OPEN, Machine, kill
 from tests.e2e.up.writer_processes import CLUSTER_SECRET, allocate_addresses, send_signal
 from tests.harness.polling import HANG_SECONDS, LONG_TTL, wait_for
@@ -198,7 +198,7 @@ def test_member_outlives_the_link_through_which_it_was_started(machine: Machine)
 def test_only_one_process_restarts_the_member(machine: Machine) -> None:
     code = f"import logging\nlogging.basicConfig(level='INFO', filename='log')\n{OPEN}"
     # On a slow machine, the others would give up waiting.
-    patient = "from kvorum.embed import join_supervisor\njoin_supervisor._MAX_YIELDS = 10**6\n"
+    patient = "from kvorum.embed.app import supervisor\nsupervisor._MAX_YIELDS = 10**6\n"
     for _ in range(4):
         machine.hold(patient + code)
     for _ in range(2):

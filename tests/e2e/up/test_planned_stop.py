@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from kvorum import embed
-from kvorum.embed.join_ipc import HANDOVER_SECONDS, STOP_TIMEOUT_SECONDS
+from kvorum.embed.app.ipc import HANDOVER_SECONDS, STOP_TIMEOUT_SECONDS
 from kvorum.embed.member import FINAL_BACKUP_SECONDS
 from kvorum.provisioning.member_dir import MemberDir
 from tests.e2e.up.bad_year import back_up_now

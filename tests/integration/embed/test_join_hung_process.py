@@ -8,8 +8,9 @@ from unittest.mock import Mock
 
 import pytest
 
-from kvorum.embed import join_reports, join_supervisor
-from kvorum.embed.join_ipc import JoinOptions, get_pid_namespace
+from kvorum.embed.app import reports
+from kvorum.embed.app.ipc import JoinOptions, get_pid_namespace
+from kvorum.embed.app.supervisor import MemberSupervisor
 
 
 @pytest.mark.parametrize("is_visible", [True, False])
@@ -20,14 +21,12 @@ def test_process_is_killed_only_in_same_pid_namespace(
     reports. In this container, that PID could belong to an unrelated process."""
     signals: list[tuple[int, int]] = []
     monkeypatch.setattr(os, "kill", lambda pid, number: signals.append((pid, number)))
-    monkeypatch.setattr(join_supervisor, "STOP_TIMEOUT_SECONDS", 0)
-    supervisor = join_supervisor.MemberSupervisor(
+    monkeypatch.setattr("kvorum.embed.app.supervisor.STOP_TIMEOUT_SECONDS", 0)
+    supervisor = MemberSupervisor(
         JoinOptions._make([None] * len(JoinOptions._fields)), Mock(), waits=True
     )
-    supervisor._handle_report(
-        join_reports.Process(7, get_pid_namespace() if is_visible else "pid:[1]")
-    )
-    supervisor._handle_report(join_reports.Stopping())
+    supervisor._handle_report(reports.Process(7, get_pid_namespace() if is_visible else "pid:[1]"))
+    supervisor._handle_report(reports.Stopping())
     supervisor.kill_if_overdue()
     assert signals == [(7, signal.SIGKILL)] * is_visible
 
@@ -35,7 +34,7 @@ def test_process_is_killed_only_in_same_pid_namespace(
 def test_failed_supervisor_makes_calls_fail(caplog: pytest.LogCaptureFixture) -> None:
     """Nothing would restart the member's process, so calls could otherwise wait forever."""
     options, session = JoinOptions._make([None] * len(JoinOptions._fields)), Mock(fatal_reason="")
-    supervisor = join_supervisor.MemberSupervisor(options, session, waits=False)
+    supervisor = MemberSupervisor(options, session, waits=False)
     supervisor._supervise_process = Mock(side_effect=KeyError("injected"))
     supervisor._run_thread()
     assert "injected" in session.fatal_reason

@@ -11,7 +11,7 @@ from kvorum.client.errors import AccessDenied, InvalidRequest
 from kvorum.client.internal import send
 from kvorum.client.rpc_methods import AUTH_STATUS
 from kvorum.common.reserved_names import NO_AUTH_ROLE_PREFIX
-from kvorum.embed.join_supervisor import log
+from kvorum.embed.app.supervisor import log
 from kvorum.pb import etcdserverpb as pb
 from kvorum.provisioning.errors import SetupError
 from kvorum.provisioning.member_dir import AdminConnectionSettings, MemberDir

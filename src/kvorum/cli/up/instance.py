@@ -24,9 +24,9 @@ from kvorum.client.settings import parse_endpoint
 from kvorum.common.supervision import exit_process, start_thread
 from kvorum.config.server_config import all_settings
 from kvorum.daemon.process_setup import STOP_SIGNALS
-from kvorum.embed import cluster_join
-from kvorum.embed.join_ipc import JoinOptions
-from kvorum.embed.join_supervisor import log
+from kvorum.embed.app import api
+from kvorum.embed.app.ipc import JoinOptions
+from kvorum.embed.app.supervisor import log
 from kvorum.provisioning.errors import SetupError
 from kvorum.provisioning.member_dir import MemberDir
 
@@ -64,7 +64,7 @@ class Instance:
             log.warning("%s has no effect with --instances: use --config-file", name)
         for signum in STOP_SIGNALS:
             signal.signal(signum, self._on_signal)
-        with cluster_join.run_instance(self._options, wait=False) as db:
+        with api.run_instance(self._options, wait=False) as db:
             while not (self._is_stopping or get_view(db).session.fatal_reason):
                 reason = db.reason or self._configure_auth(db)
                 if self._reason and not reason:
@@ -78,7 +78,7 @@ class Instance:
     def _on_signal(self, *_: object) -> None:
         self._is_stopping = True
 
-    def _configure_auth(self, db: cluster_join.InstanceClient) -> str:
+    def _configure_auth(self, db: api.InstanceClient) -> str:
         """Apply the flags to a cluster that is new to this process. Return why that failed. Every
         cluster starts with authentication, also after a restore or a recovery."""
         cluster = db._supervisor.cluster
@@ -108,7 +108,7 @@ def _build_options(member_dir: MemberDir, args: argparse.Namespace) -> JoinOptio
         )
     content = os.fsencode(text) or Path(args.secret_file).read_bytes()
     secret, *fallbacks = [line for line in content.splitlines() if line.strip()] or [b""]
-    options = cluster_join.build_join_options(
+    options = api.build_join_options(
         args.instances,
         secret,
         member_dir.path,
@@ -118,9 +118,9 @@ def _build_options(member_dir: MemberDir, args: argparse.Namespace) -> JoinOptio
         create=not args.no_create,
     )
     return options._replace(
-        fallback_secrets=cluster_join.encode_fallback_secrets(fallbacks),
-        backup_to=cluster_join.check_archive("--backup-to", args.backup_to),
-        restore_from=cluster_join.check_archive("--restore-from", args.restore_from),
+        fallback_secrets=api.encode_fallback_secrets(fallbacks),
+        backup_to=api.check_archive("--backup-to", args.backup_to),
+        restore_from=api.check_archive("--restore-from", args.restore_from),
         overrides=read_overrides(args.config_file) if args.config_file else {},
         is_command=True,
     )

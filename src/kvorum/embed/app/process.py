@@ -12,7 +12,7 @@ from typing import Final
 
 from kvorum.common.interpreter import start_python
 from kvorum.common.run_dir import RUN_DIR, check_run_dir
-from kvorum.embed.join_ipc import JoinOptions
+from kvorum.embed.app.ipc import JoinOptions
 
 _EXCLUDED_ENV_PREFIXES: Final = ("ETCD_", "NOTIFY_SOCKET", "PYTHONOPTIMIZE", "PYTHONINSPECT")
 """Prefixes of environment variables that are meant for the application or for another server."""

@@ -1,6 +1,6 @@
 """Gives an application a store on its machine, or lets its instances form their own cluster.
 
-This module only checks the arguments, and provides a client. `join_supervisor` starts or finds a
+This module only checks the arguments, and provides a client. `supervisor` starts or finds a
 process, `kvorum.local_store` or `kvorum.autocluster`, which does everything else.
 """
 
@@ -27,8 +27,8 @@ from kvorum.client.internal import create_client, create_unconnected_view
 from kvorum.client.session import SharedConnectionState
 from kvorum.client.validation import check_seconds, check_str
 from kvorum.common.interpreter import can_spawn_python
-from kvorum.embed.join_ipc import HANDOVER_SECONDS, JoinOptions
-from kvorum.embed.join_supervisor import MemberSupervisor
+from kvorum.embed.app.ipc import HANDOVER_SECONDS, JoinOptions
+from kvorum.embed.app.supervisor import MemberSupervisor
 
 MIN_SECRET_BYTES: Final = 20
 """Anyone who can connect to an instance can test guesses of the secret offline."""

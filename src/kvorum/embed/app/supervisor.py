@@ -26,8 +26,8 @@ from kvorum.common.interpreter import find_python
 from kvorum.common.member_env_file import format_socket_url
 from kvorum.common.reserved_names import INSTANCE_METADATA
 from kvorum.common.run_dir import RUN_DIR
-from kvorum.embed import join_reports as reports
-from kvorum.embed.join_ipc import (
+from kvorum.embed.app import reports
+from kvorum.embed.app.ipc import (
     LONG_WAIT_SECONDS,
     RETRY_SECONDS,
     STOP_TIMEOUT_SECONDS,
@@ -36,7 +36,7 @@ from kvorum.embed.join_ipc import (
     get_pid_namespace,
     read_lines,
 )
-from kvorum.embed.join_process import spawn_member_process
+from kvorum.embed.app.process import spawn_member_process
 
 _RESTART_BACKOFF_SECONDS: Final = (0.1, 1.0, 2.0, 5.0, RETRY_SECONDS)
 """Seconds between the starts of a process that keeps failing. The last value is repeated."""
