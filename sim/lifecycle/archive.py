@@ -43,7 +43,7 @@ class Archive:
     def _find_lines(self) -> list[ArchivedCluster]:
         return lineage.find_lines(self.list_clusters(), self._choice, has_key=True)
 
-    def plan_restore(self, *_: object, remembered: int) -> RestorePlan | None:
+    def plan_restore(self, remembered: int) -> RestorePlan | None:
         if not (clusters := self.list_clusters()):
             if remembered:
                 raise SetupError("the archive has no backups of the remembered cluster")

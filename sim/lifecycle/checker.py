@@ -112,7 +112,7 @@ class Checker:
             volume = other.machine.volume
             if volume.data and volume.data.has_wal and volume.data.cluster == survivor.cluster:
                 is_newer = volume.data.log.last_index > survivor.log.last_index
-                is_refusing = other.node and other.node.start_problem
+                is_refusing = other.node and other.node.runtime.start_problem
                 self._require(is_refusing or not is_newer, "a recovery has ignored a newer log")
         self._allow("a recovery", LOST_WRITES)
         self._tokens.append(data.recovered_as)
@@ -174,6 +174,7 @@ class Checker:
 
     def _can_reach_successor(self, process: Process) -> bool:
         assert process.node is not None
-        others = (self._world.connect_verified(process, address) for address in process.node.view)
+        view = process.node.runtime.view
+        others = (self._world.connect_verified(process, address) for address in view)
         tokens = (other.node.state.cluster for other in others if other and other.node)
         return any(is_successor(token, process.node.state.cluster) for token in tokens)

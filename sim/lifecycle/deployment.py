@@ -4,16 +4,20 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 
-from kvorum.autocluster import __main__ as node_main
-from kvorum.cli.ctl import recover
+from kvorum.autocluster.__main__ import run_node
+from kvorum.autocluster.local_node import LocalNode
+from kvorum.daemon.attached_app_processes import AttachedAppProcesses, run_and_report_errors
 from kvorum.embed.app.ipc import HANDOVER_SECONDS, JoinOptions
 from kvorum.provisioning.errors import SetupError
-from kvorum.provisioning.member_dir import MemberDir
+from sim.lifecycle.node_files import Application
+from sim.lifecycle.node_io import SimulatedIO
+from sim.lifecycle.recovery import Recovery
 from sim.lifecycle.world import SERVICE_NAME, Machine, Process, World
 
 
 class Deployment:
-    def __init__(self, world: World) -> None:
+    def __init__(self, world: World, io: SimulatedIO, recovery: Recovery) -> None:
+        self._io, self._recovery = io, recovery
         self._world, self.members = world, world.scenario.members
         self.secrets = world.rng.choice([["old"], ["old", "new"]])
         self.create = True
@@ -70,10 +74,7 @@ class Deployment:
         def is_needed(machine: Machine) -> bool:
             process = machine.process
             return bool(
-                process
-                and process.is_alive
-                and process.node
-                and process.node.apps.is_member_needed()
+                process and process.is_alive and process.node and process.node.is_member_needed()
             )
 
         for machine in machines:
@@ -94,7 +95,11 @@ class Deployment:
 
     def _run_process(self) -> None:
         self._world.sleep(self._world.rng.random())
-        self._world.exit(node_main.main())
+        self._world.exit(run_and_report_errors(Application(self._world), self._run_node))
+
+    def _run_node(self, apps: AttachedAppProcesses) -> int:
+        node = self._world.process.node = LocalNode(apps, self._io)
+        return run_node(node)
 
     def wait(self, condition: Callable[[], object], seconds: float) -> bool:
         deadline = self._world.now + seconds
@@ -107,7 +112,7 @@ class Deployment:
         scheduler = self._world.scheduler
         scheduler.owner = Process(machine, self.make_options())
         try:
-            recover._recover(MemberDir("/volume"), is_confirmed=True)
+            self._recovery.run()
         except SetupError as error:
             self._world.trace(f"recover: {error}")
             return str(error)

@@ -194,7 +194,10 @@ class Events:
         world, machine = self._world, self._rng.choice(self._world.listed)
         is_split = any(one.side for one in world.machines)
         is_settled = all(
-            one.process and one.process.node and one.process.is_alive and one.process.node.view
+            one.process
+            and one.process.node
+            and one.process.is_alive
+            and one.process.node.runtime.view
             for one in world.listed
         )
         if (

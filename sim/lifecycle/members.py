@@ -6,9 +6,12 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from itertools import count
-from types import SimpleNamespace
-from typing import Any, Final, NoReturn, Self
+from typing import Any, Final, NoReturn
 
+from kvorum.autocluster.membership_policy import MembershipChange
+from kvorum.autocluster.node_addresses import peer_url_for
+from kvorum.autocluster.node_directory import NodeDirectory
+from kvorum.autocluster.node_io import MemberIDs, NodeClient
 from kvorum.client.errors import InvalidRequest, Unavailable
 from kvorum.client.results import Member
 from kvorum.common import errors
@@ -140,24 +143,18 @@ class Members:
         self.commit(leader, log._replace(members=tuple(members)))
 
 
-class Client:
-    """The methods of the real client that nodes use."""
-
-    def __init__(self, members: Members, _: object, targets: list[str]) -> None:
+class Client(NodeClient):
+    def __init__(self, members: Members, targets: list[str]) -> None:
         self._members, self._world, self.targets = members, members.world, targets
-        self.cluster = self.auth = self
-
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        pass
 
     def close(self) -> None:
         pass
 
-    def change_password(self, *_: object) -> None:
+    def store_password(self) -> None:
         pass
+
+    def prepare_for_new_member(self, member_dir: NodeDirectory) -> str:
+        return ""
 
     def _connect(self) -> tuple[RunningMember, RunningMember]:
         """Return a member that serves, and its leader."""
@@ -170,15 +167,15 @@ class Client:
         self._world.sleep(_CLIENT_TIMEOUT_SECONDS)
         raise Unavailable("no leader")
 
-    def members(self) -> list[Member]:
+    def list_members(self) -> list[Member]:
         return [
             Member(one.id, one.name, list(one.peer_urls), list(one.client_urls), one.is_learner)
             for one in self._connect()[1].data.log.members
         ]
 
-    def status(self) -> list[SimpleNamespace]:
+    def get_ids(self) -> MemberIDs:
         member, leader = self._connect()
-        return [SimpleNamespace(member=member.id, leader=leader.id)]
+        return MemberIDs(member.id, leader.id)
 
     def _begin_change(self, member_id: int = 0, url: str = "") -> tuple[RunningMember, set[int]]:
         """Return the leader, and the IDs of the members that it is connected to."""
@@ -192,26 +189,37 @@ class Client:
             raise InvalidRequest(errors.PeerURLExist.message)
         return leader, {peer.id for peer in self._members.list_followers(leader)}
 
-    def update_member(self, member_id: int, url: str) -> None:
-        leader, _ = self._begin_change(member_id, url)
-        self._world.trace(f"sets the URL of {member_id:x} to {url}")
-        self._members.update(leader, member_id, peer_urls=(url,))
+    def update_member(self, member_id: int, peer_url: str) -> None:
+        leader, _ = self._begin_change(member_id, peer_url)
+        self._world.trace(f"sets the URL of {member_id:x} to {peer_url}")
+        self._members.update(leader, member_id, peer_urls=(peer_url,))
 
-    def add_member(self, url: str, *, learner: bool) -> None:
+    def apply_change(self, change: MembershipChange) -> None:
+        match change.action:
+            case "add":
+                self._add_learner(peer_url_for(change.address))
+            case "promote":
+                self._promote(change.id)
+            case "remove":
+                self._remove(change.id)
+            case "transfer leadership to":
+                self._move_leader(change.id)
+
+    def _add_learner(self, url: str) -> None:
         leader, connected = self._begin_change(url=url)
         log = leader.data.log
         if not reconfig_checks.has_connected_quorum_after_add(log.members, connected.__contains__):
             raise Unavailable(errors.Unhealthy.message)
-        new = ClusterMember(MemberID(self._world.rng.getrandbits(48)), (url,), is_learner=learner)
+        new = ClusterMember(MemberID(self._world.rng.getrandbits(48)), (url,), is_learner=True)
         self._members.commit(leader, log._replace(members=(*log.members, new)))
 
-    def promote_member(self, member_id: int) -> None:
+    def _promote(self, member_id: int) -> None:
         leader, connected = self._begin_change(member_id)
         if member_id not in connected:
             raise Unavailable(errors.LearnerNotReady.message)
         self._members.update(leader, member_id, is_learner=False)
 
-    def remove_member(self, member_id: int) -> None:
+    def _remove(self, member_id: int) -> None:
         leader, connected = self._begin_change(member_id)
         log = leader.data.log
         is_safe = reconfig_checks.has_connected_quorum_after_remove(
@@ -224,7 +232,7 @@ class Client:
             leader, log._replace(members=members, removed=log.removed | {member_id})
         )
 
-    def move_leader(self, member_id: int) -> None:
+    def _move_leader(self, member_id: int) -> None:
         leader, _ = self._begin_change(member_id)
         for peer in self._members.list_followers(leader):
             peer.leader = peer if peer.id == member_id else None

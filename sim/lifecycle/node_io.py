@@ -1,96 +1,110 @@
-"""Replaces the classes through which a node reaches its files, its peers and its application."""
+"""The I/O of all nodes. Each call acts for the process of the current thread."""
 
 from __future__ import annotations
 
-import threading
-from collections.abc import Callable, Iterable
-from types import SimpleNamespace
-from typing import Any
+from collections.abc import Callable, Mapping, Sequence
+from threading import Event
+from typing import NoReturn
 
-from kvorum.autocluster.bootstrap_protocol import (
-    OTHER_SECRET,
-    NodeStatusMessage,
-    PeerStatuses,
-    PersistentNodeState,
-)
-from kvorum.autocluster.identity import KnownCluster
-from kvorum.autocluster.status_exchange import NodeStatusExchanger
-from kvorum.embed.app import reports
+from kvorum.autocluster.bootstrap_protocol import OTHER_SECRET, NodeStatusMessage, PeerStatuses
+from kvorum.autocluster.node_addresses import ResolvedAddress
+from kvorum.autocluster.node_directory import NodeDirectory
+from kvorum.autocluster.node_io import NodeClient, NodeIO
+from kvorum.embed.app.ipc import JoinOptions
+from kvorum.embed.peer_locator import Locate
+from kvorum.member.bootstrap.initial_cluster import InitialCluster, build_initial_cluster
+from kvorum.member.membership import ClusterMember
+from kvorum.member.server.errors import MemberRemovedError
 from kvorum.net.urls import URL
-from kvorum.provisioning.member_dir import MemberDir
+from kvorum.provisioning.archive_restore import RestorePlan
+from kvorum.provisioning.errors import SetupError
+from kvorum.provisioning.member_dir import AdminConnectionSettings
+from sim.lifecycle.archive import Archive
 from sim.lifecycle.checker import Checker
-from sim.lifecycle.world import World
+from sim.lifecycle.members import TICK_SECONDS, Client, Members, RunningMember
+from sim.lifecycle.node_files import Directory
+from sim.lifecycle.world import DEBIAN_LOOPBACK, Log, MemberData, Volume
 
 
-def ignore(*_: object, **__: object) -> None:
-    pass
+class SimulatedIO(NodeIO):
+    def __init__(self, members: Members, archive: Archive, checker: Checker) -> None:
+        self._members, self._archive, self._checker = members, archive, checker
+        self._world = members.world
 
+    @property
+    def _volume(self) -> Volume:
+        return self._world.process.machine.volume
 
-class Directory(MemberDir):
-    """For `NodeDirectory` and `RecoveryFiles`."""
+    # The process and its clock
 
-    lock = check_empty = save_access = update_access = finish = ignore
-    is_running = is_deleted = ignore
+    def now(self) -> float:
+        return self._world.now
 
-    def __init__(self, world: World, checker: Checker, _: object) -> None:
-        super().__init__("/volume")
-        self._world, self._checker, self._volume = world, checker, world.process.machine.volume
-        self.recovery = self
+    def sleep(self, seconds: float) -> None:
+        # Polling more slowly than a real node saves time, and varies the order of events.
+        self._world.sleep(max(seconds, self._world.rng.uniform(0.3, 2)))
 
-    def _join_path(self, *names: str) -> str:
-        return "/".join((self.path, *names))
+    def wait(self, event: Event, seconds: float) -> None:
+        deadline = self._world.now + seconds
+        while not event.is_set() and self._world.now < deadline:
+            self._world.sleep(1)
 
-    def read_local_id(self) -> str:
-        return ""
+    def start_thread(self, name: str, function: Callable[[], object]) -> None:
+        if name == "membership-controller":
+            self._checker.on_member_start(self._world.process)
+        self._world.scheduler.spawn(self._world.process, function)
 
-    def read_token(self) -> str:
-        return self._volume.data.recovered_as if self._volume.data else ""
+    def exit(self, code: int) -> NoReturn:
+        self._world.exit(code)
 
-    def load_state(self) -> PersistentNodeState | None:
-        return self._volume.state
+    def log(self, level: str, message: str, **fields: object) -> None:
+        if level == "warn":
+            self._world.trace(f"{message} {fields}")
 
-    def save_state(self, state: PersistentNodeState) -> None:
-        self._checker.on_save_state(self._volume, state)
-        self._volume.state = state
-        self._world.trace(f"saves {state.name} {state.stage.name} {state.cluster[::8]}")
-        self._world.maybe_crash()
+    def make_token(self, size: int) -> str:
+        return self._world.rng.randbytes(size).hex()
 
-    def load_cluster(self) -> KnownCluster:
-        return self._volume.known
+    def open_directory(self, path: str) -> NodeDirectory:
+        return Directory(self._world, self._checker)
 
-    def save_cluster(self, cluster: KnownCluster) -> None:
-        self._volume.known = cluster
-        self._world.maybe_crash()
+    # DNS
 
-    def has_wal(self) -> bool:
-        return bool(self._volume.data and self._volume.data.has_wal)
+    def get_hostname(self) -> str:
+        world = self._world
+        return world.process.machine.name if world.scenario.has_listed_hostnames else "container"
 
-    def read_log_end(self) -> tuple[int, ...]:
-        data = self._volume.data
-        return (data.cluster, 0, data.log.last_index) if data else ()
+    def is_local_address(self, ip: str) -> bool:
+        return ip in (self._world.process.machine.ip, DEBIAN_LOOPBACK)
 
-    def has_served(self) -> bool:
-        return bool(self._volume.data and self._volume.data.has_served)
+    def resolve_hosts(self, hosts: Sequence[str]) -> list[list[str]]:
+        world = self._world
+        results = [sorted(world.resolve(world.process.machine, host)) for host in hosts]
+        if world.lookup_seconds and not all(host[0].isdigit() for host in hosts):
+            world.sleep(world.lookup_seconds)
+        return results
 
-    def has_any_data(self) -> bool:
-        return bool(self._volume.data or self._volume.discarded)
+    def find_source_address(self, target: ResolvedAddress) -> str:
+        return f"{self._world.process.machine.ip}:2379"
 
-    def quarantine_data(self) -> None:
-        if (volume := self._volume).data:
-            self._checker.on_discard(volume)
-            volume.discarded, volume.data = volume.data, None
+    # Other nodes and members
 
-    def save_config(self, settings: dict[str, Any], *_: object) -> None:
-        self._world.process.config = settings
+    def serve_status(
+        self,
+        member_dir: NodeDirectory,
+        name: str,
+        listen_url: URL,
+        respond: Callable[[NodeStatusMessage], NodeStatusMessage],
+    ) -> None:
+        self._world.process.listen_host = listen_url.host
 
+    def exchange_statuses(self, addresses: Sequence[str], own: NodeStatusMessage) -> PeerStatuses:
+        self._world.process.seen = {}
+        return self.call_nodes(addresses, own)
 
-class StatusClient:
-    close_unused = ignore
+    def call_nodes(self, addresses: Sequence[str], own: NodeStatusMessage) -> PeerStatuses:
+        return {address: self._call_node(address, own) for address in addresses}
 
-    def __init__(self, world: World, *_: object) -> None:
-        self._world = world
-
-    def exchange(self, address: str, own: NodeStatusMessage) -> NodeStatusMessage | str:
+    def _call_node(self, address: str, own: NodeStatusMessage) -> NodeStatusMessage | str:
         world = self._world
         if world.has_faults and world.rng.random() < 0.2:
             world.sleep(world.rng.random() / 2)  # the statuses are from different moments
@@ -99,92 +113,122 @@ class StatusClient:
             return "is not responding"
         if not target.trusts(world.process):
             return OTHER_SECRET
-        status = target.node.exchanger.respond(own)
+        status = target.node.respond(own)
         if status.address != address:
             return f"calls itself {status.address}"
         is_listed_server = status.serves and address in own.view
         world.process.seen[target] = status.cluster_id if is_listed_server else 0
         return status
 
+    def connect(self, access: AdminConnectionSettings, targets: list[str]) -> NodeClient:
+        return Client(self._members, targets)
 
-class Event(threading.Event):
-    def __init__(self, world: World) -> None:
-        super().__init__()
-        self._world = world
+    # The member and its backups
 
-    def wait(self, timeout: float | None = None) -> bool:
-        assert timeout is not None
-        deadline = self._world.now + timeout
-        while not self.is_set() and self._world.now < deadline:
-            self._world.sleep(1)
-        return self.is_set()
+    def _pause(self) -> None:
+        self._world.sleep(self._world.rng.random())
+        self._world.maybe_crash()
 
+    def secure_new_cluster(
+        self,
+        member_dir: NodeDirectory,
+        access: AdminConnectionSettings,
+        settings: Mapping[str, str],
+        locate: Locate,
+    ) -> None:
+        config = self._world.process.config
+        if self._volume.data is None:
+            token = config["initial-cluster-token"]
+            cluster = build_initial_cluster(config["initial-cluster"], config["name"], token)
+            log = Log(1, members=tuple(cluster.initial_members()))
+            self._volume.data = MemberData(cluster.cluster_id, cluster.local_id, log)
+            self._checker.on_founding(self._volume.data, "", None)
+        if self._run(is_private=True).is_removed:
+            raise MemberRemovedError
 
-class Exchanger(NodeStatusExchanger):
-    def __init__(self, world: World, _: object, url: URL, get_status: Any) -> None:
-        self._world, self._get_status, self._lock = world, get_status, threading.Lock()
-        self._standbys, self.successor = {}, None
-        self.callback_needed = Event(world)
-        self._client: Any = StatusClient(world)
-        self._pool: Any = SimpleNamespace(map=map)
-        world.process.node, world.process.listen_host = get_status.__self__, url.host
+    def plan_restore(
+        self, member_dir: NodeDirectory, options: JoinOptions, remembered: int
+    ) -> RestorePlan | None:
+        return self._archive.plan_restore(remembered)
 
-    def exchange_with_all(self, addresses: Iterable[str]) -> PeerStatuses:
-        self._world.process.seen = {}
-        return super().exchange_with_all(addresses)
+    def hash_password(self, password: str, token: str) -> str:
+        return password
 
+    def restore(
+        self,
+        member_dir: NodeDirectory,
+        options: JoinOptions,
+        plan: RestorePlan,
+        cluster: InitialCluster,
+        password_hash: str,
+    ) -> None:
+        self._pause()
+        source = self._archive.download(plan, cluster.cluster_id)
+        members, removed = tuple(cluster.initial_members()), source.removed | {plan.cluster}
+        log = Log(1, plan.first_revision, source.writes, members, removed)
+        self._volume.data = MemberData(cluster.cluster_id, cluster.local_id, log, has_served=False)
+        self._checker.on_founding(
+            self._volume.data, password_hash, self._archive.writes_at_plan[plan]
+        )
 
-class Lookup:
-    def __init__(self, world: World, host: str) -> None:
-        self._world, self.host = world, host
-        self.results = [(0, (ip,)) for ip in world.resolve(world.process.machine, host)]
-        self._done_at = world.now + (0 if host[0].isdigit() else world.lookup_seconds)
+    def store_first_backup(self, member_dir: NodeDirectory) -> None:
+        self._pause()
+        assert self._volume.data is not None
+        self._archive.list_clusters()  # this fails if the archive is down
+        self._archive.upload(self._volume.data)
 
-    def wait(self) -> None:
-        if self._done_at > self._world.now:
-            self._world.sleep(self._done_at - self._world.now)
+    def monitor_backups(
+        self, access: AdminConnectionSettings, address: str, warn: Callable[[str], None]
+    ) -> None:
+        pass
 
+    def back_up_writes(self, access: AdminConnectionSettings, address: str) -> str:
+        raise NotImplementedError("each node has only one application")
 
-class Application:
-    """For `AttachedAppProcesses`, with one application that has passed ``wait=False``."""
+    def run_member(
+        self,
+        member_dir: NodeDirectory,
+        locate: Locate,
+        on_error: Callable[[str], None],
+        on_unsaved_changes: Callable[[str], None],
+    ) -> int:
+        data, remotes = self._volume.data, tuple[ClusterMember, ...]()
+        try:
+            if data is None:
+                remotes = self._join()
+            elif not data.has_served and self._world.process.options.backup_to:
+                self.store_first_backup(member_dir)
+        except SetupError as error:
+            on_error(str(error))
+            return 1
+        self._run(is_private=False, remotes=remotes)
+        return 0
 
-    listen = report_serving = ignore
+    def _join(self) -> tuple[ClusterMember, ...]:
+        self._pause()
+        process = self._world.process
+        urls = sorted(
+            item.partition("=")[2] for item in process.config["initial-cluster"].split(",")
+        )
+        for peer in filter(None, (self._members.find(process, url) for url in urls)):
+            members = {one.peer_urls[0]: one for one in peer.data.log.members}
+            own = members.get(process.config["initial-advertise-peer-urls"])
+            if sorted(members) == urls and own and not own.name:
+                self._volume.data = MemberData(peer.data.cluster, own.id, Log())
+                return peer.data.log.members
+        raise SetupError("the member list has changed")
 
-    def __init__(self, world: World) -> None:
-        self._world, self._machine = world, world.process.machine
-        self.options = world.process.options
-        self.is_member_needed: Callable[[], bool] = lambda: False
-
-    @property
-    def is_leaving(self) -> bool:
-        return self._machine.options is None
-
-    def wait_until_all_left(self, _: float) -> None:
-        self._world.sleep(self._world.rng.uniform(0.5, 2))
-
-    def report_activity(self, activity: str) -> None:
-        if self._machine.reason == "starting":
-            self._machine.reason = activity
-
-    def report_waiting(self, reason: str) -> None:
-        if reason != self._machine.reason:
-            self._world.trace(f"says: {reason or 'ready'}")
-            self._machine.reason = reason
-
-    def report(self, report: reports.Report) -> None:
-        machine = self._machine
-        match report:
-            case reports.Cluster(token) if machine.options:
-                machine.options = machine.options._replace(cluster=token)
-            case reports.Refused(text) | reports.Failed(text):
-                self.report_waiting(text)
-            case reports.Lost(text):
-                self.report_waiting(text)
-                machine.options = None
-            case reports.Warn(text):
-                self._world.trace(f"warning: {text}")
-                machine.warning = text
-            case reports.Changed(text) | reports.Restart(text):
-                self._world.trace(text)
-            case _:
-                pass
+    def _run(self, *, is_private: bool, remotes: tuple[ClusterMember, ...] = ()) -> RunningMember:
+        process, data = self._world.process, self._volume.data
+        assert data is not None
+        self._pause()
+        if data.log.writes and self._world.rng.random() < 0.3:
+            self._world.sleep(self._world.rng.uniform(0, 8))  # a large database loads slowly
+        data.has_served = True
+        member = self._members.running[process] = RunningMember(process, data, is_private, remotes)
+        member.is_removed = data.member in data.log.removed
+        while not (member.is_removed or (is_private and member.is_published)):
+            self._world.sleep(TICK_SECONDS)
+        member.leader = None
+        del self._members.running[process]
+        return member

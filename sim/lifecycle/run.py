@@ -11,8 +11,9 @@ from sim.lifecycle.checker import Checker
 from sim.lifecycle.deployment import Deployment
 from sim.lifecycle.events import Events
 from sim.lifecycle.members import Members
+from sim.lifecycle.node_io import SimulatedIO
 from sim.lifecycle.operator import Operator
-from sim.lifecycle.patching import patch_nodes
+from sim.lifecycle.recovery import Recovery
 from sim.lifecycle.world import World
 
 
@@ -28,9 +29,12 @@ class Report(NamedTuple):
 
 def run_seed(seed: int, on_trace: Callable[[str], object] | None = None) -> Report:
     world = World(seed, on_trace)
-    archive, deployment = Archive(world), Deployment(world)
+    archive = Archive(world)
     checker = Checker(world, archive)
-    members, events = Members(world, archive, checker), Events(world, deployment, archive)
+    members = Members(world, archive, checker)
+    io = SimulatedIO(members, archive, checker)
+    deployment = Deployment(world, io, Recovery(io, members, archive, checker))
+    events = Events(world, deployment, archive)
     operator = Operator(members, deployment, archive, checker)
 
     def live() -> None:
@@ -41,10 +45,9 @@ def run_seed(seed: int, on_trace: Callable[[str], object] | None = None) -> Repo
         operator.run(events.happened)
 
     violation = ""
-    with patch_nodes(members, archive, checker):
-        try:
-            world.scheduler.run(live)
-        except Exception as error:
-            is_check = isinstance(error, AssertionError) and error.args
-            violation = str(error) if is_check else traceback.format_exc(limit=-4)
+    try:
+        world.scheduler.run(live)
+    except Exception as error:
+        is_check = isinstance(error, AssertionError) and error.args
+        violation = str(error) if is_check else traceback.format_exc(limit=-4)
     return Report(seed, violation, events.happened, sorted(checker.exceptions), operator.steps)

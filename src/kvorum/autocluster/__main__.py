@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import os
 import sys
-import time
+from contextlib import closing
+from functools import partial
 
 from kvorum.autocluster import monitors
-from kvorum.autocluster.backup_monitor import back_up_writes, monitor_backups
 from kvorum.autocluster.bootstrap_protocol import NodeLifecycleStage
 from kvorum.autocluster.founding import STORING_FIRST_BACKUP, found_cluster
 from kvorum.autocluster.local_node import LocalNode
@@ -15,36 +15,34 @@ from kvorum.autocluster.membership_controller import REMOVED_MESSAGE, Membership
 from kvorum.autocluster.node_addresses import peer_url_for
 from kvorum.autocluster.standby import Standby
 from kvorum.autocluster.standby_gateway import forward_clients
+from kvorum.autocluster.system_io import SystemIO
 from kvorum.common.exit_codes import EXIT_LOG_LOST
-from kvorum.common.supervision import start_thread_with_restarts
 from kvorum.daemon import process_setup
 from kvorum.daemon.attached_app_processes import (
     AttachedAppProcesses,
     DataLostError,
     run_and_report_errors,
 )
-from kvorum.daemon.startup import start_from_args
-from kvorum.embed import peer_locator
 from kvorum.embed.app import reports
 from kvorum.embed.app.ipc import RETRY_SECONDS
-from kvorum.member.ipc.exit_report import MemberExitReport
 from kvorum.provisioning.default_settings import build_join_settings
 
 
 def main() -> int:
     process_setup.configure_signals()
-    return run_and_report_errors(AttachedAppProcesses(), lambda apps: _run_node(LocalNode(apps)))
+    return run_and_report_errors(
+        AttachedAppProcesses(), lambda apps: run_node(LocalNode(apps, SystemIO()))
+    )
 
 
-def _run_node(node: LocalNode) -> int:
-    start_thread_with_restarts("data-dir-monitor", monitors.watch_directory, node)
-    start_thread_with_restarts("address-monitor", monitors.watch_addresses, node)
-    peer_locator.locate = node.locate_peers
+def run_node(node: LocalNode) -> int:
+    """Return the process's exit code."""
+    node.io.start_thread("data-dir-monitor", partial(monitors.watch_directory, node))
+    node.io.start_thread("address-monitor", partial(monitors.watch_addresses, node))
     try:
-        initial_cluster = _become_member(node)
-        controller = MembershipController(node)
-        node.apps.is_member_needed = controller.is_member_needed
-        start_thread_with_restarts("membership-controller", controller.run)
+        with closing(Standby(node)) as standby:
+            initial_cluster = _become_member(node, standby)
+        node.io.start_thread("membership-controller", MembershipController(node).run)
         if node.state.proposal is not None:
             if not found_cluster(node, node.state.proposal):
                 node.rejoin(REMOVED_MESSAGE)
@@ -58,9 +56,8 @@ def _run_node(node: LocalNode) -> int:
         return 1
 
 
-def _become_member(node: LocalNode) -> str:
+def _become_member(node: LocalNode, standby: Standby) -> str:
     """Return ``--initial-cluster`` once the node has a member to run."""
-    standby = Standby(node)
     while True:
         state = node.state
         if state.stage in (NodeLifecycleStage.EMPTY, NodeLifecycleStage.PREPARED):
@@ -91,20 +88,20 @@ def _become_member(node: LocalNode) -> str:
 
 def _run_member(node: LocalNode) -> int:
     if node.options.backup_to:
-        node.apps.back_up_writes = lambda: back_up_writes(node)
-        start_thread_with_restarts("backup-monitor", monitor_backups, node)
+        node.io.start_thread("backup-monitor", partial(monitors.watch_backups, node))
     log_file, reasons = node.member_dir.log_file, []
     if node.options.backup_to and node.member_dir.has_wal() and not node.member_dir.has_served():
         node.begin(STORING_FIRST_BACKUP)
     else:
         node.begin(f"the member is loading its data, and looking up the others (see {log_file})")
 
-    def on_member_exit(exit_report: MemberExitReport) -> None:
-        reasons.append(f"the member stopped: {exit_report.error} (see {log_file})")
+    def on_member_exit(error: str) -> None:
+        reasons.append(f"the member stopped: {error} (see {log_file})")
         node.apps.report(reports.Failed(reasons[-1]))
 
-    code = start_from_args(
-        ["--config-file", node.member_dir.config_file],
+    code = node.io.run_member(
+        node.member_dir,
+        node.locate_peers,
         on_member_exit,
         lambda message: node.apps.report(reports.Failed(message)),
     )
@@ -116,9 +113,9 @@ def _run_member(node: LocalNode) -> int:
         # A new member fails to start if the member list has just changed. The node then retries.
         if reasons and node.member_dir.has_wal():
             # Keep telling the other nodes why, until the next attempt.
-            node.start_problem = f"Here, {reasons[-1]}"
+            node.set_start_problem(f"Here, {reasons[-1]}")
             node.apps.report(reports.Refused(reasons[-1]))
-            time.sleep(RETRY_SECONDS)
+            node.io.sleep(RETRY_SECONDS)
         return code
     # Otherwise, only a removal stops the member.
     return node.rejoin("this instance joins as a new member" if code else REMOVED_MESSAGE)

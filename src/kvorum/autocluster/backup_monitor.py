@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import time
+from collections.abc import Callable
 from typing import Final, NoReturn
 
-from kvorum.autocluster.local_node import POLL_SECONDS, FixedEndpointClient, LocalNode
+from kvorum.client import Client
 from kvorum.client.errors import Error
 from kvorum.client.internal import send
 from kvorum.client.rpc_methods import RpcMethod
-from kvorum.embed.app import reports
 from kvorum.pb import insightpb as pb
 
 _BACKUPS: Final = RpcMethod(
@@ -21,31 +21,28 @@ _BACKUP_WAIT_SECONDS: Final = 7.0
 _BACKUP_POLL_SECONDS: Final = 0.1
 
 
-def back_up_writes(node: LocalNode) -> str:
+def back_up_writes(client: Client) -> str:
     """Have the cluster's latest writes backed up now. Return a message if that fails."""
-    if not node.has_started:
-        return ""  # the application has used the members of other nodes, if any
     deadline = time.monotonic() + _BACKUP_WAIT_SECONDS
     revision, first, reason = 0, None, "no member is taking the backups"
-    with FixedEndpointClient(node.access, [node.address]) as client:
-        while time.monotonic() < deadline:
-            try:
-                revision = revision or client.revision()
-                request = pb.BackupsRequest(wish=pb.BackupsRequest.CHANGES)
-                response = send(client, _BACKUPS, request)
-            except Error as error:
-                reason = str(error)
-            else:
-                for report in response.reports:
-                    reason = next(iter(report.errors), report.damage or reason)
-                    if report.taking and report.full_name and report.archived >= revision:
-                        # Leases and users have no revisions, so wait for the next check, too.
-                        if first not in (None, report.newest):
-                            return ""
-                        first = report.newest
-                    elif report.taking and not (report.errors or report.damage):
-                        reason = "the upload did not finish in time"
-            time.sleep(_BACKUP_POLL_SECONDS)
+    while time.monotonic() < deadline:
+        try:
+            revision = revision or client.revision()
+            request = pb.BackupsRequest(wish=pb.BackupsRequest.CHANGES)
+            response = send(client, _BACKUPS, request)
+        except Error as error:
+            reason = str(error)
+        else:
+            for report in response.reports:
+                reason = next(iter(report.errors), report.damage or reason)
+                if report.taking and report.full_name and report.archived >= revision:
+                    # Leases and users have no revisions, so wait for the next check, too.
+                    if first not in (None, report.newest):
+                        return ""
+                    first = report.newest
+                elif report.taking and not (report.errors or report.damage):
+                    reason = "the upload did not finish in time"
+        time.sleep(_BACKUP_POLL_SECONDS)
     unsaved = f"its writes up to revision {revision}" if revision else "its latest writes"
     return (
         f"this process is leaving without a complete backup of {unsaved}: {reason}. The member"
@@ -53,26 +50,23 @@ def back_up_writes(node: LocalNode) -> str:
     )
 
 
-def monitor_backups(node: LocalNode) -> NoReturn:
+def monitor_backups(client: Client, warn: Callable[[str], None]) -> NoReturn:
     """Report each change in the errors of this node's member."""
-    while not node.is_serving:
-        time.sleep(POLL_SECONDS)
     reported = list[str]()
-    with FixedEndpointClient(node.access, [node.address]) as client:
-        while True:
-            errors = list[str]()
-            try:
-                response = send(client, _BACKUPS, pb.BackupsRequest(local=True))
-            except Error:
-                errors = reported  # the node reports a member that does not serve
-            else:
-                for report in response.reports:
-                    errors += report.errors
-                    if report.damage:
-                        errors.append(f"the newest backup cannot be restored: {report.damage}")
-            if errors != reported:
-                node.apps.report(reports.Warn(_describe(reported := errors)))
-            time.sleep(_CHECK_SECONDS)
+    while True:
+        errors = list[str]()
+        try:
+            response = send(client, _BACKUPS, pb.BackupsRequest(local=True))
+        except Error:
+            errors = reported  # the node reports a member that does not serve
+        else:
+            for report in response.reports:
+                errors += report.errors
+                if report.damage:
+                    errors.append(f"the newest backup cannot be restored: {report.damage}")
+        if errors != reported:
+            warn(_describe(reported := errors))
+        time.sleep(_CHECK_SECONDS)
 
 
 def _describe(errors: list[str]) -> str:

@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import asyncio
 import json
-import secrets
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from kvorum.autocluster.bootstrap_protocol import (
     BootstrapProposal,
@@ -14,25 +12,16 @@ from kvorum.autocluster.bootstrap_protocol import (
 )
 from kvorum.autocluster.local_node import LocalNode, build_proposed_cluster
 from kvorum.embed.app import reports
-from kvorum.local_store.lease_deadlines import list_ended_leases
 from kvorum.member.bootstrap.initial_cluster import InitialCluster
 from kvorum.member.server.errors import AlreadyBootstrappedError, MemberRemovedError
-from kvorum.provisioning.bootstrap import secure_new_cluster
-from kvorum.provisioning.cluster_settings import choose_initial_settings
 from kvorum.provisioning.errors import SetupError
-from kvorum.provisioning.member_certificate import load_member_config
-
-if TYPE_CHECKING:
-    from kvorum.provisioning.archive_restore import RestoreSource
 
 STORING_FIRST_BACKUP: Final = "this instance is storing the cluster's first backup in backup_to"
 
 
 def choose_backup(node: LocalNode) -> str:
     """Return the `BootstrapProposal.backup` for the archive as it is now. Raises `SetupError`."""
-    from kvorum.provisioning.archive_restore import plan_restore
-
-    plan = plan_restore(_make_source(node), node.member_dir.path, remembered=node.known.id)
+    plan = node.io.plan_restore(node.member_dir, node.options, node.known.id)
     return "" if plan is None else json.dumps(plan)
 
 
@@ -41,20 +30,8 @@ def complete_proposal(node: LocalNode, state: PersistentNodeState) -> Persistent
     proposal = state.proposal
     if proposal is None or node.state.proposal or not proposal.backup or proposal.password_hash:
         return state
-    from kvorum.provisioning.successor import hash_password
-
-    password_hash = hash_password(node.access.password, proposal.token)
+    password_hash = node.io.hash_password(node.access.password, proposal.token)
     return state._replace(proposal=proposal._replace(password_hash=password_hash))
-
-
-def _make_source(node: LocalNode) -> RestoreSource:
-    from kvorum.backup.advice import Caller
-    from kvorum.provisioning.archive_restore import RestoreSource
-
-    if not node.options.restore_from:
-        raise SetupError("this instance has agreed to restore a backup: pass restore_from again")
-    keys = [credentials.signing_key.public_key for credentials in node.credentials]
-    return RestoreSource(Caller.JOIN, node.options.restore_from, node.options.backup_to, keys)
 
 
 def found_cluster(node: LocalNode, proposal: BootstrapProposal) -> bool:
@@ -87,31 +64,24 @@ def _create_empty(node: LocalNode, cluster: InitialCluster) -> None:
     if node.options.restore_from and not node.member_dir.has_wal():
         node.apps.report(reports.Warn("restore_from has no backups, so the new cluster is empty"))
     node.begin("the first members are starting")
-    settings = choose_initial_settings(node.member_dir) | node.options.settings
-    ended = list_ended_leases(node.member_dir.run_dir)  # of a local store
-    # etcd requires the user root. Nobody needs its password, which an operator can change.
-    secure_new_cluster(
-        node.member_dir.config_file, node.access, secrets.token_hex(16), settings, ended
+    node.io.secure_new_cluster(
+        node.member_dir, node.access, node.options.settings, node.locate_peers
     )
     if node.options.restore_from and node.options.backup_to:
-        from kvorum.provisioning.archive_restore import store_first_backup
-
         node.begin(STORING_FIRST_BACKUP)
         # Otherwise, a loss in the first seconds would leave changes without a full backup.
-        asyncio.run(store_first_backup(load_member_config(node.member_dir.config_file)))
+        node.io.store_first_backup(node.member_dir)
 
 
 def _restore(node: LocalNode, proposal: BootstrapProposal, cluster: InitialCluster) -> None:
-    from kvorum.provisioning.archive_restore import RestorePlan, restore
+    from kvorum.provisioning.archive_restore import RestorePlan
 
     plan = RestorePlan(*json.loads(proposal.backup))
     if not node.member_dir.has_wal():
+        if not node.options.restore_from:
+            raise SetupError(
+                "this instance has agreed to restore a backup: pass restore_from again"
+            )
         node.begin("this instance is restoring the backups")
-        restore(
-            _make_source(node),
-            plan,
-            cluster,
-            node.member_dir.data_dir,
-            password_hash=proposal.password_hash,
-        )
+        node.io.restore(node.member_dir, node.options, plan, cluster, proposal.password_hash)
     node.apps.report(reports.Warn(f"restored {plan.describe()}"))

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 
 from kvorum.autocluster.bootstrap_protocol import (
     KnownMember,
     NodeStatusMessage,
+    PeerStatuses,
     PersistentNodeState,
     find_latest_token,
     get_directory_id,
@@ -28,25 +30,32 @@ from kvorum.provisioning.wait_reasons import Presence
 
 
 class JoinInspection:
-    """The statuses of all nodes that can be found, for a command that runs beside one of them."""
+    """The statuses of all nodes that can be found, for a command that runs beside one of them.
+    ``exchange`` calls nodes."""
 
-    def __init__(self, member_dir: NodeDirectory, state: PersistentNodeState) -> None:
+    def __init__(
+        self,
+        member_dir: NodeDirectory,
+        state: PersistentNodeState,
+        exchange: Callable[[Sequence[str], NodeStatusMessage], PeerStatuses],
+    ) -> None:
         # The node may not have run since the last recovery.
         recovered = member_dir.recovery.read_token()
         self.cluster = recovered if is_successor(recovered, state.cluster) else state.cluster
         self.is_outdated = not state.has_member and self.cluster == state.cluster
         """Whether this node has given up its member, and will not start it again."""
-        self._state = state
-        path = member_dir.cert_file
-        self._credentials = TlsCredentials(TlsConfig(path, path, member_dir.ca_cert_file))
+        self._state, self._exchange = state, exchange
         self._statuses: dict[str, NodeStatusMessage | str] = {}
 
     @classmethod
     def open(cls, member_dir: MemberDir) -> JoinInspection | None:
         """Return None if ``embed.join`` does not manage this directory. Raises `SetupError`."""
         directory = NodeDirectory(member_dir.path)
-        state = directory.load_state()
-        return None if state is None else cls(directory, state)
+        if (state := directory.load_state()) is None:
+            return None
+        path = member_dir.cert_file
+        credentials = TlsCredentials(TlsConfig(path, path, member_dir.ca_cert_file))
+        return cls(directory, state, partial(_exchange_once, credentials))
 
     def find_members(self, listed: list[ClusterMember]) -> list[ClusterMember]:
         """Return these members at their current addresses, and all other nodes that may have a
@@ -81,14 +90,10 @@ class JoinInspection:
         """Query these nodes, and all nodes that they know."""
         self._statuses.clear()
         own = NodeStatusMessage("", PersistentNodeState(""))
-        client = StatusClient(self._credentials)
-        with ThreadPoolExecutor(MAX_NODES) as pool:
-            while addresses := sorted(pending - self._statuses.keys()):
-                statuses = pool.map(partial(client.exchange, own=own), addresses)
-                self._statuses.update(zip(addresses, statuses, strict=True))
-                client.close_unused(0)
-                for status in list_responses(self._statuses):
-                    pending.update(status.view, (one.address for one in status.known_members))
+        while addresses := sorted(pending - self._statuses.keys()):
+            self._statuses.update(self._exchange(addresses, own))
+            for status in list_responses(self._statuses):
+                pending.update(status.view, (one.address for one in status.known_members))
 
     def get_presence(self, member: ClusterMember) -> Presence:
         return get_member_presence(_to_known_member(member), self._statuses, self.cluster)
@@ -104,6 +109,16 @@ class JoinInspection:
     def find_latest_token(self) -> str:
         states = (status.state for status in list_responses(self._statuses))
         return find_latest_token(self.cluster, (self._state, *states))
+
+
+def _exchange_once(
+    credentials: TlsCredentials, addresses: Sequence[str], own: NodeStatusMessage
+) -> PeerStatuses:
+    client = StatusClient(credentials)
+    with ThreadPoolExecutor(MAX_NODES) as pool:
+        statuses = list(pool.map(partial(client.exchange, own=own), addresses))
+    client.close_unused(0)
+    return dict(zip(addresses, statuses, strict=True))
 
 
 def _to_known_member(member: ClusterMember) -> KnownMember:

@@ -2,14 +2,11 @@
 
 from __future__ import annotations
 
-import os
-import secrets
-import socket
 import threading
-import time
-from collections.abc import Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Final, NoReturn
+from functools import lru_cache
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, NoReturn
 
 from kvorum.autocluster import diagnosis, identity, node_addresses
 from kvorum.autocluster.bootstrap_protocol import (
@@ -28,16 +25,11 @@ from kvorum.autocluster.bootstrap_protocol import (
     is_successor,
     list_responses,
 )
-from kvorum.autocluster.derived_credentials import DerivedCredentials, install_ca
 from kvorum.autocluster.identity import KnownCluster
 from kvorum.autocluster.member_settings import apply_overrides
 from kvorum.autocluster.membership_policy import to_known_member
-from kvorum.autocluster.node_addresses import NodeAddressList, ResolvedAddress
-from kvorum.autocluster.node_directory import NodeDirectory
-from kvorum.autocluster.status_exchange import NodeStatusExchanger
-from kvorum.client import Client
-from kvorum.client.errors import AccessDenied, Error
-from kvorum.client.internal import get_view
+from kvorum.autocluster.node_addresses import MAX_NODES, NodeAddressList, ResolvedAddress
+from kvorum.autocluster.node_io import NodeIO
 from kvorum.client.results import Member
 from kvorum.common.reserved_names import ADMIN_USER
 from kvorum.daemon.attached_app_processes import AttachedAppProcesses, DataLostError
@@ -56,44 +48,58 @@ FAST_POLL_SECONDS: Final = 0.2
 """The polling interval while something is about to change."""
 POLL_SECONDS: Final = 1.0
 """The polling interval at other times."""
-_REQUEST_TIMEOUT_SECONDS: Final = 2.0
+_STANDBY_TTL_SECONDS: Final = 3.0
+"""How long a standby counts as running after its last call. It calls every second."""
 
 
-class FixedEndpointClient(Client[bytes]):
-    """A client that uses only the given addresses, so that its responses come from them."""
+class RuntimeState(NamedTuple):
+    """What a node knows only while it runs. It is never changed, but replaced, so a decision that
+    reads it once sees values that belong together."""
 
-    def __init__(self, access: AdminConnectionSettings, targets: list[str]) -> None:
-        self.targets = targets
-        user, password, cacert = access.user, access.password, access.cacert
-        super().__init__(
-            targets, user=user, password=password, cacert=cacert, timeout=_REQUEST_TIMEOUT_SECONDS
-        )
-        session = get_view(self).session
-        session.settings = session.settings._replace(discover_endpoints=False)
+    backup: str
+    view: tuple[str, ...] = ()
+    is_serving: bool = False
+    is_ready: bool = False
+    has_space: bool = False
+    is_needed: bool = True
+    """Whether the cluster is about to change. This is assumed until it has been checked."""
+    start_problem: str = ""
+    """Why this node's member cannot start."""
+    local_cluster: KnownCluster | None = None
+    """The cluster according to this node's member, which needs no quorum."""
+    statuses: PeerStatuses = {}  # noqa: RUF012 - a default, which is never changed
+    """The result of the last `LocalNode.poll_peers`, and this node's own status."""
+    standbys: Mapping[str, tuple[float, NodeStatusMessage]] = {}
+    """By address: when each standby of this cluster last called, and its status."""
+    successor: NodeStatusMessage | None = None
+    """A caller that knows of a recovery of this node's cluster."""
+
+    @property
+    def has_started(self) -> bool:
+        """Whether the member has opened its files."""
+        return self.local_cluster is not None
+
+    def locate(self, member: KnownMember) -> KnownMember:
+        return identity.locate(member, self.statuses, self.view)
 
 
 class LocalNode:
-    """Locks the directory, and starts to serve this node's status. Raises `SetupError`, OSError."""
+    """Locks the directory, and starts to serve this node's status. Raises `SetupError`, OSError.
 
-    def __init__(self, apps: AttachedAppProcesses) -> None:
-        self.apps = apps
+    Several threads share it. They may read its fields, but only its methods change them.
+    """
+
+    def __init__(self, apps: AttachedAppProcesses, io: NodeIO) -> None:
+        self.apps: Final = apps
+        self.io: Final = io
         options = apps.options
-        self.member_dir = member_dir = NodeDirectory(options.data_dir)
-        self.view: tuple[str, ...] = ()
-        self.is_serving = self.is_ready = self.has_space = False
-        self.start_problem = ""
-        """Why this node's member cannot start."""
-        self.backup = BACKUP_UNKNOWN if options.restore_from else ""
-        self._login_error = ""
-        """Why the cluster has rejected the last request of `fetch_members`."""
-        self._is_password_stored = not options.fallback_secrets
-        self._client: FixedEndpointClient | None = None
-        self._statuses: PeerStatuses = {}
-        """The result of the last `poll_peers`, and this node's own status."""
-        self._local_cluster: KnownCluster | None = None
-        """The cluster according to this node's member, which needs no quorum."""
-        self._process = secrets.token_hex(4)
+        self.member_dir = member_dir = io.open_directory(options.data_dir)
+        self.runtime = RuntimeState(BACKUP_UNKNOWN if options.restore_from else "")
+        self._process = io.make_token(4)
+        self._is_callback_needed = threading.Event()
         self._save_lock = threading.RLock()
+        self._runtime_lock = threading.RLock()
+        """Never held during I/O, because the member's event loop takes it."""
         _parse_address_list(options)
         # Opening a directory would create it, which must not look like an empty archive.
         if options.backup_to and not options.backup_to.startswith("file://"):
@@ -112,23 +118,22 @@ class LocalNode:
         self._adopt_recovered_member()
         has_old_log = not self.state.has_member and member_dir.has_wal()
         self._log_end = member_dir.read_log_end() if has_old_log else ()
-        apps.listen(self._check_compatible_options)
-        self.credentials = list(map(DerivedCredentials, options.secrets))
-        """One for each accepted secret, starting with the current one."""
-        install_ca(
-            member_dir, self.credentials, is_bound=bool(self.state.cluster and not self.local_id)
+        apps.listen(
+            self._check_compatible_options,
+            is_member_needed=self.is_member_needed,
+            back_up_writes=self._back_up_writes,
+        )
+        password = member_dir.install_credentials(
+            options.secrets, is_bound=bool(self.state.cluster and not self.local_id)
         )
         self._take_address()
         if self.local_id:
             self.save_state(found_from_local_store(self.state, self.local_id))
         self.access = AdminConnectionSettings(
-            str(self._urls.advertise_url),
-            ADMIN_USER,
-            self.credentials[0].password,
-            member_dir.ca_cert_file,
+            str(self._urls.advertise_url), ADMIN_USER, password, member_dir.ca_cert_file
         )
         member_dir.save_access(self.access)
-        self.exchanger = NodeStatusExchanger(member_dir, self._urls.listen_url, self.build_status)
+        io.serve_status(member_dir, self.state.name, self._urls.listen_url, self.respond)
 
     @property
     def options(self) -> JoinOptions:
@@ -138,15 +143,16 @@ class LocalNode:
     def address_list(self) -> NodeAddressList:
         return _parse_address_list(self.options)
 
-    @property
-    def has_started(self) -> bool:
-        """Whether the member has opened its files."""
-        return self._local_cluster is not None
+    def is_member_needed(self) -> bool:
+        """Whether the member must stay although its applications have left."""
+        runtime = self.runtime
+        return runtime.is_serving and runtime.is_needed
 
-    def begin(self, activity: str) -> None:
-        """Say what the node is doing until its member has started."""
-        self._local_cluster = None
-        self.apps.report_activity(activity)
+    def _back_up_writes(self) -> str:
+        is_member = self.state.stage is NodeLifecycleStage.MEMBER and self.runtime.has_started
+        if not (is_member and self.options.backup_to):
+            return ""  # the application has used the members of other nodes, if any
+        return self.io.back_up_writes(self.access, self.address)
 
     def _check_compatible_options(self, options: JoinOptions) -> None:
         """Raise `SetupError` unless another application with these options can share this
@@ -160,7 +166,7 @@ class LocalNode:
         address_list = _parse_address_list(options)
         address = options.address and node_addresses.parse_address(options.address)
         if not address and (self.options.address or options.instances != self.options.instances):
-            address, _ = identity.choose_address(address_list.look_up(), self.address, "", 0)
+            address, _ = identity.choose_address(address_list.look_up(self.io), self.address, "", 0)
         if address and self.address and address != self.address:
             raise SetupError(
                 f"another instance is using {directory} for {self.address}: each instance needs its"
@@ -175,7 +181,7 @@ class LocalNode:
                 raise DataLostError(
                     f"the store's data is missing from {member_dir.data_dir}: put it back"
                 )
-            return state or PersistentNodeState(secrets.token_hex(4))
+            return state or PersistentNodeState(self.io.make_token(4))
         was_member = state.stage is NodeLifecycleStage.MEMBER if state else bool(options.cluster)
         has_lost_data = was_member and not (state and member_dir.has_wal())
         if has_lost_data and self.is_only_node():
@@ -189,7 +195,7 @@ class LocalNode:
                 member_dir.quarantine_data()
             else:
                 member_dir.check_empty()
-            state = PersistentNodeState(secrets.token_hex(4))
+            state = PersistentNodeState(self.io.make_token(4))
             member_dir.save_state(state)
         return state
 
@@ -213,7 +219,7 @@ class LocalNode:
     def restart(self, reason: str) -> NoReturn:
         """Exit now, which a member's files survive. The application starts a new process."""
         self.apps.report(reports.Restart(reason))
-        os._exit(0)
+        self.io.exit(0)
 
     def rejoin(self, reason: str) -> NoReturn:
         """Give up the member. The next process moves its files aside once it sees the cluster
@@ -228,14 +234,16 @@ class LocalNode:
     def _look_up_list(self) -> list[ResolvedAddress]:
         names = ", ".join(self.options.instances)
         self.apps.report_activity(f"this instance is waiting for the DNS lookup of {names}")
-        return self.address_list.look_up()
+        return self.address_list.look_up(self.io)
 
     def _take_address(self) -> None:
-        listed, started_at = self._look_up_list(), time.monotonic()
+        listed, started_at = self._look_up_list(), self.io.now()
         while not (address := self.address or self._choose_address(listed, started_at)):
-            time.sleep(POLL_SECONDS)
-            listed = self.address_list.look_up()
-        own, *_ = [e for e in listed if e.address == address] or node_addresses.look_up([address])
+            self.io.sleep(POLL_SECONDS)
+            listed = self.address_list.look_up(self.io)
+        own, *_ = [e for e in listed if e.address == address] or node_addresses.look_up(
+            self.io, [address]
+        )
         listen_host = identity.choose_listen_host(own, listed)
         self._urls = node_addresses.make_member_addresses(address, listen_host)
         self.address, state = address, self.state
@@ -248,11 +256,11 @@ class LocalNode:
         self.apps.report_activity("this instance is looking up and contacting the other instances")
 
     def _choose_address(self, listed: list[ResolvedAddress], started_at: float) -> str:
-        hostname, waited = socket.gethostname().lower(), time.monotonic() - started_at
+        hostname, waited = self.io.get_hostname().lower(), self.io.now() - started_at
         address, reason = identity.choose_address(listed, self.state.address, hostname, waited)
         if listed and not (address or reason):
             # A node that is not in the list cannot create a cluster, but it can use one.
-            address = node_addresses.find_source_address(listed[0])
+            address = self.io.find_source_address(listed[0])
         if not address:
             names = ", ".join(self.options.instances)
             self.apps.report_waiting(reason or f"cannot resolve or reach {names}")
@@ -260,31 +268,61 @@ class LocalNode:
 
     # The state
 
+    def _update(self, **changes: Any) -> None:
+        with self._runtime_lock:
+            self.runtime = self.runtime._replace(**changes)
+
+    def begin(self, activity: str) -> None:
+        """Say what the node is doing until its member has started."""
+        self._update(local_cluster=None)
+        self.apps.report_activity(activity)
+
+    def set_serving(self, is_serving: bool) -> None:
+        self._update(is_serving=is_serving)
+
+    def set_needed(self, is_needed: bool) -> None:
+        self._update(is_needed=is_needed)
+
+    def set_has_space(self, has_space: bool) -> None:
+        self._update(has_space=has_space)
+
+    def set_start_problem(self, problem: str) -> None:
+        self._update(start_problem=problem)
+
+    def set_backup(self, backup: str) -> None:
+        self._update(backup=backup)
+
+    def end_local_mode(self) -> None:
+        if self.local_id:
+            self.member_dir.end_local_mode()
+            self.local_id = ""
+
     def build_status(self) -> NodeStatusMessage:
-        state, local = self.state, self._local_cluster
+        state, runtime = self.state, self.runtime
+        local = runtime.local_cluster
         known = local if local and local.members else self.known
         peers = [
-            one for one in list_responses(self._statuses) if one.state.cluster == state.cluster
+            one for one in list_responses(runtime.statuses) if one.state.cluster == state.cluster
         ]
-        is_running = state.has_member and not self.start_problem
+        is_running = state.has_member and not runtime.start_problem
         return NodeStatusMessage(
             self.address,
             state,
-            self.view,
+            runtime.view,
             self.options.members,
             may_found=self.options.create and bool(state.cluster or not self.options.cluster),
-            serves=self.is_serving,
+            serves=runtime.is_serving,
             leaves=self.apps.is_leaving or self.is_unlisted_standby(),
-            backup=self.backup,
-            cannot_start=bool(self.start_problem),
+            backup=runtime.backup,
+            cannot_start=bool(runtime.start_problem),
             has_data=state.stage is NodeLifecycleStage.STANDBY and self.member_dir.has_wal(),
-            has_space=self.has_space,
-            known_members=tuple(map(self._locate, known.members)),
+            has_space=runtime.has_space,
+            known_members=tuple(map(runtime.locate, known.members)),
             cluster_id=known.id,
             log_end=self._log_end,
             process=self._process,
             reached={one.process: one.address for one in peers if one.serves},
-            is_ready=self.is_ready,
+            is_ready=runtime.is_ready,
             is_empty=not (is_running or self.member_dir.has_any_data()),
         )
 
@@ -293,7 +331,9 @@ class LocalNode:
         at once, so they must not take over from the members that restart before then."""
         if self.state.stage is not NodeLifecycleStage.STANDBY:
             return False
-        return not self.address_list.is_dns and self.address not in self.address_list.resolve()
+        return not self.address_list.is_dns and self.address not in self.address_list.resolve(
+            self.io
+        )
 
     def save_state(self, state: PersistentNodeState) -> None:
         """Change the state. Others see it only after it is on disk."""
@@ -323,7 +363,7 @@ class LocalNode:
             # The restored cluster may be lost before it has backups of its own.
             return self.known._replace(id=get_source(proposal.backup))
         own = NodeStatusMessage(self.address, state, known_members=self.known.members)
-        return identity.learn_cluster(own, self._statuses)
+        return identity.learn_cluster(own, self.runtime.statuses)
 
     def enter_stage(self, stage: NodeLifecycleStage) -> None:
         self.save_state(self.state._replace(stage=stage, proposal=None))
@@ -337,42 +377,75 @@ class LocalNode:
 
     # The other nodes
 
+    def exchange_with_all(self, addresses: Iterable[str]) -> PeerStatuses:
+        """Exchange status messages with these nodes concurrently."""
+        own = self.build_status()
+        return self.io.exchange_statuses(sorted(set(addresses) - {own.address}), own)
+
     def poll_peers(self) -> PeerStatuses:
         """Resolve the list again, and exchange status messages with all known nodes."""
-        self.view = self.address_list.resolve()
-        proposed = dict(self.state.proposal.nodes) if self.state.proposal else {}
-        members = {*self.known.members, *(self._local_cluster or self.known).members}
-        known = {member.address for member in (*members, *map(self._locate, members))}
-        others = self.exchanger.exchange_with_all({*self.view, *known, *proposed})
-        own = self.build_status()
-        self._statuses = {**others, own.address: own}
-        for addresses in identity.find_duplicates(list_responses(self._statuses)).values():
+        self._update(view=self.address_list.resolve(self.io))
+        runtime, proposal = self.runtime, self.state.proposal
+        proposed = dict(proposal.nodes) if proposal else {}
+        members = {*self.known.members, *(runtime.local_cluster or self.known).members}
+        known = {member.address for member in (*members, *map(runtime.locate, members))}
+        others = self.exchange_with_all({*runtime.view, *known, *proposed})
+        statuses = {**others, self.address: self.build_status()}
+        self._update(statuses=statuses)
+        for addresses in identity.find_duplicates(list_responses(statuses)).values():
             self.apps.report(reports.Warn(diagnosis.describe_duplicates(addresses)))
             break  # alternating warnings would be logged again and again
-        if self.state.cluster and not (self.has_started or self.filter_serving_peers(others)):
+        has_members = self.runtime.has_started or self.filter_serving_peers(others)
+        if self.state.cluster and not has_members:
             self._remember(identity.learn_cluster(self.build_status(), others))
         if successor := find_successor(self.state.cluster, others):
             self.follow_successor(successor)
         return others
 
-    def _locate(self, member: KnownMember) -> KnownMember:
-        return identity.locate(member, self._statuses, self.view)
+    def respond(self, caller: NodeStatusMessage) -> NodeStatusMessage:
+        """Return this node's status to another one."""
+        own = self.build_status()
+        is_standby = caller.state.stage is NodeLifecycleStage.STANDBY
+        if is_standby and caller.state.cluster == own.state.cluster:
+            with self._runtime_lock:
+                standbys = self._filter_live_standbys()
+                if caller.address in standbys or len(standbys) < MAX_NODES:
+                    self._update(standbys={**standbys, caller.address: (self.io.now(), caller)})
+        if caller.serves and not caller.is_ready and own.serves and own.is_ready:
+            self._is_callback_needed.set()
+        if is_successor(caller.state.cluster, own.state.cluster):
+            self._update(successor=caller)
+        return own
+
+    def wait_until_callback_needed(self, timeout: float) -> None:
+        """Wait for a caller that only becomes ready once this node has reached it."""
+        self.io.wait(self._is_callback_needed, timeout)
+        self._is_callback_needed.clear()
+
+    def get_live_standbys(self) -> dict[str, NodeStatusMessage]:
+        """Return the status of each standby that has called recently, by address."""
+        return {address: status for address, (_, status) in self._filter_live_standbys().items()}
+
+    def _filter_live_standbys(self) -> dict[str, tuple[float, NodeStatusMessage]]:
+        since = self.io.now() - _STANDBY_TTL_SECONDS
+        return {key: entry for key, entry in self.runtime.standbys.items() if entry[0] > since}
 
     def locate_peers(
         self, cluster_id: int, members: Sequence[ClusterMember]
     ) -> dict[MemberID, str]:
-        """See `kvorum.embed.peer_locator.locate`."""
+        """See `kvorum.embed.peer_locator.Locate`."""
         listed = {
             one.id: identity.make_known_member(
                 one.name, one.peer_urls[0], is_learner=one.is_learner
             )
             for one in members
         }
-        self._local_cluster = KnownCluster(cluster_id, tuple(listed.values()))
+        self._update(local_cluster=KnownCluster(cluster_id, tuple(listed.values())))
+        runtime = self.runtime
         return {
             member_id: node_addresses.peer_url_for(address)
             for member_id, member in listed.items()
-            if (address := self._locate(member).address) != member.address
+            if (address := runtime.locate(member).address) != member.address
         }
 
     def follow_successor(self, successor: NodeStatusMessage) -> None:
@@ -390,16 +463,8 @@ class LocalNode:
     def find_conflict(self, others: PeerStatuses) -> str:
         return diagnosis.find_conflict(self.build_status(), others, self.member_dir)
 
-    def explain_unavailable_cluster(self, others: PeerStatuses, restore_problem: str = "") -> str:
-        """Return why no member serves this node, and the next step."""
-        if conflict := self.find_conflict(others):
-            return conflict
-        if self._login_error:
-            return (
-                f"the cluster rejects this instance's credentials ({self._login_error}). Check that"
-                f" all instances accept its secret, and that the user {ADMIN_USER} has the role"
-                " root"
-            )
+    def explain_no_majority(self, others: PeerStatuses, restore_problem: str) -> str:
+        """Return which members are missing, and the next step."""
         own = self.build_status()
         reason = diagnosis.explain_no_majority(own, others, self.member_dir)
         sentences = [reason or f"cannot resolve {', '.join(self.options.instances)}"]
@@ -412,14 +477,14 @@ class LocalNode:
         )
         if restore_problem and own.backup and own.may_found and not has_member:
             sentences.append(f"Nothing is restored yet: {restore_problem}")
-        return ". ".join(filter(None, (*sentences, self.start_problem)))
+        return ". ".join(filter(None, (*sentences, self.runtime.start_problem)))
 
     def check_split_brain_risk(self) -> None:
         """Raise `SetupError` if DNS shows enough empty nodes to create two clusters."""
-        max_nodes = 2 * self.options.members - 1
-        if self.address_list.is_dns and self.options.create and len(self.view) > max_nodes:
+        max_nodes, count = 2 * self.options.members - 1, len(self.runtime.view)
+        if self.address_list.is_dns and self.options.create and count > max_nodes:
             raise SetupError(
-                f"{self.options.instances[0]} has {len(self.view)} addresses, so incomplete DNS"
+                f"{self.options.instances[0]} has {count} addresses, so incomplete DNS"
                 f" responses could create two clusters: start at most {max_nodes} instances until"
                 " the cluster exists, or list the addresses"
             )
@@ -436,53 +501,28 @@ class LocalNode:
 
     def list_serving_peers(self) -> list[str]:
         """Like `filter_serving_peers`, as of the last exchange."""
-        return self.filter_serving_peers(self._statuses)
+        return self.filter_serving_peers(self.runtime.statuses)
 
     # The cluster and the applications
 
     def report_ready(self, size: int) -> None:
         """Let the applications continue, in a cluster of this size."""
         desired = self.options.members
-        self._store_password()
         self.apps.report_waiting("")
-        if size < desired and not self.is_ready:
+        if size < desired and not self.runtime.is_ready:
             text = f"members={desired}, but the cluster keeps {size} until enough instances run"
             self.apps.report(reports.Warn(text))
-        self.is_ready = True
+        self._update(is_ready=True)
         self.apps.report(reports.Ready())
 
-    def _store_password(self) -> None:
-        """While the secret is changing, store its password in the cluster. Members check logins
-        against a file instead, but the stored one would apply to a copy of the data."""
-        if not self._is_password_stored and self._client is not None:
-            with suppress(Error):
-                self._client.auth.change_password(ADMIN_USER, self.access.password)
-                self._is_password_stored = True
-
-    def get_client(self, targets: list[str]) -> FixedEndpointClient:
-        """Return a client for these addresses, which is valid until the next call. It is reused if
-        possible, because each login is a write to the cluster."""
-        if self._client is None or self._client.targets != targets:
-            if self._client is not None:
-                self._client.close()
-            self._client = FixedEndpointClient(self.access, targets)
-        return self._client
-
-    def fetch_members(self, targets: list[str]) -> list[Member]:
-        """Fetch the current members from these nodes; empty if no majority confirms them."""
-        self._login_error = ""
-        if not targets:
-            return []
-        try:
-            members = self.get_client(targets).cluster.members()
-        except Error as error:
-            self._login_error = error.message if isinstance(error, AccessDenied) else ""
-            return []
-        serving = [one for one in list_responses(self._statuses) if one.address in targets]
-        ids = [self._local_cluster.id] if self._local_cluster else [s.cluster_id for s in serving]
+    def remember_members(self, members: list[Member], sources: list[str]) -> None:
+        """Save a list that a majority has confirmed, through one of these nodes."""
+        runtime = self.runtime
+        serving = [one for one in list_responses(runtime.statuses) if one.address in sources]
+        local = runtime.local_cluster
+        ids = [local.id] if local else [one.cluster_id for one in serving]
         cluster_id = next(filter(None, ids), self.known.id)
         self._remember(KnownCluster(cluster_id, tuple(map(to_known_member, members))))
-        return members
 
     def publish_endpoints(self, members: list[Member]) -> None:
         """Publish the voters' URLs to the application and ``kvorumctl``, this node's first."""
@@ -497,7 +537,7 @@ class LocalNode:
         """Write the member's settings, and the files that they refer to."""
         settings = build_member_settings(self.member_dir, self.state.name, self._urls)
         settings = apply_overrides(settings, self.options.overrides)
-        self.member_dir.save_config(settings | cluster, self.credentials, self.options.backup_to)
+        self.member_dir.save_config(settings | cluster, self.options.backup_to)
 
 
 def build_proposed_cluster(proposal: BootstrapProposal, name: str = "") -> InitialCluster:
@@ -522,4 +562,7 @@ def _check_archive(url: str) -> None:
 
 
 def _parse_address_list(options: JoinOptions) -> NodeAddressList:
-    return NodeAddressList(options.instances, options.members, options.address)
+    return _make_address_list(tuple(options.instances), options.members, options.address)
+
+
+_make_address_list: Final = lru_cache(NodeAddressList)  # each status needs it

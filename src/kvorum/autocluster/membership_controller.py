@@ -4,18 +4,16 @@ detects if the member was replaced, and replaces other members while its own is 
 from __future__ import annotations
 
 import math
-import os
-import time
-from contextlib import suppress
+from contextlib import closing, suppress
 from functools import partial
 from typing import Final, NoReturn
 
 from kvorum.autocluster.bootstrap_protocol import PeerStatuses
+from kvorum.autocluster.cluster_connection import ClusterConnection
 from kvorum.autocluster.diagnosis import describe_resize, find_missing_connection
 from kvorum.autocluster.local_node import (
     FAST_POLL_SECONDS,
     POLL_SECONDS,
-    FixedEndpointClient,
     LocalNode,
 )
 from kvorum.autocluster.membership_policy import (
@@ -31,11 +29,11 @@ from kvorum.autocluster.membership_policy import (
     to_known_member,
 )
 from kvorum.autocluster.node_addresses import address_from_peer_url, peer_url_for
+from kvorum.autocluster.node_io import NodeClient
 from kvorum.client.errors import Error
 from kvorum.client.results import Member
-from kvorum.common.log import get_logger
 from kvorum.embed.app import reports
-from kvorum.provisioning.member_replacement import is_transient_error, send_step
+from kvorum.provisioning.member_replacement import is_transient_error
 
 _MAX_OBSERVATION_GAP_SECONDS: Final = 5.0
 """After this long without reconciling as the leader, earlier observations no longer count: this
@@ -43,22 +41,15 @@ process was paused, or another member was the leader."""
 
 REMOVED_MESSAGE: Final = "this instance's member was removed from the cluster"
 
-lg = get_logger()
-
 
 class MembershipController:
     def __init__(self, node: LocalNode) -> None:
         self._node = node
-        self._is_member_needed = True
+        self._cluster = ClusterConnection(node)
         self._options = node.options
         self._down_since: dict[int, float] = {}
         self._last_led_at = 0.0
         """When this node last assessed the members as the leader."""
-
-    def is_member_needed(self) -> bool:
-        """Whether the member must stay although its applications have left, because the cluster is
-        about to change. This is assumed until it has been checked."""
-        return self._node.is_serving and self._is_member_needed
 
     def run(self) -> NoReturn:
         while True:
@@ -67,27 +58,27 @@ class MembershipController:
                 is_busy = self._reconcile()
             except (Error, OSError) as error:
                 if not (isinstance(error, Error) and is_transient_error(error)):
-                    lg.warn("cannot manage the cluster's members", error=error)
+                    self._node.io.log("warn", "cannot manage the cluster's members", error=error)
                     is_busy = False
             if self._node.apps.is_leaving:
-                time.sleep(FAST_POLL_SECONDS)
+                self._node.io.sleep(FAST_POLL_SECONDS)
             else:
                 self._node.apps.wait_until_all_left(FAST_POLL_SECONDS if is_busy else POLL_SECONDS)
 
     def _reconcile(self) -> bool:
         """Return whether a change is in progress."""
         node = self._node
-        members = node.fetch_members([node.address]) if node.has_started else []
+        members = self._cluster.fetch_members([node.address]) if node.runtime.has_started else []
         own = find_own_member(members, node.state.name, node.address)
-        client = node.get_client([node.address])
-        status = client.cluster.status()[0] if own else None
+        client = self._cluster.connect([node.address])
+        status = client.get_ids() if own else None
         # With outdated DNS, this node's name may lead to another member.
         if own is None or own.learner or status is None or status.member != own.id:
-            node.is_serving = False
+            node.set_serving(False)
             self._check_own_membership()
             return True
-        node.is_serving = True
-        if not node.is_ready:
+        node.set_serving(True)
+        if not node.runtime.is_ready:
             self._exit_if_split_brain(members)
         if self._update_peer_url(client, members, own):
             return True
@@ -96,16 +87,15 @@ class MembershipController:
             self._options = node.options
             node.poll_peers()
         if node.apps.is_leaving:
-            self._is_member_needed = bool(
-                self._describe_pending_change(members, own, node.poll_peers())
-            )
-        elif not node.is_ready and (reason := self._explain_not_ready(members, own)):
+            node.set_needed(bool(self._describe_pending_change(members, own, node.poll_peers())))
+        elif not node.runtime.is_ready and (reason := self._explain_not_ready(members, own)):
             node.apps.report_waiting(reason)
         else:
+            self._cluster.store_password()
             node.report_ready(len(members))
         node.apps.report_serving()
         if status.leader != own.id or (change := self._plan_change(members, own)) is None:
-            return not node.is_ready
+            return not node.runtime.is_ready
         if change.reason == REASON_DOWN_TOO_LONG and self._is_member_healthy(change):
             self._down_since.pop(change.id, None)
         # After a move, others can only find a voter by the name that it has published.
@@ -115,13 +105,13 @@ class MembershipController:
 
     def _plan_change(self, members: list[Member], own: Member) -> MembershipChange | None:
         node, cluster = self._node, self._node.state.cluster
-        standbys = node.exchanger.get_live_standbys()
+        standbys = node.get_live_standbys()
         known = [to_known_member(member) for member in members]
         directories = {member.directory for member in known}
         addresses = [member.address for member in known]
         addresses += [address for address, one in standbys.items() if one.directory in directories]
         statuses = {
-            **node.exchanger.exchange_with_all(addresses),
+            **node.exchange_with_all(addresses),
             node.address: node.build_status(),
         }
         if any(assess_member(member, statuses, cluster).has_lost_data for member in members):
@@ -135,7 +125,7 @@ class MembershipController:
         if decide(collect_options(members, {**standbys, **statuses}, cluster)) is None:
             return None
         # Only standbys that are reachable from this node can receive the data.
-        reachable = node.exchanger.exchange_with_all(standbys)
+        reachable = node.exchange_with_all(standbys)
         return decide(collect_options(members, {**reachable, **statuses}, cluster))
 
     def _exit_if_split_brain(self, members: list[Member]) -> None:
@@ -145,10 +135,10 @@ class MembershipController:
         listed = {address_from_peer_url(member.peer_urls[0]) for member in members}
         for address in set(node.filter_serving_peers(node.poll_peers())) - listed:
             remote_ids: set[int] = set()
-            with suppress(Error), FixedEndpointClient(node.access, [address]) as client:
-                remote_ids = {member.id for member in client.cluster.members()}
+            with suppress(Error), closing(node.io.connect(node.access, [address])) as client:
+                remote_ids = {member.id for member in client.list_members()}
             # Fetch the list again, because the members may just have changed.
-            local_ids = {member.id for member in node.fetch_members([node.address])}
+            local_ids = {member.id for member in self._cluster.fetch_members([node.address])}
             if (
                 remote_ids
                 and local_ids
@@ -161,7 +151,7 @@ class MembershipController:
                         " instance, move its directory away, and start both"
                     )
                 )
-                os._exit(1)
+                node.io.exit(1)
 
     def _explain_not_ready(self, members: list[Member], own: Member) -> str:
         """Return why it is not yet safe to stop another node; empty if it is."""
@@ -175,7 +165,7 @@ class MembershipController:
         """Describe what the leader is about to change; empty if it has no reason to. Until then, it
         is not safe to stop a node. Waiting for `replace_after` does not count."""
         node = self._node
-        others = {**node.exchanger.get_live_standbys(), **polled}
+        others = {**node.get_live_standbys(), **polled}
         others[node.address] = node.build_status()
         healths = [assess_member(member, others, node.state.cluster) for member in members]
         healths = [
@@ -195,9 +185,10 @@ class MembershipController:
     def _is_member_healthy(self, change: MembershipChange) -> bool:
         """Whether a member is in contact with the majority, although its node sends no status.
         Anyone who can open connections can delay the status exchange."""
-        with suppress(Error), FixedEndpointClient(self._node.access, [change.address]) as client:
-            client.cluster.members()  # only a majority can confirm the list
-            return any(status.member == change.id for status in client.cluster.status())
+        node = self._node
+        with suppress(Error), closing(node.io.connect(node.access, [change.address])) as client:
+            client.list_members()  # only a majority can confirm the list
+            return client.get_ids().member == change.id
         return False
 
     def _check_own_membership(self) -> None:
@@ -210,30 +201,29 @@ class MembershipController:
         # Nobody can remove the only member, so it is still starting. If another node serves this
         # cluster, `_exit_if_split_brain` must decide, or the newer data could be dropped.
         is_only_member = len(known) == 1 and known[0].address not in serving
-        members = [] if is_only_member or not serving else node.fetch_members(serving)
+        members = [] if is_only_member or not serving else self._cluster.fetch_members(serving)
         own = find_own_member(members, node.state.name, node.address)
         url = peer_url_for(node.address)
         holder = next((one for one in members if one is not own and url in one.peer_urls), None)
+        runtime = node.runtime
         if own and holder:
             # Only a member that has reached itself at this address may take it.
             node.apps.report_waiting(
                 f"the member {holder.name} has this instance's address, {node.address}. Unless it"
                 " has just moved, give each instance its own address"
             )
-        elif members and node.has_started and not node.start_problem:
+        elif members and runtime.has_started and not runtime.start_problem:
             node.apps.report_waiting("this instance's member is catching up")
-        elif node.has_started or node.start_problem:
-            node.apps.report_waiting(node.explain_unavailable_cluster(others))
+        elif runtime.has_started or runtime.start_problem:
+            node.apps.report_waiting(self._cluster.explain_unavailable(others))
         if own is not None:
             if not (holder or node.find_conflict(others)):
-                self._update_peer_url(node.get_client(serving), members, own)
+                self._update_peer_url(self._cluster.connect(serving), members, own)
         elif members:
-            lg.warn("this member was removed from its cluster while it was away")
+            node.io.log("warn", "this member was removed from its cluster while it was away")
             node.rejoin(REMOVED_MESSAGE)
 
-    def _update_peer_url(
-        self, client: FixedEndpointClient, members: list[Member], own: Member
-    ) -> bool:
+    def _update_peer_url(self, client: NodeClient, members: list[Member], own: Member) -> bool:
         """Update the member's peer URL if this node has a new address. Return whether it has."""
         url = peer_url_for(self._node.address)
         if url in own.peer_urls:
@@ -242,8 +232,8 @@ class MembershipController:
             if url in other.peer_urls:
                 # URLs must be unique, so members that have swapped theirs would wait for each
                 # other. The other one publishes its new URL next.
-                client.cluster.update_member(other.id, peer_url_for(f"{other.id:x}.invalid:2379"))
-        client.cluster.update_member(own.id, url)
+                client.update_member(other.id, peer_url_for(f"{other.id:x}.invalid:2379"))
+        client.update_member(own.id, url)
         return True
 
     def _assess_members(
@@ -254,10 +244,10 @@ class MembershipController:
         node = self._node
         earlier = (
             self._down_since
-            if time.monotonic() - self._last_led_at < _MAX_OBSERVATION_GAP_SECONDS
+            if node.io.now() - self._last_led_at < _MAX_OBSERVATION_GAP_SECONDS
             else {}
         )
-        now = time.monotonic()
+        now = node.io.now()
         self._down_since, self._last_led_at, healths = {}, now, []
         for member in members:
             health = assess_member(member, others, node.state.cluster)
@@ -269,12 +259,8 @@ class MembershipController:
             healths.append(health)
         return healths
 
-    def _apply_change(self, client: FixedEndpointClient, change: MembershipChange) -> None:
-        if change.action == "transfer leadership to":
-            client.cluster.move_leader(change.id)
-        else:
-            is_new = change.action == "add"
-            send_step(client, change.action, peer_url_for(change.address) if is_new else change.id)
+    def _apply_change(self, client: NodeClient, change: MembershipChange) -> None:
+        client.apply_change(change)
         text = f"{change.action} {change.address}: {change.reason}"
-        lg.info("changed the cluster's members", change=text)
+        self._node.io.log("info", "changed the cluster's members", change=text)
         self._node.apps.report(reports.Changed(text))

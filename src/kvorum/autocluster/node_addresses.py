@@ -9,8 +9,9 @@ from __future__ import annotations
 import socket
 from collections.abc import Sequence
 from contextlib import suppress
+from functools import lru_cache
 from itertools import combinations
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, Protocol
 
 from kvorum.client.settings import parse_endpoint
 from kvorum.net.lookup import Lookup, start_lookup
@@ -35,12 +36,47 @@ class ResolvedAddress(NamedTuple):
     local_ips: list[str]
 
 
+class Resolver(Protocol):
+    """What a machine knows about names and routes."""
+
+    def get_hostname(self) -> str: ...
+    def is_local_address(self, ip: str) -> bool: ...
+
+    def resolve_hosts(self, hosts: Sequence[str]) -> list[list[str]]:
+        """Return the sorted IP addresses of each host, which are looked up concurrently."""
+        ...
+
+    def find_source_address(self, target: ResolvedAddress) -> str:
+        """Return the address from which this machine reaches a node; empty without a route."""
+        ...
+
+
+class SystemResolver(Resolver):
+    def get_hostname(self) -> str:
+        return socket.gethostname()
+
+    def is_local_address(self, ip: str) -> bool:
+        return is_local_address(ip)
+
+    def resolve_hosts(self, hosts: Sequence[str]) -> list[list[str]]:
+        lookups = [start_lookup(host) for host in hosts]
+        return [_wait_for_ips(lookup) for lookup in lookups]
+
+    def find_source_address(self, target: ResolvedAddress) -> str:
+        ip, port = target.ips[0], client_url_for(target.address).port
+        family = socket.AF_INET6 if ":" in ip else socket.AF_INET
+        with suppress(OSError), socket.socket(family, socket.SOCK_DGRAM) as probe:
+            probe.connect((ip, port))  # this sends nothing
+            return _join_host_port(probe.getsockname()[0], port)
+        return ""
+
+
 class NodeAddressList:
     """The first argument of `kvorum.embed.join`: one address for each node, or a single DNS name
     for all of them. With one member, a single name is that member's if the node's ``own`` address
     is a host name, too. Raises `SetupError` if it is invalid."""
 
-    def __init__(self, entries: list[str], members: int, own: str = "") -> None:
+    def __init__(self, entries: Sequence[str], members: int, own: str = "") -> None:
         self._entries = sorted({parse_address(entry) for entry in entries})
         has_name = bool(own) and not is_ip(client_url_for(parse_address(own)).host)
         is_shared = len(self._entries) == 1 and not (has_name and members == 1)
@@ -58,26 +94,25 @@ class NodeAddressList:
                     f" {PORTS_PER_NODE} consecutive ports"
                 )
 
-    def resolve(self) -> tuple[str, ...]:
+    def resolve(self, resolver: Resolver) -> tuple[str, ...]:
         """Return the sorted addresses; empty if the DNS name cannot be resolved at the moment."""
         if not self.is_dns:
             return tuple(self._entries)
         url = client_url_for(self._entries[0])
-        ips = _wait_for_ips(start_lookup(url.host))
+        (ips,) = resolver.resolve_hosts([url.host])
         return tuple(sorted(_join_host_port(ip, url.port) for ip in ips))[:MAX_NODES]
 
-    def look_up(self) -> list[ResolvedAddress]:
+    def look_up(self, resolver: Resolver) -> list[ResolvedAddress]:
         """Look up all addresses concurrently."""
-        return look_up(self.resolve())
+        return look_up(resolver, self.resolve(resolver))
 
 
-def look_up(addresses: Sequence[str]) -> list[ResolvedAddress]:
-    lookups = [start_lookup(client_url_for(address).host) for address in addresses]
-    results = []
-    for address, lookup in zip(addresses, lookups, strict=True):
-        ips = _wait_for_ips(lookup)
-        results.append(ResolvedAddress(address, lookup.host, ips, [*filter(is_local_address, ips)]))
-    return results
+def look_up(resolver: Resolver, addresses: Sequence[str]) -> list[ResolvedAddress]:
+    hosts = [client_url_for(address).host for address in addresses]
+    return [
+        ResolvedAddress(address, host, ips, [*filter(resolver.is_local_address, ips)])
+        for address, host, ips in zip(addresses, hosts, resolver.resolve_hosts(hosts), strict=True)
+    ]
 
 
 def parse_address(text: str) -> str:
@@ -99,10 +134,12 @@ def client_url_for(address: str) -> URL:
     return URL("https", address)
 
 
+@lru_cache
 def peer_url_for(address: str) -> str:
     return str(MemberAddresses(client_url_for(address), client_url_for(address)).peer_advertise_url)
 
 
+@lru_cache
 def address_from_peer_url(peer_url: str) -> str:
     """Return the address of the node whose member has this peer URL."""
     url = parse_endpoint(peer_url, secure=True)
@@ -121,16 +158,6 @@ def _wait_for_ips(lookup: Lookup) -> list[str]:
     lookup.wait()
     ips = sorted({str(address[0]) for _, address in lookup.results})
     return [ip for ip in ips if ":" not in ip] or ips
-
-
-def find_source_address(target: ResolvedAddress) -> str:
-    """Return the address from which this machine reaches a node; empty if there is no route."""
-    ip, port = target.ips[0], client_url_for(target.address).port
-    family = socket.AF_INET6 if ":" in ip else socket.AF_INET
-    with suppress(OSError), socket.socket(family, socket.SOCK_DGRAM) as probe:
-        probe.connect((ip, port))  # this sends nothing
-        return _join_host_port(probe.getsockname()[0], port)
-    return ""
 
 
 def _join_host_port(ip: str, port: int) -> str:

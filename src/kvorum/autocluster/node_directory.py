@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from kvorum.autocluster.bootstrap_protocol import KnownMember, PersistentNodeState
-from kvorum.autocluster.derived_credentials import DerivedCredentials
+from kvorum.autocluster.derived_credentials import DerivedCredentials, install_ca
 from kvorum.autocluster.identity import KnownCluster
 from kvorum.autocluster.node_state import state_from_json, state_to_json
 from kvorum.common.fsync import fsync_directory
@@ -42,6 +42,8 @@ class NodeDirectory(MemberDir):
         super().__init__(path)
         self.recovery = RecoveryFiles(self)
         self._removed_data_dir = f"{self.data_dir}.removed"
+        self.credentials: list[DerivedCredentials] = []
+        """One for each accepted secret, starting with the current one."""
 
     def lock(self, apps: AttachedAppProcesses) -> None:
         """See `RunDirLock`."""
@@ -126,14 +128,19 @@ class NodeDirectory(MemberDir):
             shutil.rmtree(self._removed_data_dir, ignore_errors=True)
             os.rename(self.data_dir, self._removed_data_dir)
 
+    def install_credentials(self, secrets: Sequence[str], *, is_bound: bool) -> str:
+        """Return the password of the machines' user. See `install_ca`."""
+        self.credentials = list(map(DerivedCredentials, secrets))
+        install_ca(self, self.credentials, is_bound=is_bound)
+        return self.credentials[0].password
+
     def save_access(self, access: AdminConnectionSettings) -> None:
         others = (self.load_access() or access).members
         write_private_file(self.access_file, access._replace(members=others).format_env_file())
 
-    def save_config(
-        self, settings: dict[str, Any], credentials: Sequence[DerivedCredentials], backup_to: str
-    ) -> None:
+    def save_config(self, settings: dict[str, Any], backup_to: str) -> None:
         """Write the member's settings, and the files that they refer to."""
+        credentials = self.credentials
         write_private_file(self.password_file, "".join(f"{one.password}\n" for one in credentials))
         settings = settings | {"admin-password-file": self.password_file}
         if backup_to:

@@ -4,8 +4,6 @@
 from __future__ import annotations
 
 import math
-import secrets
-import time
 from typing import Final
 
 from kvorum.autocluster.bootstrap_protocol import (
@@ -15,6 +13,7 @@ from kvorum.autocluster.bootstrap_protocol import (
     advance_bootstrap,
     find_blocker,
 )
+from kvorum.autocluster.cluster_connection import ClusterConnection
 from kvorum.autocluster.diagnosis import (
     describe_unlisted,
     explain_degraded_cluster,
@@ -26,7 +25,6 @@ from kvorum.autocluster.membership_policy import find_new_learner
 from kvorum.client.errors import Error
 from kvorum.client.results import Member
 from kvorum.embed.app import reports
-from kvorum.provisioning.cluster_settings import prepare_for_new_member
 from kvorum.provisioning.default_settings import format_initial_cluster
 from kvorum.provisioning.errors import SetupError
 
@@ -42,9 +40,13 @@ class Standby:
 
     def __init__(self, node: LocalNode) -> None:
         self._node = node
-        self._growth_deadline = time.monotonic() + _GROWTH_TIMEOUT_SECONDS
+        self._cluster = ClusterConnection(node)
+        self._growth_deadline = node.io.now() + _GROWTH_TIMEOUT_SECONDS
         self._listed_at = -math.inf
         self._archive_problem = ""
+
+    def close(self) -> None:
+        self._cluster.close()
 
     def find_or_create_cluster(self) -> None:
         node, stage = self._node, self._node.state.stage
@@ -55,13 +57,11 @@ class Standby:
         """Return once the node may start its member."""
         node = self._node
         while conflict := self._find_start_blocker(node.poll_peers()):
-            node.start_problem = conflict
+            node.set_start_problem(conflict)
             node.apps.report_waiting(conflict)
-            time.sleep(POLL_SECONDS)
-        if node.local_id:
-            node.member_dir.end_local_mode()
-            node.local_id = ""
-        node.start_problem = ""
+            node.io.sleep(POLL_SECONDS)
+        node.end_local_mode()
+        node.set_start_problem("")
 
     def _find_start_blocker(self, others: PeerStatuses) -> str:
         node = self._node
@@ -71,9 +71,9 @@ class Standby:
     def wait_for_majority(self, problem: str) -> None:
         """Return once the cluster serves without this node, which has this ``problem`` with its
         log. Until then, its files may be all that is left, and an operator may put the log back."""
-        self._node.start_problem = problem
+        self._node.set_start_problem(problem)
         self._wait_for_members()
-        self._node.start_problem = ""
+        self._node.set_start_problem("")
 
     def wait_until_added_as_learner(self) -> str:
         """Let the application use the other nodes' members. Once the leader has added a learner for
@@ -85,22 +85,25 @@ class Standby:
             if learner := find_new_learner(members, node.address):
                 return format_initial_cluster(members, learner.id, node.state.name)
             node.publish_endpoints(members)
-            if time.monotonic() > check_at:
+            if node.io.now() > check_at:
                 try:
                     missing_space = self._check_space(others)
-                    check_at = time.monotonic() + _SPACE_CHECK_INTERVAL_SECONDS
+                    check_at = node.io.now() + _SPACE_CHECK_INTERVAL_SECONDS
                 except Error as error:
-                    if not node.is_ready:
+                    if not node.runtime.is_ready:
                         node.apps.report_waiting(f"cannot get the database's size: {error}")
-                    time.sleep(FAST_POLL_SECONDS)
+                    node.io.sleep(FAST_POLL_SECONDS)
                 continue  # the members must know the result before one of them may be stopped
-            if not node.is_ready and (reason := self._explain_degraded_cluster(members, others)):
+            if not node.runtime.is_ready and (
+                reason := self._explain_degraded_cluster(members, others)
+            ):
                 node.apps.report_waiting(missing_space or reason)
             else:
-                if not node.is_ready and node.is_unlisted_standby():
+                if not node.runtime.is_ready and node.is_unlisted_standby():
                     node.apps.report(reports.Warn(describe_unlisted(node.address)))
+                self._cluster.store_password()
                 node.report_ready(len(members))
-            time.sleep(POLL_SECONDS if node.is_ready else 2 * FAST_POLL_SECONDS)
+            node.io.sleep(POLL_SECONDS if node.runtime.is_ready else 2 * FAST_POLL_SECONDS)
         return ""
 
     def _explain_degraded_cluster(self, members: list[Member], others: PeerStatuses) -> str:
@@ -111,7 +114,7 @@ class Standby:
             others,
             members,
             replace_after=options.replace_after,
-            waits_for_growth=not options.waits and time.monotonic() < self._growth_deadline,
+            waits_for_growth=not options.waits and self._node.io.now() < self._growth_deadline,
         )
 
     def _wait_for_members(self) -> tuple[list[Member], PeerStatuses] | None:
@@ -120,8 +123,8 @@ class Standby:
         while node.state.stage is stage:
             others = node.poll_peers()
             if node.state.successor or node.find_conflict(others):
-                node.has_space = False  # the leader must not add a member for this node
-            elif members := node.fetch_members(node.filter_serving_peers(others)):
+                node.set_has_space(False)  # the leader must not add a member for this node
+            elif members := self._cluster.fetch_members(node.filter_serving_peers(others)):
                 return members, others
             self._advance_bootstrap(others)
         return None
@@ -131,7 +134,7 @@ class Standby:
         blocker = find_blocker(node.build_status(), others)
         # An archive that is down must not keep a node from joining.
         self._list_backups(is_needed=not blocker)
-        state, reason = advance_bootstrap(node.build_status(), others, secrets.token_hex(16))
+        state, reason = advance_bootstrap(node.build_status(), others, node.io.make_token(16))
         if state.stage is NodeLifecycleStage.PREPARED:
             node.check_split_brain_risk()
         node.save_state(complete_proposal(node, state))
@@ -139,38 +142,40 @@ class Standby:
             return
         reason = self._archive_problem or reason
         if (state.cluster or node.options.cluster) and state.proposal is None:
-            reason = node.explain_unavailable_cluster(others, restore_problem=reason)
+            reason = self._cluster.explain_unavailable(others, restore_problem=reason)
         node.apps.report_waiting(reason)
-        time.sleep(2 * FAST_POLL_SECONDS if state.cluster else FAST_POLL_SECONDS)
+        node.io.sleep(2 * FAST_POLL_SECONDS if state.cluster else FAST_POLL_SECONDS)
 
     def _list_backups(self, *, is_needed: bool) -> None:
         node = self._node
         if not (is_needed and node.options.restore_from):
-            node.backup = BACKUP_UNKNOWN if node.options.restore_from else ""
+            node.set_backup(BACKUP_UNKNOWN if node.options.restore_from else "")
             self._listed_at, self._archive_problem = -math.inf, ""
-        elif node.state.proposal and node.state.proposal.backup == node.backup:
+        elif node.state.proposal and node.state.proposal.backup == node.runtime.backup:
             pass  # otherwise, the next backup of a running cluster would abort every proposal
-        elif time.monotonic() > self._listed_at + _LISTING_INTERVAL_SECONDS:
-            if node.backup == BACKUP_UNKNOWN and not self._archive_problem:
+        elif node.io.now() > self._listed_at + _LISTING_INTERVAL_SECONDS:
+            if node.runtime.backup == BACKUP_UNKNOWN and not self._archive_problem:
                 node.apps.report_waiting("this instance is listing the backups in restore_from")
             try:
-                node.backup, self._archive_problem = choose_backup(node), ""
+                node.set_backup(choose_backup(node))
+                self._archive_problem = ""
             except SetupError as error:
-                node.backup, self._archive_problem = BACKUP_UNKNOWN, str(error)
+                node.set_backup(BACKUP_UNKNOWN)
+                self._archive_problem = str(error)
                 if not node.state.cluster:  # otherwise, a volume may still return
                     node.apps.report(reports.Refused(str(error)))
-            self._listed_at = time.monotonic()
+            self._listed_at = node.io.now()
 
     def _check_space(self, others: PeerStatuses) -> str:
         """Find out whether this node can become a member, and return why not. Raises client
         errors."""
         node = self._node
-        client = node.get_client(node.filter_serving_peers(others))
-        missing = prepare_for_new_member(node.member_dir, client)
-        node.has_space = not missing
+        client = self._cluster.connect(node.filter_serving_peers(others))
+        missing = client.prepare_for_new_member(node.member_dir)
+        node.set_has_space(not missing)
         if missing:
             missing = f"this instance cannot become a member: {missing} in {node.member_dir.path}"
-            if node.is_ready:
+            if node.runtime.is_ready:
                 node.apps.report(
                     reports.Warn("this instance has too little disk space for a member")
                 )

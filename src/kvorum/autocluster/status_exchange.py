@@ -11,7 +11,7 @@ import socket
 import ssl
 import threading
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, suppress
 from functools import partial
@@ -20,10 +20,8 @@ from typing import Final, cast
 from kvorum.autocluster.bootstrap_protocol import (
     OTHER_SECRET,
     KnownMember,
-    NodeLifecycleStage,
     NodeStatusMessage,
     PeerStatuses,
-    is_successor,
 )
 from kvorum.autocluster.node_addresses import (
     MAX_NODES,
@@ -53,60 +51,43 @@ _RESERVED_FDS: Final = 200
 """File descriptors that callers must leave for the member, which runs in the same process."""
 _SERVER_NAME: Final = "localhost"
 """The name in every node's certificate. The status message contains the address."""
-_STANDBY_TTL_SECONDS: Final = 3.0
-"""How long a standby counts as running after its last call. It calls every second."""
 _CERT_RENEWAL_SECONDS: Final = 86400.0
 """Seconds after which a new certificate is issued, long before the old one expires."""
 _RENEWAL_POLL_SECONDS: Final = 1.0
 
 
-class NodeStatusExchanger:
-    """Serves the result of ``get_status`` to the other nodes, and requests their status. Raises
+class StatusExchanger:
+    """Serves the results of ``respond`` to the other nodes, and requests their status. Raises
     `SetupError` if the port is not available."""
 
     def __init__(
-        self, member_dir: MemberDir, listen_url: URL, get_status: Callable[[], NodeStatusMessage]
+        self,
+        member_dir: MemberDir,
+        name: str,
+        listen_url: URL,
+        respond: Callable[[NodeStatusMessage], NodeStatusMessage],
     ) -> None:
-        self._member_dir = member_dir
-        self._get_status = get_status
-        self._lock = threading.Lock()
+        self._member_dir, self._name, self._respond = member_dir, name, respond
         path = os.path.join(os.path.dirname(member_dir.cert_file), "greeting.pem")
         self._tls_policy = TlsConfig(path, path, member_dir.ca_cert_file, min_version="TLS1.3")
         self._issue_certificate()
         self._client_credentials = TlsCredentials(self._tls_policy)
         self._client = StatusClient(self._client_credentials)
         self._server_credentials = TlsCredentials(self._tls_policy, server_side=True)
-        self._standbys: dict[str, tuple[float, NodeStatusMessage]] = {}
-        """When each standby of this cluster last called, and its status."""
-        self.successor: NodeStatusMessage | None = None
-        """A caller that knows of a recovery of this node's cluster."""
-        self.callback_needed = threading.Event()
-        """Set when a caller only becomes ready once this node has reached it."""
         self._pool = ThreadPoolExecutor(MAX_NODES, "status-exchange")
         serving = self._serve(_open_status_listener(listen_url))
         start_thread("status-exchange", asyncio.run, serving, on_failure=exit_process)
 
-    def exchange_with_all(self, addresses: Iterable[str]) -> PeerStatuses:
+    def exchange(self, addresses: Sequence[str], own: NodeStatusMessage) -> PeerStatuses:
         """Exchange status messages with these nodes concurrently."""
-        own = self._get_status()
-        others = sorted(set(addresses) - {own.address})
         exchange = partial(self._client.exchange, own=own)
-        return dict(zip(others, self._pool.map(exchange, others), strict=True))
-
-    def get_live_standbys(self) -> dict[str, NodeStatusMessage]:
-        """Return the status of each standby that has called recently, by address."""
-        with self._lock:
-            since = time.monotonic() - _STANDBY_TTL_SECONDS
-            self._standbys = {
-                key: entry for key, entry in self._standbys.items() if entry[0] > since
-            }
-            return {address: status for address, (_, status) in self._standbys.items()}
+        return dict(zip(addresses, self._pool.map(exchange, addresses), strict=True))
 
     async def _serve(self, listener: socket.socket) -> None:
         """Serve status requests. A connection is cheap until it has presented a certificate."""
         acceptor = TlsAcceptor(self._server_credentials, "status")
         protocols = acceptor.wrap_protocol_factory(
-            lambda: _StatusServerProtocol(self.respond),
+            lambda: _StatusServerProtocol(self._respond),
             partial(has_enough_free_fds, reserved=_RESERVED_FDS),
         )
         await asyncio.get_running_loop().create_server(
@@ -118,29 +99,8 @@ class NodeStatusExchanger:
             with suppress(OSError, TlsConfigError):  # the old certificate remains valid
                 self._renew_certificate()
 
-    def respond(self, caller: NodeStatusMessage) -> NodeStatusMessage:
-        own = self._get_status()
-        self._record_standby(caller)
-        if caller.serves and not caller.is_ready and own.serves and own.is_ready:
-            self.callback_needed.set()
-        if is_successor(caller.state.cluster, own.state.cluster):
-            self.successor = caller
-        return own
-
-    def _record_standby(self, caller: NodeStatusMessage) -> None:
-        self.get_live_standbys()  # forget those that have stopped
-        is_same_cluster = caller.state.cluster == self._get_status().state.cluster
-        with self._lock:
-            has_capacity = caller.address in self._standbys or len(self._standbys) < MAX_NODES
-            if (
-                is_same_cluster
-                and caller.state.stage is NodeLifecycleStage.STANDBY
-                and has_capacity
-            ):
-                self._standbys[caller.address] = time.monotonic(), caller
-
     def _issue_certificate(self) -> None:
-        ca, name = load_ca(self._member_dir), self._get_status().state.name
+        ca, name = load_ca(self._member_dir), self._name
         write_private_file(
             self._tls_policy.cert_file, issue_member_certificate(ca, name, [_SERVER_NAME])
         )

@@ -109,10 +109,8 @@ class AttachedAppProcesses:
             sys.exit()
         self.options = options
         """The options of the application that started last, so that a reload can change them."""
-        self.is_member_needed: Callable[[], bool] = lambda: False
-        """Whether the cluster is about to change, and needs this member until then."""
-        self.back_up_writes: Callable[[], str] = lambda: ""
-        """Waits until the writes so far are backed up. Returns an error message, or nothing."""
+        self._is_member_needed: Callable[[], bool] = lambda: False
+        self._back_up_writes: Callable[[], str] = lambda: ""
         self._all_left = threading.Event()
         self._lock = threading.RLock()
         self._connections = {first: options}
@@ -137,9 +135,21 @@ class AttachedAppProcesses:
     def wait_until_all_left(self, timeout: float) -> None:
         self._all_left.wait(timeout)
 
-    def listen(self, check: Callable[[JoinOptions], None]) -> None:
+    def listen(
+        self,
+        check: Callable[[JoinOptions], None],
+        *,
+        is_member_needed: Callable[[], bool] = lambda: False,
+        back_up_writes: Callable[[], str] = lambda: "",
+    ) -> None:
         """Accept more applications, unless ``check`` raises `SetupError` for them. The directory
-        must be locked."""
+        must be locked.
+
+        After the last application has left, the member stays while it ``is_member_needed`` for a
+        change of the cluster. Before any other leaves, ``back_up_writes`` waits until the writes so
+        far are backed up, and returns an error message, or nothing.
+        """
+        self._is_member_needed, self._back_up_writes = is_member_needed, back_up_writes
         self._member_dir = MemberDir(self.options.data_dir)
         if self._owns_stderr:
             log = os.open(self._member_dir.log_file, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600)
@@ -254,7 +264,7 @@ class AttachedAppProcesses:
         """Wait until an application leaves or exits."""
         has_exited = next(lines, None) is None
         # The others may be its children. If they end with its container, this process does, too.
-        error = self.back_up_writes() if len(self._connections) > 1 and not has_exited else ""
+        error = self._back_up_writes() if len(self._connections) > 1 and not has_exited else ""
         with self._lock:
             if len(self._connections) > 1:
                 if error:
@@ -272,7 +282,7 @@ class AttachedAppProcesses:
         with suppress(OSError):
             self._socket_cleanup.close()
         deadline = time.monotonic() + handover_timeout
-        while time.monotonic() < deadline and self.is_member_needed():
+        while time.monotonic() < deadline and self._is_member_needed():
             time.sleep(_POLL_SECONDS)
         # A running member hands over its leadership and closes its files.
         os.kill(os.getpid(), signal.SIGTERM)

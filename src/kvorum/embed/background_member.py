@@ -14,7 +14,7 @@ import os
 import sys
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, suppress
 from typing import TYPE_CHECKING, Final, Unpack
 
 import uvloop
@@ -41,17 +41,24 @@ _POLL_INTERVAL_SECONDS: Final = 0.05
 _running_members: Final[set[BackgroundMember]] = set()
 
 
-@contextmanager
 def run(
     *, on_fatal: FatalErrorCallback | None = None, **settings: Unpack[Settings]
-) -> Iterator[BackgroundMember]:
+) -> AbstractContextManager[BackgroundMember]:
     """Run a member in a background thread while the ``with`` block runs. The arguments and errors
     are those of `start`.
 
     If the member fails, leaving the block raises its error. If the block raises an exception of its
     own, that one propagates, with the member's error as a note.
     """
-    member = BackgroundMember(make_config(**settings), on_fatal)
+    return run_in_background(Member(make_config(**settings)), on_fatal)
+
+
+@contextmanager
+def run_in_background(
+    inner: Member, on_fatal: FatalErrorCallback | None = None
+) -> Iterator[BackgroundMember]:
+    """Do the work of `run`, for a member that has not been started."""
+    member = BackgroundMember(inner, on_fatal)
     try:
         member._start()
         yield member
@@ -77,7 +84,7 @@ def start(
 
     Raises the exceptions of `config` and `Member.start`.
     """
-    member = BackgroundMember(make_config(**settings), on_fatal)
+    member = BackgroundMember(Member(make_config(**settings)), on_fatal)
     try:
         member._start()
         return member
@@ -93,12 +100,12 @@ class BackgroundMember:
     """A member that runs in a background thread. `start` and `run` create it. All threads can use
     it."""
 
-    def __init__(self, config: ServerConfig, on_fatal: FatalErrorCallback | None) -> None:
+    def __init__(self, member: Member, on_fatal: FatalErrorCallback | None) -> None:
         if on_fatal is not None and not callable(on_fatal):
             raise TypeError(f"on_fatal must be a function, not {on_fatal!r}")
         self.failure: BaseException | None = None
         """The error that stopped the member, or None."""
-        self._member = Member(config)
+        self._member = member
         self._on_fatal = on_fatal
         self._owner_pid = os.getpid()
         self._thread = threading.Thread(target=self._run_thread, name="kvorum", daemon=True)

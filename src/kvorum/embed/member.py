@@ -76,10 +76,12 @@ class Member:
 
     If a setting contains port 0, the member picks a free port. After `start`, ``config`` contains
     that port. If the member fails, leaving its ``async with`` block raises the error.
+    ``locate`` is for `kvorum.embed.join`, whose members can move to other addresses.
     """
 
-    def __init__(self, config: ServerConfig) -> None:
+    def __init__(self, config: ServerConfig, *, locate: peer_locator.Locate | None = None) -> None:
         self.config = config
+        self._locate = locate
         self.runs_sidecar_inline = not can_spawn_python()
         """Whether the dashboard, diagnoses and backups run in this process instead of another
         one."""
@@ -364,7 +366,8 @@ class Member:
             await self._server.corruption.initial_check()
         await peer_network.listen(self._server, self._peer_listeners, peers, acceptor)
         self._server.start()
-        peer_locator.start(self._server)
+        if self._locate is not None:
+            peer_locator.start(self._server, self._locate)
         self._data_dir_monitor = datadir_deletion_detector.DataDirLossDetector(
             self.config, boot_state.backend
         )

@@ -4,7 +4,7 @@ the member list would need the quorum that the move has ended."""
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, TypeAlias
 
 if TYPE_CHECKING:
     from kvorum.common.types import MemberID
@@ -13,19 +13,17 @@ if TYPE_CHECKING:
 
 _INTERVAL_SECONDS: Final = 0.5
 
-locate: Callable[[int, Sequence[ClusterMember]], Mapping[MemberID, str]] | None = None
+Locate: TypeAlias = "Callable[[int, Sequence[ClusterMember]], Mapping[MemberID, str]]"
 """Receives the cluster's ID and members, and returns the peer URLs that differ from theirs. It runs
-in the member's event loop, so it must not block. Only a process with one member may set it."""
+in the member's event loop, so it must not block."""
 
 
-def start(server: Server) -> None:
-    """Follow the results of `locate`, if it is set, until the server stops."""
-    if (find_moved := locate) is None:
-        return
+def start(server: Server, locate: Locate) -> None:
+    """Follow the results of ``locate`` until the server stops."""
 
     def update() -> None:
         cluster = server.state.cluster
-        server.peers.list.override_urls(find_moved(cluster.id, cluster.sorted_members()))
+        server.peers.list.override_urls(locate(cluster.id, cluster.sorted_members()))
 
     update()
     server.tasks.call_every(_INTERVAL_SECONDS, update)

@@ -10,13 +10,14 @@ from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Any
 
-from kvorum import embed
 from kvorum.client import Client
 from kvorum.client.errors import LeaseLost
 from kvorum.client.internal import send
 from kvorum.client.rpc_methods import LEASE_REVOKE
 from kvorum.common import errors
+from kvorum.config import make_config
 from kvorum.config.yaml_file import read_config_file
+from kvorum.embed.peer_locator import Locate
 from kvorum.pb import etcdserverpb as pb
 from kvorum.provisioning.cluster_settings import propose_initial_settings
 from kvorum.provisioning.default_settings import BCRYPT_COST
@@ -25,9 +26,13 @@ from kvorum.provisioning.member_replacement import retry_request
 
 
 @contextmanager
-def run_privately(settings: Mapping[str, Any]) -> Iterator[str]:
+def run_privately(settings: Mapping[str, Any], locate: Locate | None = None) -> Iterator[str]:
     """Run a member that only this user's processes can use, and provide its client URL. Raises the
     errors of `kvorum.embed.run`."""
+    # A standby does not need the server.
+    from kvorum.embed.background_member import run_in_background
+    from kvorum.embed.member import Member
+
     try:
         parent = tempfile.gettempdir()
     except FileNotFoundError:  # a container may have no other writable directory
@@ -36,7 +41,8 @@ def run_privately(settings: Mapping[str, Any]) -> Iterator[str]:
         url = f"unix://{directory}/kvorum"
         public = "listen_admin_urls", "listen_client_http_urls"
         private = {name: value for name, value in settings.items() if name not in public}
-        with embed.run(**private | {"listen_client_urls": url}):
+        config = make_config(**private | {"listen_client_urls": url})
+        with run_in_background(Member(config, locate=locate)):
             yield url
 
 
@@ -46,6 +52,7 @@ def secure_new_cluster(
     root_password: str,
     initial_settings: Mapping[str, Any],
     ended_leases: Iterable[int],
+    locate: Locate | None,
     **overrides: Any,
 ) -> None:
     """Run the member of a configuration file until its cluster has users and settings. All initial
@@ -57,7 +64,7 @@ def secure_new_cluster(
     # Backups start with the real run, so that none is from before authentication was enabled.
     settings = {name: value for name, value in settings.items() if not name.startswith("backup_")}
     with (
-        run_privately(settings | {"bcrypt_cost": BCRYPT_COST} | overrides) as url,
+        run_privately(settings | {"bcrypt_cost": BCRYPT_COST} | overrides, locate) as url,
         Client(url, user=access.user, password=access.password) as client,
     ):
         for lease in ended_leases:

@@ -18,7 +18,12 @@ from typing import Any
 import pytest
 
 from kvorum import InvalidRequest, Unavailable, embed
-from kvorum.autocluster.node_addresses import NodeAddressList, address_from_peer_url, parse_address
+from kvorum.autocluster.node_addresses import (
+    NodeAddressList,
+    SystemResolver,
+    address_from_peer_url,
+    parse_address,
+)
 from kvorum.config.disk_and_cert_status import DiskAndCertStatus
 from kvorum.provisioning.errors import SetupError
 from kvorum.provisioning.member_certificate import load_member_config
@@ -272,10 +277,10 @@ def test_dns_name_is_resolved_every_time(monkeypatch: pytest.MonkeyPatch) -> Non
 
     monkeypatch.setattr(socket, "getaddrinfo", resolve)
     addresses = NodeAddressList(["app:7000"], 3)
-    assert addresses.resolve() == ("203.0.113.9:7000",)
+    assert addresses.resolve(SystemResolver()) == ("203.0.113.9:7000",)
     ips += ["2001:db8::1", "127.0.0.1"]
-    assert addresses.resolve() == ("127.0.0.1:7000", "203.0.113.9:7000")
-    assert [entry.local_ips for entry in addresses.look_up()] == [["127.0.0.1"], []]
+    assert addresses.resolve(SystemResolver()) == ("127.0.0.1:7000", "203.0.113.9:7000")
+    assert [entry.local_ips for entry in addresses.look_up(SystemResolver())] == [["127.0.0.1"], []]
 
 
 @pytest.mark.long

@@ -14,7 +14,6 @@ pytestmark = pytest.mark.realtime
 
 
 def simulate(*arguments: str, hash_seed: int = 0) -> str:
-    """It patches modules, so it needs its own process."""
     command = [sys.executable, "-m", "sim.lifecycle", "--processes=1", *arguments]
     environment = os.environ | {"PYTHONHASHSEED": str(hash_seed)}
     result = subprocess.run(

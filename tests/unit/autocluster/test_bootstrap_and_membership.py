@@ -21,7 +21,7 @@ from kvorum.autocluster.membership_policy import (
     NodeJoinOptions,
     plan_membership_change,
 )
-from kvorum.autocluster.node_addresses import NodeAddressList
+from kvorum.autocluster.node_addresses import NodeAddressList, SystemResolver
 from kvorum.provisioning.errors import SetupError
 
 
@@ -314,7 +314,7 @@ def test_resizing_converges_to_expected_voters(voters: str, running: str, expect
 )
 def test_invalid_address_lists_are_rejected(entries: str, error: str) -> None:
     with pytest.raises(SetupError, match=error):
-        choose_address(NodeAddressList(entries.split(), 3).look_up(), "", "host", 0)
+        choose_address(NodeAddressList(entries.split(), 3).look_up(SystemResolver()), "", "host", 0)
 
 
 def test_proposal_for_outdated_size_is_aborted() -> None:

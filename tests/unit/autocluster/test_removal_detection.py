@@ -33,7 +33,9 @@ def test_only_member_is_not_considered_removed_while_starting(
     node.known.members = [KnownMember(address) for address in members]
     node.state.name = "a:1-directory"
     node.filter_serving_peers.return_value = ["c:1"]
-    node.fetch_members.side_effect = lambda targets: [] if targets == ["a:1"] else [other]
+    node.io.connect = lambda _, targets: Mock(
+        list_members=lambda: [] if targets == ["a:1"] else [other]
+    )
     membership_controller.MembershipController(node)._reconcile()
     assert node.rejoin.called is is_removed
 

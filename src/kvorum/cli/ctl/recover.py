@@ -68,26 +68,18 @@ def _recover(member_dir: MemberDir, *, is_confirmed: bool) -> None:
     next_steps = _NEXT_STEPS_FOR_JOIN if join else _NEXT_STEPS_FOR_UP
     files.finish()
     survey, presences = _inspect(config, join)
-    is_alone = all(other.member.is_learner for other in survey.others)
-    if files.read_token() and is_alone and not (join and join.is_outdated):
+    if is_recovered(survey, files, join):
         _print(f"This member has already been recovered. {next_steps}")
         return
     for line in _describe_members(survey, presences):
         _print(line)
-    check_recovery_needed(survey, presences)
-    if not survey.log.last_entry[1]:
-        raise SetupError(
-            "this member was still joining, and has not received any data. Stop it, and move"
-            f" {member_dir.path} away. Nothing was changed"
-        )
-    latest = join.find_latest_token() if join else ""
-    # The revision must also exceed those of the clusters that earlier recoveries have created.
-    bump = REVISION_BUMP * (1 + (count_recoveries(latest, join.cluster) if join else 0))
+    check_recovery_needed(survey, presences, member_dir)
+    token, bump = choose_successor(join, secrets.token_hex(RECOVERY_ID_BYTES))
     _print(f"\n{_describe_loss(config, bump)}")
     if not is_confirmed:
         _confirm(survey, presences)
-        check_recovery_needed(*_inspect(config, join))  # members may have returned meanwhile
-    token = make_successor_token(latest, secrets.token_hex(RECOVERY_ID_BYTES))
+        # Members may have returned meanwhile.
+        check_recovery_needed(*_inspect(config, join), member_dir)
     with show_progress("Recovering"):
         kept = recover(member_dir, config, survey.log.cluster, token, bump)
     if config.backup_to:
@@ -98,9 +90,14 @@ def _recover(member_dir: MemberDir, *, is_confirmed: bool) -> None:
 def _inspect(
     config: ServerConfig, join: JoinInspection | None
 ) -> tuple[Survey, dict[int, Presence]]:
-    """Return the survey, and the presences by ID. This member's is left out if it can run."""
     with show_progress("Inspecting the members"):
         survey = survey_cluster(config, join.find_members) if join else survey_cluster(config)
+    return survey, find_presences(survey, join)
+
+
+def find_presences(survey: Survey, join: JoinInspection | None) -> dict[int, Presence]:
+    """Return the presences by ID, and add the logs that nodes have given up to the survey. This
+    member is left out if it can run."""
     presences: dict[int, Presence] = {}
     for other in survey.others:
         presence = survey.get_presence(other)
@@ -111,10 +108,25 @@ def _inspect(
         presences[other.member.id] = presence
     if join and join.is_outdated:
         presences[survey.log.member] = Presence.OUTDATED
-    return survey, presences
+    return presences
 
 
-def check_recovery_needed(survey: Survey, presences: Mapping[int, Presence]) -> None:
+def is_recovered(survey: Survey, files: RecoveryFiles, join: JoinInspection | None) -> bool:
+    is_alone = all(other.member.is_learner for other in survey.others)
+    return bool(files.read_token()) and is_alone and not (join and join.is_outdated)
+
+
+def choose_successor(join: JoinInspection | None, recovery_id: str) -> tuple[str, int]:
+    """Return the new cluster's token, and how far its revision is raised."""
+    latest = join.find_latest_token() if join else ""
+    # The revision must also exceed those of the clusters that earlier recoveries have created.
+    bump = REVISION_BUMP * (1 + (count_recoveries(latest, join.cluster) if join else 0))
+    return make_successor_token(latest, recovery_id), bump
+
+
+def check_recovery_needed(
+    survey: Survey, presences: Mapping[int, Presence], member_dir: MemberDir
+) -> None:
     """Raise SetupError if the cluster can continue without a recovery, or another member would be a
     better source."""
     for other in survey.others:
@@ -148,6 +160,11 @@ def check_recovery_needed(survey: Survey, presences: Mapping[int, Presence]) -> 
             raise SetupError(
                 f"{other.name} has more recent data, so run this command there. Nothing was changed"
             )
+    if not survey.log.last_entry[1]:
+        raise SetupError(
+            "this member was still joining, and has not received any data. Stop it, and move"
+            f" {member_dir.path} away. Nothing was changed"
+        )
 
 
 def _describe_members(survey: Survey, presences: Mapping[int, Presence]) -> Iterator[str]:

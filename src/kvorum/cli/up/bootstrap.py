@@ -93,6 +93,7 @@ def create_empty_data(
             password,
             choose_initial_settings(member_dir),
             ended_leases=(),
+            locate=None,
             data_dir=member_dir.bootstrap_data_dir,
             initial_cluster_state="new",
             **_FAST_START_SETTINGS,
