@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
+from dataclasses import replace
 
 from kvorum.autocluster.__main__ import run_node
 from kvorum.autocluster.local_node import LocalNode
@@ -53,7 +54,7 @@ class Deployment:
         )
 
     def is_current(self, machine: Machine) -> bool:
-        return bool(machine.options and machine.options._replace(cluster="") == self.make_options())
+        return bool(machine.options and replace(machine.options, cluster="") == self.make_options())
 
     def start(self, machines: Iterable[Machine]) -> None:
         for machine in machines:
@@ -97,7 +98,7 @@ class Deployment:
         self._world.sleep(self._world.rng.random())
         self._world.exit(run_and_report_errors(Application(self._world), self._run_node))
 
-    def _run_node(self, apps: AttachedAppProcesses) -> int:
+    def _run_node(self, apps: AttachedAppProcesses[JoinOptions]) -> int:
         node = self._world.process.node = LocalNode(apps, self._io)
         return run_node(node)
 

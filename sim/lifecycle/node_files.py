@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import replace
 from typing import Any
 
 from kvorum.autocluster.bootstrap_protocol import PersistentNodeState
@@ -10,6 +11,7 @@ from kvorum.autocluster.identity import KnownCluster
 from kvorum.autocluster.node_directory import NodeDirectory
 from kvorum.daemon.attached_app_processes import AttachedAppProcesses
 from kvorum.embed.app import reports
+from kvorum.embed.app.ipc import JoinOptions
 from kvorum.provisioning.recovery_files import RecoveryFiles
 from sim.lifecycle.checker import Checker
 from sim.lifecycle.world import Volume, World
@@ -89,7 +91,7 @@ class Directory(NodeDirectory):
         self._world.process.config = settings
 
 
-class Application(AttachedAppProcesses):
+class Application(AttachedAppProcesses[JoinOptions]):
     """One application that has passed ``wait=False``."""
 
     listen = report_serving = _ignore
@@ -118,7 +120,7 @@ class Application(AttachedAppProcesses):
         machine = self._machine
         match report:
             case reports.Cluster(token) if machine.options:
-                machine.options = machine.options._replace(cluster=token)
+                machine.options = replace(machine.options, cluster=token)
             case reports.Refused(text) | reports.Failed(text):
                 self.report_waiting(text)
             case reports.Lost(text):

@@ -24,14 +24,15 @@ from kvorum.daemon.attached_app_processes import (
     run_and_report_errors,
 )
 from kvorum.embed.app import reports
-from kvorum.embed.app.ipc import RETRY_SECONDS
+from kvorum.embed.app.ipc import JoinOptions
+from kvorum.embed.app.restart_policy import RETRY_SECONDS
 from kvorum.provisioning.default_settings import build_join_settings
 
 
 def main() -> int:
     process_setup.configure_signals()
     return run_and_report_errors(
-        AttachedAppProcesses(), lambda apps: run_node(LocalNode(apps, SystemIO()))
+        AttachedAppProcesses(JoinOptions), lambda apps: run_node(LocalNode(apps, SystemIO()))
     )
 
 

@@ -89,7 +89,7 @@ class LocalNode:
     Several threads share it. They may read its fields, but only its methods change them.
     """
 
-    def __init__(self, apps: AttachedAppProcesses, io: NodeIO) -> None:
+    def __init__(self, apps: AttachedAppProcesses[JoinOptions], io: NodeIO) -> None:
         self.apps: Final = apps
         self.io: Final = io
         options = apps.options
@@ -159,10 +159,7 @@ class LocalNode:
         member."""
         directory = self.member_dir.path
         if difference := self.apps.options.describe_difference(options):
-            raise SetupError(
-                f"{directory} is in use with {difference}. Stop these processes first:"
-                f" {self.apps.describe_processes()}"
-            )
+            raise SetupError(self.apps.describe_conflict(difference))
         address_list = _parse_address_list(options)
         address = options.address and node_addresses.parse_address(options.address)
         if not address and (self.options.address or options.instances != self.options.instances):

@@ -18,6 +18,7 @@ from kvorum.common.fsync import fsync_directory
 from kvorum.common.member_env_file import INSTANCE_STATE_FILE, DirectoryMode
 from kvorum.daemon.attached_app_processes import AttachedAppProcesses
 from kvorum.daemon.run_dir_lock import RunDirLock, check_empty
+from kvorum.embed.app.ipc import JoinOptions
 from kvorum.member.server.repair import datadir_manifest
 from kvorum.member.wal.errors import WALError
 from kvorum.member.wal.segment_names import wal_exists
@@ -45,7 +46,7 @@ class NodeDirectory(MemberDir):
         self.credentials: list[DerivedCredentials] = []
         """One for each accepted secret, starting with the current one."""
 
-    def lock(self, apps: AttachedAppProcesses) -> None:
+    def lock(self, apps: AttachedAppProcesses[JoinOptions]) -> None:
         """See `RunDirLock`."""
         if (
             os.path.exists(self.data_dir)

@@ -21,7 +21,7 @@ from kvorum.autocluster.status_exchange import StatusExchanger
 from kvorum.common.log import get_logger
 from kvorum.common.supervision import start_thread_with_restarts
 from kvorum.daemon.startup import start_from_args
-from kvorum.local_store.lease_deadlines import list_ended_leases
+from kvorum.local_store.deadline_file import list_ended_leases
 from kvorum.net.urls import URL
 from kvorum.provisioning.bootstrap import secure_new_cluster
 from kvorum.provisioning.cluster_settings import choose_initial_settings

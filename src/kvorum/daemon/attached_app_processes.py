@@ -3,13 +3,12 @@ their other end.
 
 The application that started this process is connected to standard input. Others, such as additional
 workers of a web server, connect to a Unix socket in the data directory. Each sends its
-`JoinOptions` first, so that the secret is in neither the command line nor the environment. Any
+`Options` first, so that the secret is in neither the command line nor the environment. Any
 further line means that it is leaving. This process sends `kvorum.embed.app.reports`.
 """
 
 from __future__ import annotations
 
-import json
 import os
 import signal
 import socket
@@ -18,8 +17,9 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, suppress
+from dataclasses import replace
 from select import POLLOUT, poll
-from typing import Final, NoReturn
+from typing import Final, Generic, NoReturn, TypeVar
 
 from kvorum.common.supervision import (
     exit_process,
@@ -31,7 +31,8 @@ from kvorum.embed.app import reports
 from kvorum.embed.app.ipc import (
     LONG_WAIT_SECONDS,
     STOP_TIMEOUT_SECONDS,
-    JoinOptions,
+    Options,
+    decode_options,
     get_join_socket,
     get_pid_namespace,
     read_lines,
@@ -40,6 +41,8 @@ from kvorum.net.unix_sockets import shorten_socket_path
 from kvorum.provisioning.errors import SetupError
 from kvorum.provisioning.member_dir import MemberDir
 from kvorum.provisioning.wait_reasons import save_wait_reason
+
+T = TypeVar("T", bound=Options)
 
 _POLL_SECONDS: Final = 0.05
 """The interval between two checks of whether a handover has finished."""
@@ -67,7 +70,7 @@ class DataLostError(SetupError):
 
 
 def run_and_report_errors(
-    apps: AttachedAppProcesses, run: Callable[[AttachedAppProcesses], int]
+    apps: AttachedAppProcesses[T], run: Callable[[AttachedAppProcesses[T]], int]
 ) -> int:
     """Return the exit code. The applications restart this process, unless they are leaving."""
     try:
@@ -90,11 +93,11 @@ def _to_report(error: SetupError) -> reports.Report:
     return (reports.Lost if isinstance(error, DataLostError) else reports.Refused)(str(error))
 
 
-class AttachedAppProcesses:
+class AttachedAppProcesses(Generic[T]):
     """The application processes that have called ``embed.local`` or ``embed.join`` for this
     directory. This process stops when the last of them has left or exited."""
 
-    def __init__(self) -> None:
+    def __init__(self, kind: type[T]) -> None:
         first = socket.socket(fileno=os.dup(0))
         first.setblocking(True)  # gevent creates non-blocking sockets
         self._owns_stderr = os.path.sameopenfile(0, 2)
@@ -104,16 +107,16 @@ class AttachedAppProcesses:
                 os.dup2(devnull.fileno(), fd)
         _reset_inherited_state()
         lines = read_lines(first)
-        options = _parse_join_options(next(lines, b""))
-        if options is None:
+        options = decode_options(next(lines, b""))
+        if not isinstance(options, kind):
             sys.exit()
-        self.options = options
+        self.options: T = options
         """The options of the application that started last, so that a reload can change them."""
         self._is_member_needed: Callable[[], bool] = lambda: False
         self._back_up_writes: Callable[[], str] = lambda: ""
         self._all_left = threading.Event()
         self._lock = threading.RLock()
-        self._connections = {first: options}
+        self._connections: dict[socket.socket, T] = {first: options}
         self._socket_cleanup = ExitStack()
         """Removes the Unix socket."""
         self._last_reports: dict[type[reports.Report], reports.Report] = {}
@@ -128,16 +131,21 @@ class AttachedAppProcesses:
         """Whether the last application has closed its client, or has exited."""
         return self._all_left.is_set()
 
-    def describe_processes(self) -> str:
+    def describe_conflict(self, difference: str) -> str:
+        """Return the error for an application that cannot share the member."""
         with self._lock:
-            return ", ".join(options.process for options in self._connections.values())
+            processes = ", ".join(options.process for options in self._connections.values())
+        return (
+            f"{self.options.data_dir} is in use with {difference}. Stop these processes first:"
+            f" {processes}"
+        )
 
     def wait_until_all_left(self, timeout: float) -> None:
         self._all_left.wait(timeout)
 
     def listen(
         self,
-        check: Callable[[JoinOptions], None],
+        check: Callable[[T], None],
         *,
         is_member_needed: Callable[[], bool] = lambda: False,
         back_up_writes: Callable[[], str] = lambda: "",
@@ -217,9 +225,7 @@ class AttachedAppProcesses:
             if self._member_dir and (reason or reason != saved):
                 save_wait_reason(self._member_dir, saved := reason)
 
-    def _accept_connections(
-        self, listener: socket.socket, check: Callable[[JoinOptions], None]
-    ) -> None:
+    def _accept_connections(self, listener: socket.socket, check: Callable[[T], None]) -> None:
         while not self.is_leaving:
             try:
                 connection, _ = listener.accept()
@@ -230,14 +236,14 @@ class AttachedAppProcesses:
                 time.sleep(_POLL_SECONDS)
         listener.close()
 
-    def _handle_connection(
-        self, connection: socket.socket, check: Callable[[JoinOptions], None]
-    ) -> None:
+    def _handle_connection(self, connection: socket.socket, check: Callable[[T], None]) -> None:
         with connection:
             lines = read_lines(connection)
-            if (options := _parse_join_options(next(lines, b""))) is None:
+            if (options := decode_options(next(lines, b""))) is None:
                 return
             try:
+                if not isinstance(options, type(self.options)):
+                    raise SetupError(self.describe_conflict(self.options.function))
                 check(options)
             except SetupError as error:
                 _send_report(connection, _to_report(error))
@@ -258,7 +264,7 @@ class AttachedAppProcesses:
         cluster = next(
             (options.cluster for options in (self.options, *connected) if options.cluster), ""
         )
-        self.options = max(connected, key=lambda options: options.started)._replace(cluster=cluster)
+        self.options = replace(max(connected, key=lambda options: options.started), cluster=cluster)
 
     def _wait_for_disconnect(self, connection: socket.socket, lines: Iterator[bytes]) -> None:
         """Wait until an application leaves or exits."""
@@ -295,15 +301,6 @@ def _reset_inherited_state() -> None:
     signal.pthread_sigmask(signal.SIG_SETMASK, ())
     signal.signal(signal.SIGCHLD, signal.SIG_DFL)  # otherwise, workers have no exit codes
     os.umask(os.umask(0o077) & 0o077)
-
-
-def _parse_join_options(line: bytes) -> JoinOptions | None:
-    """Parse an application's options; None if it sent none. Fields of later releases are
-    ignored."""
-    with suppress(ValueError, TypeError):
-        data = json.loads(line)
-        return JoinOptions(**{name: data[name] for name in JoinOptions._fields if name in data})
-    return None
 
 
 def _send_report(connection: socket.socket, report: reports.Report) -> None:

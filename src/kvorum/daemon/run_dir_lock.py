@@ -7,7 +7,7 @@ import os
 import stat
 import time
 from contextlib import suppress
-from typing import Final
+from typing import Any, Final
 
 from kvorum.common.member_env_file import (
     INSTANCE_STATE_FILE,
@@ -36,7 +36,7 @@ class RunDirLock:
     share a running process, `SetupError` with ``advice`` if it cannot, and OSError.
     """
 
-    def __init__(self, directory: str, apps: AttachedAppProcesses, advice: str) -> None:
+    def __init__(self, directory: str, apps: AttachedAppProcesses[Any], advice: str) -> None:
         self.path = os.path.join(directory, RUN_DIR)
         if not apps.options.cluster:
             _check_not_foreign(directory)

@@ -2,6 +2,6 @@
 
 `directory` has its files and settings, and `member` adds what only makes sense on one machine.
 `lease_monitor` ends the leases of dead processes, and lets time pass while the store is stopped or
-asleep, with the file of `lease_deadlines`. `disk_space` keeps the files small although the member
-may only ever run for a second.
+asleep, as `lease_deadlines` decides and `deadline_file` remembers. `disk_space` keeps the files
+small although the member may only ever run for a second.
 """

@@ -12,6 +12,7 @@ from kvorum.common.supervision import start_thread_with_restarts
 from kvorum.daemon import process_setup
 from kvorum.daemon.attached_app_processes import AttachedAppProcesses, run_and_report_errors
 from kvorum.embed.app import reports
+from kvorum.embed.app.ipc import LocalOptions
 from kvorum.local_store.directory import StoreDirectory
 from kvorum.member.ipc.exit_report import MemberExitReport
 
@@ -19,11 +20,11 @@ _DIRECTORY_POLL_SECONDS: Final = 0.2
 """Shorter than a start, so that this process never writes into a store that replaces its own."""
 
 
-def _run_store(apps: AttachedAppProcesses) -> int:
+def _run_store(apps: AttachedAppProcesses[LocalOptions]) -> int:
     os.umask(0o077)
     directory = StoreDirectory(apps)
     start_thread_with_restarts("data-dir-monitor", _exit_when_deleted, directory, apps)
-    apps.listen(directory.check_application)
+    apps.listen(directory.check_same_store)
     apps.report_activity(f"the store in {directory.path} is starting (see {directory.log_file})")
     process_setup.prepare_process()
     # Only now, because many applications may have started a process at once.
@@ -47,7 +48,9 @@ def _run_store(apps: AttachedAppProcesses) -> int:
     )
 
 
-def _exit_when_deleted(directory: StoreDirectory, apps: AttachedAppProcesses) -> NoReturn:
+def _exit_when_deleted(
+    directory: StoreDirectory, apps: AttachedAppProcesses[LocalOptions]
+) -> NoReturn:
     while not directory.is_deleted():
         time.sleep(_DIRECTORY_POLL_SECONDS)
     apps.report(reports.Lost(directory.gone_message))
@@ -56,4 +59,4 @@ def _exit_when_deleted(directory: StoreDirectory, apps: AttachedAppProcesses) ->
 
 if __name__ == "__main__":
     process_setup.configure_signals()
-    os._exit(run_and_report_errors(AttachedAppProcesses(), _run_store))
+    os._exit(run_and_report_errors(AttachedAppProcesses(LocalOptions), _run_store))

@@ -22,10 +22,10 @@ from kvorum.common.run_dir import CLIENT_SOCKET, HOLDERS_DIR, RUN_DIR
 from kvorum.config import ServerConfig, cluster_settings, make_config
 from kvorum.daemon.attached_app_processes import AttachedAppProcesses, DataLostError
 from kvorum.daemon.run_dir_lock import RunDirLock, check_empty
-from kvorum.embed.app.ipc import JoinOptions
+from kvorum.embed.app.ipc import LocalOptions
 from kvorum.member.wal.segment_names import wal_exists
 from kvorum.net.urls import URL, parse_url
-from kvorum.provisioning.errors import ModeError, SetupError
+from kvorum.provisioning.errors import ModeError
 from kvorum.provisioning.member_dir import MemberDir, read_text_or_empty, write_private_file
 
 WAL_SEGMENT_BYTES: Final = 2 << 20
@@ -41,9 +41,8 @@ class StoreDirectory(MemberDir):
     """Locks the directory, and creates a store in it if there is none. Raises `SetupError`,
     `AlreadyRunningError` and OSError."""
 
-    def __init__(self, apps: AttachedAppProcesses) -> None:
+    def __init__(self, apps: AttachedAppProcesses[LocalOptions]) -> None:
         super().__init__(apps.options.data_dir)
-        self._apps = apps
         self.holders_dir = self._join_path(RUN_DIR, HOLDERS_DIR)
         self._new_id_file = self._join_path(NEW_LOCAL_ID_FILE)
         self.gone_message = (
@@ -52,12 +51,12 @@ class StoreDirectory(MemberDir):
         )
         # Before the lock, which creates files.
         self.id = self.read_local_id()
-        self._check_same_store(apps.options)
+        self.check_same_store(apps.options)
         self._check_mode()
         self._lock = RunDirLock(self.path, apps, _UNREACHABLE_ADVICE)
         self._check_mode()
         self.id = self._load_or_create_id()
-        self._check_same_store(apps.options)
+        self.check_same_store(apps.options)
         # Copies and Kubernetes' fsGroup open files to other users. A volume's root may not be ours.
         for path in (self.path, self.data_dir):
             with suppress(FileNotFoundError, PermissionError):
@@ -68,16 +67,8 @@ class StoreDirectory(MemberDir):
     def is_deleted(self) -> bool:
         return self._lock.is_deleted()
 
-    def check_application(self, options: JoinOptions) -> None:
-        """Raise `SetupError` unless another application can share the store."""
-        if not options.is_local:
-            raise SetupError(
-                f"{self.path} is in use with embed.local. Stop these processes first:"
-                f" {self._apps.describe_processes()}"
-            )
-        self._check_same_store(options)
-
-    def _check_same_store(self, options: JoinOptions) -> None:
+    def check_same_store(self, options: LocalOptions) -> None:
+        """Raise `DataLostError` if the application has used another store."""
         if options.cluster not in ("", self.id):
             raise DataLostError(self.gone_message)
 

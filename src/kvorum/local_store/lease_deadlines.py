@@ -1,29 +1,21 @@
-"""Remembers across restarts when each lease ends.
+"""Decides when the leases of a store on one machine end. No I/O.
 
-The file is not part of the replicated state, and is never synced. It survives ``kill -9``, because
-each line is written before its renewal is acknowledged. After a power cut, it may be outdated or
-missing, but no holder is alive then. A lease that it lacks gets one more TTL.
-
-Its first line identifies the boot. Each further line has a lease's ID, whether it was being
-renewed, and its deadline on each of the `Clocks`. The last line of a lease counts.
+A holder sleeps with the machine, so a lease that is renewed counts only the time awake, as its
+holder does. It must never end before the holder's own deadline. All other leases, such as those of
+keys with ``ttl=``, also count sleep. Both kinds count the time for which the store is stopped.
 """
 
 from __future__ import annotations
 
-import os
-import time
 from collections.abc import Iterable
-from contextlib import suppress
-from pathlib import Path
+from functools import partial
 from typing import Final, NamedTuple
 
-from kvorum.common.clocks import boottime
-from kvorum.common.log import get_logger
 from kvorum.common.types import LeaseID
+from kvorum.member.lease.expiry_queue import LeaseDeadlineQueue
 
-_BOOT_FILES: Final = ("/proc/sys/kernel/random/boot_id", "/proc/self/timens_offsets")
-
-lg = get_logger()
+_MIN_JUMP_SECONDS: Final = 0.5
+"""If the clocks drift apart by this much, the machine has slept, or its time was set."""
 
 
 class Clocks(NamedTuple):
@@ -36,99 +28,31 @@ class Clocks(NamedTuple):
     wall: float
     """Also continues across a reboot, but can be set."""
 
-    @classmethod
-    def now(cls) -> Clocks:
-        return cls(time.monotonic(), boottime(), time.time())
+    def add(self, seconds: float) -> Clocks:
+        return Clocks(self.awake + seconds, self.boot + seconds, self.wall + seconds)
+
+    def since(self, earlier: Clocks) -> Clocks:
+        return Clocks(
+            self.awake - earlier.awake, self.boot - earlier.boot, self.wall - earlier.wall
+        )
+
+    def has_jumped_since(self, earlier: Clocks) -> bool:
+        elapsed = self.since(earlier)
+        return max(elapsed) - min(elapsed) >= _MIN_JUMP_SECONDS
 
 
-class Remaining(NamedTuple):
-    """How long a lease has left. If it ``is_renewed``, sleep does not count against it."""
+class Deadline(NamedTuple):
+    """When a lease ends, unless the clocks jump."""
 
     lease: LeaseID
-    seconds: float
     is_renewed: bool
+    at: Clocks
 
-
-class DeadlineFile:
-    """No method raises OSError."""
-
-    def __init__(self, run_dir: str) -> None:
-        self.lines = 0
-        self.has_failed = False
-        """Whether the file is gone until the next `rewrite` succeeds."""
-        self._path = os.path.join(run_dir, "deadlines")
-        self._boot = _identify_boot()
-        self._fd: int | None = None
-
-    def load(self) -> dict[LeaseID, Remaining]:
-        try:
-            boot, *lines = Path(self._path).read_text("ascii", "replace").split("\n")
-        except OSError:
-            return {}
-        is_same_boot, now, found = bool(boot) and boot == self._boot, Clocks.now(), {}
-        for line in lines[:-1]:  # the last one is empty, or was cut short
-            with suppress(ValueError):
-                lease, is_renewed, awake, since_boot, wall = line.split()
-                left = Clocks(
-                    float(awake) - now.awake, float(since_boot) - now.boot, float(wall) - now.wall
-                )
-                seconds = _choose_clock(left, is_same_boot, is_renewed=is_renewed == "1")
-                found[LeaseID(int(lease))] = Remaining(
-                    LeaseID(int(lease)), seconds, is_renewed == "1"
-                )
-        return found
-
-    def append(self, lease: Remaining) -> None:
-        if self._fd is not None:
-            self._write(self._fd, _format_line(lease, Clocks.now()))
-            self.lines += 1
-
-    def rewrite(self, leases: Iterable[Remaining]) -> None:
-        """Replace the contents, and append to the new file from now on."""
-        now, temporary = Clocks.now(), f"{self._path}.part"
-        lines = [_format_line(lease, now) for lease in leases]
-        self.close()
-        self.lines = 0
-        try:
-            flags = os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_APPEND
-            self._fd = os.open(temporary, flags, 0o600)
-            self._write(self._fd, "".join([f"{self._boot}\n", *lines]))
-            if self._fd is not None:
-                os.replace(temporary, self._path)
-                self.has_failed = False
-        except OSError as error:
-            self._discard(error)
-
-    def _write(self, fd: int, text: str) -> None:
-        try:
-            if os.write(fd, text.encode()) < len(text):
-                raise OSError("the disk is full")
-        except OSError as error:
-            self._discard(error)
-
-    def _discard(self, error: OSError) -> None:
-        """Delete the file, because an outdated line would end a renewed lease early."""
-        if not self.has_failed:
-            lg.warn("cannot save the deadlines of leases", path=self._path, error=error)
-        self.has_failed = True
-        self.close()
-        with suppress(OSError):
-            os.unlink(self._path)
-
-    def close(self) -> None:
-        if self._fd is not None:
-            os.close(self._fd)
-            self._fd = None
-
-
-def list_ended_leases(run_dir: str) -> list[LeaseID]:
-    """Return the leases of a stopped store whose time is up. Some may have been revoked."""
-    return [left.lease for left in DeadlineFile(run_dir).load().values() if left.seconds <= 0]
-
-
-def _format_line(lease: Remaining, now: Clocks) -> str:
-    awake, boot, wall = (clock + lease.seconds for clock in now)
-    return f"{lease.lease} {lease.is_renewed:d} {awake} {boot} {wall}\n"
+    def get_seconds_left(self, now: Clocks, *, is_same_boot: bool) -> float:
+        left = self.at.since(now)
+        seconds = _choose_clock(left, is_same_boot, is_renewed=self.is_renewed)
+        assert not self.is_renewed or seconds >= left.awake, "it would end before its holder knows"
+        return seconds
 
 
 def _choose_clock(left: Clocks, is_same_boot: bool, *, is_renewed: bool) -> float:
@@ -138,13 +62,48 @@ def _choose_clock(left: Clocks, is_same_boot: bool, *, is_renewed: bool) -> floa
     return max(left.awake, left.wall) if is_renewed else left.wall
 
 
-def _identify_boot() -> str:
-    """Return a text that is the same whenever the clocks since the boot are; empty if the system
-    does not say. A container can have its own offsets for them."""
-    words = []
-    for path in _BOOT_FILES:
-        with suppress(OSError):
-            words += Path(path).read_text().split()
-        if not words:
-            break
-    return " ".join(words)
+class LeaseDeadlines:
+    """The deadlines of a running store. The lessor ends the leases that are renewed, because its
+    clock is theirs."""
+
+    def __init__(self) -> None:
+        self._renewed: dict[LeaseID, float] = {}
+        """By `Clocks.awake`."""
+        self._unrenewed = LeaseDeadlineQueue()
+        """By `Clocks.boot`."""
+
+    def set(self, lease: LeaseID, seconds: float, now: Clocks, *, is_renewed: bool) -> Deadline:
+        """Give a lease this much time."""
+        self.forget(lease)
+        if is_renewed := is_renewed and seconds > 0:
+            self._renewed[lease] = now.awake + seconds
+        else:
+            self._unrenewed.set(lease, now.boot + seconds)
+        return Deadline(lease, is_renewed, now.add(seconds))
+
+    def get(self, lease: LeaseID, now: Clocks) -> Deadline | None:
+        if (at := self._renewed.get(lease)) is not None:
+            return Deadline(lease, True, now.add(at - now.awake))
+        if (at := self._unrenewed.get(lease)) is not None:
+            return Deadline(lease, False, now.add(at - now.boot))
+        return None
+
+    def get_earliest(self) -> float:
+        """Return a time on `Clocks.boot` before which `pop_ended` has no results."""
+        return self._unrenewed.get_earliest()
+
+    def pop_ended(self, now: Clocks) -> list[LeaseID]:
+        ended = list(iter(partial(self._unrenewed.pop_due, now.boot), None))
+        assert self._renewed.keys().isdisjoint(ended), "it would end before its holder knows"
+        return ended
+
+    def forget(self, lease: LeaseID) -> None:
+        self._renewed.pop(lease, None)
+        self._unrenewed.discard(lease)
+
+    def keep_only(self, leases: Iterable[LeaseID], now: Clocks) -> list[Deadline]:
+        """Forget all other leases, and return the deadlines of these."""
+        kept = [deadline for lease in leases if (deadline := self.get(lease, now))]
+        self._renewed = {one.lease: one.at.awake for one in kept if one.is_renewed}
+        self._unrenewed.reset({one.lease: one.at.boot for one in kept if not one.is_renewed})
+        return kept

@@ -2,8 +2,7 @@
 
 - The leases of a process that has died end at once. The only proof of that is the end of its lock
   on a file (`kvorum.client.lease_holder`). Without proof, the lessor ends them as in a cluster.
-- Time passes while the store is stopped. It also passes while the machine sleeps, but only for
-  leases that nobody renews, such as those of keys with ``ttl=``: a holder sleeps, too.
+- Time passes while the store is stopped, and for some leases while it sleeps (`lease_deadlines`).
 
 Requests wait while such a lease is overdue, so none sees its keys.
 """
@@ -26,9 +25,9 @@ from kvorum.common.reserved_names import HOLDER_METADATA
 from kvorum.common.run_dir import HOLDERS_DIR, get_holder_name
 from kvorum.common.types import LeaseID
 from kvorum.http2.server import GrpcMethod, ServerCall
-from kvorum.local_store.lease_deadlines import Clocks, DeadlineFile, Remaining
+from kvorum.local_store.deadline_file import DeadlineFile, read_clocks
+from kvorum.local_store.lease_deadlines import LeaseDeadlines
 from kvorum.member.api.rpc.unary import fail_call
-from kvorum.member.lease.expiry_queue import LeaseDeadlineQueue
 from kvorum.member.lease.lessor import Lease
 from kvorum.member.server.consensus.awaitable_requests import RequestFailedError, propose_and_wait
 from kvorum.member.server.maintenance.lease_expiry import EXPIRY_BATCH_SIZE
@@ -38,8 +37,6 @@ from kvorum.pb import etcdserverpb as pb
 CHECK_INTERVAL_SECONDS: Final = 0.2
 _MAX_CHECK_AGE_SECONDS: Final = 0.8
 """After a longer time without a check, because of a pause or sleep, requests wait for the next."""
-_MIN_JUMP_SECONDS: Final = 0.5
-"""If the clocks drift apart by this much, the machine has slept, or its time was set."""
 _MIN_STALE_LINES: Final = 1000
 """The file of deadlines is rewritten once it has this many more lines than there are leases."""
 
@@ -55,9 +52,8 @@ class LeaseMonitor:
         self._proposer = server.consensus.proposer
         self._holders_dir = os.path.join(run_dir, HOLDERS_DIR)
         self._file = DeadlineFile(run_dir)
-        self._unrenewed = LeaseDeadlineQueue()
-        """The deadlines of the leases that nobody renews, by `boottime`."""
-        self._saved_at = Clocks.now()
+        self._deadlines = LeaseDeadlines()
+        self._saved_at = read_clocks()
         self._check_by = 0.0
         """From this `boottime` on, requests wait for a check."""
         self._is_check_due = asyncio.Event()
@@ -65,13 +61,12 @@ class LeaseMonitor:
 
     async def start(self) -> None:
         """Give the leases the time that they had left, and end those that have none."""
-        saved = self._file.load()
+        saved = self._file.load(now := read_clocks())
         for lease in self._lessor.list_leases():
-            left = saved.get(lease.id) or Remaining(lease.id, lease.ttl, self._has_holder(lease))
-            seconds = min(left.seconds, lease.ttl)
-            self._lessor.set_expiry(lease.id, self._server.loop.time() + seconds)
-            if seconds <= 0 or not left.is_renewed:
-                self._unrenewed.set(lease.id, boottime() + seconds)
+            seconds, is_renewed = saved.get(lease.id) or (lease.ttl, self._has_holder(lease))
+            seconds = min(seconds, lease.ttl)
+            self._lessor.set_expiry(lease.id, now.awake + seconds)
+            self._deadlines.set(lease.id, seconds, now, is_renewed=is_renewed)
         self._lessor.on_extended = self._on_extended
         self._save_all()
         with suppress(EtcdError, RequestFailedError):  # requests then get the error
@@ -134,12 +129,12 @@ class LeaseMonitor:
                 fail_call(call, call.path, error)
 
     async def _check(self) -> None:
-        now = Clocks.now()
-        self._adjust_after_jump(now)
+        now = read_clocks()
+        if now.has_jumped_since(self._saved_at):
+            self._save_all()
         await self._end_dead_holders()
-        overdue = list(iter(partial(self._unrenewed.pop_due, now.boot), None))
-        await self._revoke(overdue)
-        self._check_by = min(now.boot + _MAX_CHECK_AGE_SECONDS, self._unrenewed.get_earliest())
+        await self._revoke(self._deadlines.pop_ended(now))
+        self._check_by = min(now.boot + _MAX_CHECK_AGE_SECONDS, self._deadlines.get_earliest())
         if (
             self._file.has_failed
             or self._file.lines > self._lessor.count_leases() + _MIN_STALE_LINES
@@ -149,9 +144,10 @@ class LeaseMonitor:
     async def _revoke(self, leases: list[LeaseID]) -> None:
         """If this fails, the next check tries again."""
         leases = [lease for lease in leases if self._lessor.has_lease(lease)]
+        now = read_clocks()
         for lease in leases:
             self._lessor.begin_revoke(lease)
-            self._unrenewed.set(lease, 0.0)
+            self._deadlines.set(lease, 0.0, now, is_renewed=False)
             self._check_by = 0.0
         for start in range(0, len(leases), EXPIRY_BATCH_SIZE):
             await asyncio.gather(*map(self._revoke_one, leases[start : start + EXPIRY_BATCH_SIZE]))
@@ -160,7 +156,7 @@ class LeaseMonitor:
         with suppress(errors.LeaseNotFound):
             await propose_and_wait(self._proposer, "lease_revoke", pb.LeaseRevokeRequest(ID=lease))
         if not self._lessor.has_lease(lease):  # otherwise, a client has reused the ID
-            self._unrenewed.discard(lease)
+            self._deadlines.forget(lease)
 
     # Holders
 
@@ -198,33 +194,17 @@ class LeaseMonitor:
 
     def _on_extended(self, lease: Lease) -> None:
         """Record a grant or a renewal."""
-        if lease.renewed or self._has_holder(lease):
-            self._unrenewed.discard(lease.id)
-        else:
-            deadline = boottime() + lease.ttl
-            self._unrenewed.set(lease.id, deadline)
-            self._check_by = min(self._check_by, deadline)
-        self._file.append(self._get_remaining(lease))
-
-    def _get_remaining(self, lease: Lease) -> Remaining:
-        if (deadline := self._unrenewed.get(lease.id)) is not None:
-            return Remaining(lease.id, deadline - boottime(), is_renewed=False)
-        seconds = min(lease.expiry - self._server.loop.time(), lease.ttl)
-        return Remaining(lease.id, seconds, is_renewed=True)
-
-    def _adjust_after_jump(self, now: Clocks) -> None:
-        """Correct the remaining times that clients are told, and those in the file."""
-        elapsed = [new - old for new, old in zip(now, self._saved_at, strict=True)]
-        if max(elapsed) - min(elapsed) >= _MIN_JUMP_SECONDS:
-            for lease in self._lessor.list_leases():
-                if (deadline := self._unrenewed.get(lease.id)) is not None:
-                    self._lessor.set_expiry(lease.id, now.awake + deadline - now.boot)
-            self._save_all()
+        is_renewed = lease.renewed or self._has_holder(lease)
+        deadline = self._deadlines.set(lease.id, lease.ttl, read_clocks(), is_renewed=is_renewed)
+        self._check_by = min(self._check_by, self._deadlines.get_earliest())
+        self._file.append(deadline)
 
     def _save_all(self) -> None:
-        leases = self._lessor.list_leases()
-        deadlines = ((lease.id, self._unrenewed.get(lease.id)) for lease in leases)
-        # This forgets the leases that clients have revoked.
-        self._unrenewed.reset({id: deadline for id, deadline in deadlines if deadline is not None})
-        self._file.rewrite(map(self._get_remaining, leases))
-        self._saved_at = Clocks.now()
+        """Also forget the leases that clients have revoked. After a jump of the clocks, this
+        corrects the remaining times that clients are told."""
+        self._saved_at = now = read_clocks()
+        kept = self._deadlines.keep_only((lease.id for lease in self._lessor.list_leases()), now)
+        self._file.rewrite(kept)
+        for deadline in kept:
+            if not deadline.is_renewed:
+                self._lessor.set_expiry(deadline.lease, deadline.at.awake)

@@ -12,6 +12,7 @@ from kvorum.common.errors import Code
 from kvorum.config import ServerConfig
 from kvorum.daemon.attached_app_processes import AttachedAppProcesses
 from kvorum.embed.app import reports
+from kvorum.embed.app.ipc import LocalOptions
 from kvorum.embed.member import Member
 from kvorum.http2.server import GrpcMethod, ServerCall
 from kvorum.local_store import disk_space
@@ -44,7 +45,10 @@ class LocalMember(Member):
     """Tells the applications once it serves."""
 
     def __init__(
-        self, config: ServerConfig, directory: StoreDirectory, apps: AttachedAppProcesses
+        self,
+        config: ServerConfig,
+        directory: StoreDirectory,
+        apps: AttachedAppProcesses[LocalOptions],
     ) -> None:
         super().__init__(config)
         self.starts_sidecar_eagerly = False

@@ -198,7 +198,7 @@ def test_member_outlives_the_link_through_which_it_was_started(machine: Machine)
 def test_only_one_process_restarts_the_member(machine: Machine) -> None:
     code = f"import logging\nlogging.basicConfig(level='INFO', filename='log')\n{OPEN}"
     # On a slow machine, the others would give up waiting.
-    patient = "from kvorum.embed.app import supervisor\nsupervisor._MAX_YIELDS = 10**6\n"
+    patient = "from kvorum.embed.app import restart_policy\nrestart_policy.MAX_YIELDS = 10**6\n"
     for _ in range(4):
         machine.hold(patient + code)
     for _ in range(2):

@@ -9,7 +9,7 @@ from unittest.mock import Mock
 import pytest
 
 from kvorum.embed.app import reports
-from kvorum.embed.app.ipc import JoinOptions, get_pid_namespace
+from kvorum.embed.app.ipc import LocalOptions, get_pid_namespace
 from kvorum.embed.app.supervisor import MemberSupervisor
 
 
@@ -22,9 +22,7 @@ def test_process_is_killed_only_in_same_pid_namespace(
     signals: list[tuple[int, int]] = []
     monkeypatch.setattr(os, "kill", lambda pid, number: signals.append((pid, number)))
     monkeypatch.setattr("kvorum.embed.app.supervisor.STOP_TIMEOUT_SECONDS", 0)
-    supervisor = MemberSupervisor(
-        JoinOptions._make([None] * len(JoinOptions._fields)), Mock(), waits=True
-    )
+    supervisor = MemberSupervisor(LocalOptions(data_dir=""), Mock(), waits=True)
     supervisor._handle_report(reports.Process(7, get_pid_namespace() if is_visible else "pid:[1]"))
     supervisor._handle_report(reports.Stopping())
     supervisor.kill_if_overdue()
@@ -33,9 +31,9 @@ def test_process_is_killed_only_in_same_pid_namespace(
 
 def test_failed_supervisor_makes_calls_fail(caplog: pytest.LogCaptureFixture) -> None:
     """Nothing would restart the member's process, so calls could otherwise wait forever."""
-    options, session = JoinOptions._make([None] * len(JoinOptions._fields)), Mock(fatal_reason="")
+    options, session = LocalOptions(data_dir=""), Mock(fatal_reason="")
     supervisor = MemberSupervisor(options, session, waits=False)
-    supervisor._supervise_process = Mock(side_effect=KeyError("injected"))
+    supervisor._use_process = Mock(side_effect=KeyError("injected"))
     supervisor._run_thread()
     assert "injected" in session.fatal_reason
     assert "Traceback" in caplog.text

@@ -10,6 +10,7 @@ import socket
 import sys
 import time
 from collections.abc import Callable
+from dataclasses import replace
 from http.server import BaseHTTPRequestHandler
 from pathlib import Path
 from socketserver import ThreadingTCPServer
@@ -117,7 +118,8 @@ def _build_options(member_dir: MemberDir, args: argparse.Namespace) -> JoinOptio
         replace_after=60,
         create=not args.no_create,
     )
-    return options._replace(
+    return replace(
+        options,
         fallback_secrets=api.encode_fallback_secrets(fallbacks),
         backup_to=api.check_archive("--backup-to", args.backup_to),
         restore_from=api.check_archive("--restore-from", args.restore_from),

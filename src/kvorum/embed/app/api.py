@@ -16,6 +16,7 @@ import weakref
 from collections.abc import AsyncIterator, Iterable
 from concurrent import futures
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from dataclasses import replace
 from itertools import pairwise
 from typing import Any, ClassVar, Final
 
@@ -27,7 +28,7 @@ from kvorum.client.internal import create_client, create_unconnected_view
 from kvorum.client.session import SharedConnectionState
 from kvorum.client.validation import check_seconds, check_str
 from kvorum.common.interpreter import can_spawn_python
-from kvorum.embed.app.ipc import HANDOVER_SECONDS, JoinOptions
+from kvorum.embed.app.ipc import HANDOVER_SECONDS, JoinOptions, LocalOptions, Options
 from kvorum.embed.app.supervisor import MemberSupervisor
 
 MIN_SECRET_BYTES: Final = 20
@@ -127,7 +128,7 @@ def local(
     The other arguments and the errors are those of `join`. If the directory is deleted, the
     client's calls raise InvalidRequest.
     """
-    options = _build_local_options(data_dir)
+    options = LocalOptions(data_dir=_check_environment(data_dir), started=time.time())
     return run_instance(options, wait=wait, timeout=_check_timeout(timeout, wait=wait))
 
 
@@ -135,7 +136,7 @@ def local_async(
     data_dir: str | os.PathLike[str], *, wait: bool = True, timeout: float | None = None
 ) -> AbstractAsyncContextManager[AsyncInstanceClient]:
     """Do the same as `local` for ``async with``, and return an AsyncClient."""
-    options = _build_local_options(data_dir)
+    options = LocalOptions(data_dir=_check_environment(data_dir), started=time.time())
     return _run_instance_async(options, wait=wait, timeout=_check_timeout(timeout, wait=wait))
 
 
@@ -202,7 +203,9 @@ def join(
         members=members,
         replace_after=replace_after,
         create=create,
-    )._replace(
+    )
+    options = replace(
+        options,
         fallback_secrets=encode_fallback_secrets(fallback_secrets),
         backup_to=check_archive("backup_to", backup_to),
         restore_from=check_archive("restore_from", restore_from),
@@ -211,9 +214,7 @@ def join(
     return run_instance(options, wait=wait, timeout=_check_timeout(timeout, wait=wait))
 
 
-def run_instance(
-    options: JoinOptions, *, wait: bool, timeout: float | None = None
-) -> InstanceClient:
+def run_instance(options: Options, *, wait: bool, timeout: float | None = None) -> InstanceClient:
     """Do the work of `join`, with options that have been checked."""
     view = create_unconnected_view()
     supervisor = MemberSupervisor(options, view.session, waits=wait)
@@ -259,7 +260,9 @@ def join_async(
         members=members,
         replace_after=replace_after,
         create=create,
-    )._replace(
+    )
+    options = replace(
+        options,
         fallback_secrets=encode_fallback_secrets(fallback_secrets),
         backup_to=check_archive("backup_to", backup_to),
         restore_from=check_archive("restore_from", restore_from),
@@ -270,7 +273,7 @@ def join_async(
 
 @asynccontextmanager
 async def _run_instance_async(
-    options: JoinOptions,
+    options: Options,
     *,
     wait: bool,
     timeout: float | None,  # noqa: ASYNC109 - its error says what the join was waiting for
@@ -361,7 +364,9 @@ def build_join_options(
         raise ValueError(f"members must be 1, 3 or 5, not {members!r}")
     if replace_after != math.inf and check_seconds("replace_after", replace_after) < 1:
         raise ValueError(f"replace_after must be at least 1 second, not {replace_after!r}")
-    return _build_local_options(data_dir)._replace(
+    return JoinOptions(
+        data_dir=_check_environment(data_dir),
+        started=time.time(),
         instances=_parse_instance_addresses(instances),
         secret=encoded_secret,
         address="" if address is None else check_str("address", address),
@@ -386,7 +391,8 @@ def _check_uwsgi_options() -> None:
         )
 
 
-def _build_local_options(data_dir: str | os.PathLike[str]) -> JoinOptions:
+def _check_environment(data_dir: str | os.PathLike[str]) -> str:
+    """Return the directory's real path, if this program can run a member."""
     _check_uwsgi_options()
     if not can_spawn_python():
         raise InvalidRequest(
@@ -397,17 +403,8 @@ def _build_local_options(data_dir: str | os.PathLike[str]) -> JoinOptions:
         raise TypeError(f"data_dir must be a path, not {data_dir!r}")
     if not data_dir:
         raise ValueError("data_dir must not be empty")
-    return JoinOptions(
-        instances=[],
-        secret="",
-        # A deployment may remove a link through which the member was started.
-        data_dir=os.path.realpath(os.path.expanduser(os.fsdecode(data_dir))),
-        address="",
-        members=1,
-        replace_after=math.inf,
-        create=True,
-        started=time.time(),
-    )
+    # A deployment may remove a link through which the member was started.
+    return os.path.realpath(os.path.expanduser(os.fsdecode(data_dir)))
 
 
 def _parse_instance_addresses(instances: str | Iterable[str]) -> list[str]:

@@ -1,12 +1,15 @@
-"""The options and the socket that `kvorum.embed.join` shares with the process that it starts."""
+"""The options and the socket that an application shares with the member's process."""
 
 from __future__ import annotations
 
+import json
 import os
 import socket
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field, fields
 from hmac import compare_digest
-from typing import Any, Final, NamedTuple
+from typing import Any, ClassVar, Final
 
 from kvorum.common.run_dir import RUN_DIR, check_owner, check_run_dir
 from kvorum.net.unix_sockets import shorten_socket_path
@@ -18,36 +21,27 @@ STOP_TIMEOUT_SECONDS: Final = 8.0
 HANDOVER_SECONDS: Final = 20.0
 """Together with `STOP_TIMEOUT_SECONDS`, this is less than the 30 seconds that Kubernetes allows by
 default."""
-RETRY_SECONDS: Final = 10.0
-"""The interval between the starts of a process that keeps failing."""
 
 
-class JoinOptions(NamedTuple):
-    """The arguments of `kvorum.embed.join`."""
+@dataclass(frozen=True, kw_only=True)
+class Options:
+    """What an application tells the member's process first."""
 
-    instances: list[str]
-    secret: str
-    """In hexadecimal."""
+    function: ClassVar[str]
+    module: ClassVar[str]
+    """What the process runs."""
+    subject: ClassVar[str]
+    """What the application uses, for messages. ``action`` is what it does first."""
+    action: ClassVar[str]
+
     data_dir: str
-    address: str
-    members: int
-    replace_after: float
-    create: bool
     handover: float = 0.0
     """How long a member that leaves waits for its replacement, in seconds."""
     cluster: str = ""
-    """The token of the cluster that an earlier process of this application belonged to. Unlike the
-    data directory, it cannot be deleted, so the application never continues with a different
-    cluster."""
+    """The token of the cluster, or the ID of the store, that this application has used. Unlike the
+    data directory, it cannot be deleted, so the application never continues with different data."""
     started: float = 0.0
-    """When the application called ``join``, in seconds since 1970."""
-    fallback_secrets: Sequence[str] = ()
-    backup_to: str = ""
-    restore_from: str = ""
-    settings: dict[str, str] = {}  # noqa: RUF012 - a default, which is never changed
-    """The initial values of a new cluster's settings, by name."""
-    overrides: dict[str, Any] = {}  # noqa: RUF012
-    """The member's settings from ``kvorum up --config-file``."""
+    """When the application called the function, in seconds since 1970."""
     process: str = ""
     """The ID and the name of the application's process, for messages."""
     waits: bool = False
@@ -56,15 +50,45 @@ class JoinOptions(NamedTuple):
     """Whether the application is ``kvorum up --instances``. Its settings may name its standard
     error, and files in its working directory."""
 
-    @property
-    def is_local(self) -> bool:
-        """Whether these are the options of ``embed.local``, which has no list and no secret."""
-        return not self.instances
+    def accepts_cluster(self, token: str) -> bool:
+        """Whether the application may use this cluster. A recovery appends to the token, and other
+        nodes may not have heard of it yet."""
+        return token.startswith(self.cluster) or self.cluster.startswith(token)
+
+    def encode(self) -> str:
+        # Earlier builds require these fields from both kinds.
+        unused = ("instances", "secret", "address", "members", "replace_after", "create")
+        return json.dumps(dict.fromkeys(unused) | vars(self))
+
+
+@dataclass(frozen=True, kw_only=True)
+class LocalOptions(Options):
+    function, module = "embed.local", "kvorum.local_store"
+    subject, action = "store", "open the store"
+
+
+@dataclass(frozen=True, kw_only=True, repr=False)  # without the secret, which may end up in a log
+class JoinOptions(Options):
+    function, module = "embed.join", "kvorum.autocluster"
+    subject, action = "cluster", "join the cluster"
+
+    instances: list[str]
+    secret: str
+    """In hexadecimal."""
+    address: str
+    members: int
+    replace_after: float
+    create: bool
+    fallback_secrets: Sequence[str] = ()
+    backup_to: str = ""
+    restore_from: str = ""
+    settings: dict[str, str] = field(default_factory=dict)
+    """The initial values of a new cluster's settings, by name."""
+    overrides: dict[str, Any] = field(default_factory=dict)
+    """The member's settings from ``kvorum up --config-file``."""
 
     def describe_difference(self, other: JoinOptions) -> str:
         """Return what keeps ``other`` from sharing a member with these options, or nothing."""
-        if other.is_local:
-            return "embed.join"
         if not compare_digest(" ".join(self.secrets), " ".join(other.secrets)):
             return "a different secret or fallback_secrets"
         return "" if self.backup_to == other.backup_to else "a different backup_to"
@@ -74,14 +98,14 @@ class JoinOptions(NamedTuple):
         """All accepted secrets, starting with the current one."""
         return list(dict.fromkeys([self.secret, *self.fallback_secrets]))
 
-    def accepts_cluster(self, token: str) -> bool:
-        """Whether the application may use this cluster. A recovery appends to the token, and other
-        nodes may not have heard of it yet."""
-        return token.startswith(self.cluster) or self.cluster.startswith(token)
 
-    def __repr__(self) -> str:
-        """Omit the secret, because this text may end up in a log."""
-        return f"<JoinOptions for {self.data_dir}>"
+def decode_options(line: bytes) -> Options | None:
+    """Return None if the application has sent none. Fields of later releases are ignored."""
+    with suppress(ValueError, TypeError, KeyError):
+        data = json.loads(line)
+        kind = JoinOptions if data["instances"] else LocalOptions
+        return kind(**{one.name: data[one.name] for one in fields(kind) if one.name in data})
+    return None
 
 
 def get_pid_namespace() -> str:

@@ -12,14 +12,14 @@ from typing import Final
 
 from kvorum.common.interpreter import start_python
 from kvorum.common.run_dir import RUN_DIR, check_run_dir
-from kvorum.embed.app.ipc import JoinOptions
+from kvorum.embed.app.ipc import Options
 
 _EXCLUDED_ENV_PREFIXES: Final = ("ETCD_", "NOTIFY_SOCKET", "PYTHONOPTIMIZE", "PYTHONINSPECT")
 """Prefixes of environment variables that are meant for the application or for another server."""
 
 
 def spawn_member_process(
-    options: JoinOptions, *, may_yield: bool
+    options: Options, *, may_yield: bool
 ) -> tuple[subprocess.Popen[bytes], socket.socket] | None:
     """Start the member's process, and return it with a connection to it. Raises OSError.
 
@@ -40,19 +40,18 @@ def spawn_member_process(
         return _spawn(options, locks)
 
 
-def _spawn(options: JoinOptions, locks: list[int]) -> tuple[subprocess.Popen[bytes], socket.socket]:
+def _spawn(options: Options, locks: list[int]) -> tuple[subprocess.Popen[bytes], socket.socket]:
     environment = {
         name: value
         for name, value in os.environ.items()
         if not name.startswith(_EXCLUDED_ENV_PREFIXES)
     }
-    module = "kvorum.local_store" if options.is_local else "kvorum.autocluster"
     parent_socket, child_socket = socket.socketpair()
     parent_socket.settimeout(None)  # the application may have set a default
     with child_socket:
         try:
             child = start_python(
-                ["-m", module],
+                ["-m", options.module],
                 stdin=child_socket.fileno(),
                 stdout=subprocess.DEVNULL,
                 # Whoever reads the application's output would wait until the member stops.

@@ -1,8 +1,7 @@
-"""Starts or finds the process for `kvorum.embed.join`, restarts it, and handles its reports."""
+"""Starts or finds the member's process, restarts it, and handles its reports."""
 
 from __future__ import annotations
 
-import json
 import logging
 import math
 import os
@@ -15,7 +14,8 @@ import threading
 import time
 from concurrent.futures import Future, wait
 from contextlib import suppress
-from typing import Final, assert_never
+from dataclasses import replace
+from typing import Final, NamedTuple, assert_never
 from weakref import WeakSet
 
 from kvorum.client.errors import InvalidRequest, Unavailable
@@ -29,21 +29,24 @@ from kvorum.common.run_dir import RUN_DIR
 from kvorum.embed.app import reports
 from kvorum.embed.app.ipc import (
     LONG_WAIT_SECONDS,
-    RETRY_SECONDS,
     STOP_TIMEOUT_SECONDS,
-    JoinOptions,
+    LocalOptions,
+    Options,
     connect_to_member_process,
     get_pid_namespace,
     read_lines,
 )
 from kvorum.embed.app.process import spawn_member_process
+from kvorum.embed.app.restart_policy import (
+    Attempt,
+    Counters,
+    Ending,
+    Fail,
+    StartAgain,
+    Stop,
+    decide_next,
+)
 
-_RESTART_BACKOFF_SECONDS: Final = (0.1, 1.0, 2.0, 5.0, RETRY_SECONDS)
-"""Seconds between the starts of a process that keeps failing. The last value is repeated."""
-_YIELD_SECONDS: Final = 0.03
-_MAX_YIELDS: Final = 100
-"""How often to wait for a process that another application has started. After that, this one
-starts its own, which finds out what is wrong."""
 _CONNECT_TIMEOUT_SECONDS: Final = 1.0
 """How long the client tries to connect to one member. During an election, it tries them all, and
 two frozen ones must not delay it for long."""
@@ -64,6 +67,21 @@ def _close_inherited_connections() -> None:
 os.register_at_fork(after_in_child=_close_inherited_connections)
 
 
+class _Transcript(NamedTuple):
+    """What has arrived on one connection."""
+
+    last: reports.Report | None = None
+    was_ready: bool = False
+    has_error: bool = False
+    output: str = ""
+    """The last line of standard error."""
+
+    def add(self, report: reports.Report) -> _Transcript:
+        was_ready = self.was_ready or isinstance(report, reports.Ready)
+        has_error = self.has_error or isinstance(report, reports.Refused | reports.Failed)
+        return _Transcript(report, was_ready, has_error, self.output)
+
+
 class MemberSupervisor:
     """Keeps the member's process running, and handles its reports, in a thread. Unless the
     application ``waits`` for `ready`, nobody could receive an error, so failures are retried.
@@ -72,12 +90,10 @@ class MemberSupervisor:
     half imported, or keep the pipe open for which `subprocess.Popen` waits.
     """
 
-    def __init__(
-        self, options: JoinOptions, session: SharedConnectionState, *, waits: bool
-    ) -> None:
+    def __init__(self, options: Options, session: SharedConnectionState, *, waits: bool) -> None:
         self.ready = Future[None]()
         """Done when the application can continue, or if the instance cannot run."""
-        self._options = options._replace(process=_describe_process(), waits=waits)
+        self._options = replace(options, process=_describe_process(), waits=waits)
         self._forked: MemberSupervisor | None = None
         """The supervisor that replaces this one after a fork."""
         self._is_state_known = threading.Event()
@@ -94,8 +110,6 @@ class MemberSupervisor:
         it."""
         self._kill_deadline = math.inf
         """When that process must have reacted to `release_member`, on the monotonic clock."""
-        self._is_restart_expected = False
-        """Whether the connection ends for a normal reason."""
         self._session = session
         self._address = ""
         self._access: reports.Access | None = None
@@ -103,10 +117,7 @@ class MemberSupervisor:
         """None until the process reports one."""
         self._activity = ""
         """The last step that the current process has begun."""
-        self._last_output = ""
         self._started_at = time.monotonic()
-        self._has_reported_error = False
-        self._failures = self._yields = 0
 
     def start(self) -> None:
         """Let the client's calls wait until the member is known."""
@@ -169,11 +180,10 @@ class MemberSupervisor:
         if self._session.fatal_reason:
             raise InvalidRequest(self._session.fatal_reason)
         if not self.ready.done():
-            action = "open the store" if self._options.is_local else "join the cluster"
-            raise Unavailable(f"cannot {action}: {self.reason}")
+            raise Unavailable(f"cannot {self._options.action}: {self.reason}")
 
     def _explain_missing_connection(self) -> str:
-        if self._options.is_local:
+        if isinstance(self._options, LocalOptions):
             return f"the store is not running yet: {self.attach().reason}"
         return f"this instance has not joined the cluster yet: {self.attach().reason}"
 
@@ -207,24 +217,22 @@ class MemberSupervisor:
         return self._options.waits and not self.ready.done()
 
     def _run_restart_loop(self) -> None:
-        while not self._session.fatal_reason:
-            self._started_at = started_at = time.monotonic()
-            self._activity, self._last_output, self._has_reported_error = "", "", False
-            if not self._supervise_process() or self._leaving.is_set():
-                return
-            self._reason = self._reason or None
-            if self._options.is_local:  # there is no other member to use in the meantime
-                self._session.get_wait_reason = self._explain_missing_connection
-            if self._yields:
-                self._leaving.wait(_YIELD_SECONDS)
-            if self._is_restart_expected or self._session.fatal_reason:
-                continue
-            if self._is_awaited and self._failures == len(_RESTART_BACKOFF_SECONDS):
-                return
-            log.warning("the member's process has exited; restarting it")
-            delay = _RESTART_BACKOFF_SECONDS[min(self._failures, len(_RESTART_BACKOFF_SECONDS) - 1)]
-            self._leaving.wait(started_at + delay - time.monotonic())
-            self._failures += 1
+        counters = Counters()
+        while True:
+            attempt = self._use_process(may_yield=counters.may_yield)
+            match decide_next(attempt, counters, is_awaited=self._is_awaited):
+                case Stop():
+                    return
+                case Fail(text):
+                    self._fail_permanently(text)
+                    return
+                case StartAgain(seconds, counters):
+                    self._reason = self._reason or None
+                    if isinstance(self._options, LocalOptions):  # there is no other member to use
+                        self._session.get_wait_reason = self._explain_missing_connection
+                    if attempt.ending is Ending.FAILED:
+                        log.warning("the member's process has exited; restarting it")
+                    self._leaving.wait(seconds)
 
     def _run_thread(self) -> None:
         try:
@@ -242,68 +250,75 @@ class MemberSupervisor:
         if self._released_child is not None:
             self._released_child.wait()
 
-    def _supervise_process(self) -> bool:
+    @property
+    def _has_left(self) -> bool:
+        """gevent keeps the thread in a fork, where it must end, too."""
+        is_fork = os.getpid() != self._owner_pid
+        return is_fork or self._leaving.is_set() or bool(self._session.fatal_reason)
+
+    def _use_process(self, *, may_yield: bool) -> Attempt:
         """Connect to the member's process or start it, and handle its reports until the connection
-        ends. Return False if the application is leaving, or is a fork in which gevent kept this
-        thread."""
+        ends."""
+        self._started_at, self._activity = time.monotonic(), ""
         with FORK_LOCK, self._lock:
-            if self._leaving.is_set() or os.getpid() != self._owner_pid:
-                return False
+            if self._has_left:
+                return Attempt(Ending.LEFT)
             child, connection = None, connect_to_member_process(self._options.data_dir)
-            # A process that has just begun to stop closes the connection without a report.
-            self._is_restart_expected = connection is not None
             if connection is None:
                 self._is_state_known.set()
                 try:
-                    may_yield = self._yields < _MAX_YIELDS
                     spawned = spawn_member_process(self._options, may_yield=may_yield)
                 except OSError as error:
-                    self._handle_report(
-                        reports.Refused(f"cannot start the member's process: {error}")
-                    )
-                    return True
+                    text = f"cannot start the member's process: {error}"
+                    self._handle_report(reports.Refused(text))
+                    return self._end_attempt(Ending.FAILED)
                 if spawned is None:
-                    self._is_restart_expected, self._yields = True, self._yields + 1
-                    return True
+                    return self._end_attempt(Ending.YIELDED)
                 child, connection = spawned
                 self._member_pid = child.pid
-            self._yields = 0
             self._connection = connection
             _connections.add(connection)
-            _send_line(connection, json.dumps(self._options._asdict()))
-        is_released = False
+            _send_line(connection, self._options.encode())
         with connection:
-            for line in read_lines(connection):
-                if not line.startswith(b'["'):  # standard error, until Kvorum has been imported
-                    if text := line.decode(errors="replace").rstrip():
-                        self._last_output = text
-                        log.error("%s", text)
-                    continue
-                if (report := reports.decode(line)) is None:
-                    continue
-                self._is_restart_expected = isinstance(report, reports.Restart)
-                is_released = isinstance(report, reports.Released)
+            heard = self._handle_reports(connection)
+            if os.getpid() != self._owner_pid:
+                return Attempt(Ending.LEFT)
+            with self._lock:
+                self._connection = self._member_pid = None
+        return self._end_attempt(self._find_ending(child, heard), was_ready=heard.was_ready)
+
+    def _end_attempt(self, ending: Ending, *, was_ready: bool = False) -> Attempt:
+        seconds = time.monotonic() - self._started_at
+        return Attempt(Ending.LEFT if self._has_left else ending, seconds, was_ready, self.reason)
+
+    def _handle_reports(self, connection: socket.socket) -> _Transcript:
+        heard = _Transcript()
+        for line in read_lines(connection):
+            if not line.startswith(b'["'):  # standard error, until Kvorum has been imported
+                if text := line.decode(errors="replace").rstrip():
+                    heard = heard._replace(output=text)
+                    log.error("%s", text)
+            elif (report := reports.decode(line)) is not None:
+                heard = heard.add(report)
                 self._handle_report(report)
                 if isinstance(report, reports.Reason | reports.Refused):
                     self._is_state_known.set()
-            if os.getpid() != self._owner_pid:
-                return False
-            with self._lock:
-                self._connection = self._member_pid = None
-        if child is not None and is_released:
-            self._released_child = child
-        elif child is not None:
-            if (code := child.wait()) or not self._is_restart_expected:
-                self._explain_exit(code)
-        elif self._is_restart_expected:
-            self._leaving.wait(_RESTART_BACKOFF_SECONDS[0])
-        return True
+        return heard
 
-    def _explain_exit(self, code: int) -> None:
-        if not (self._has_reported_error or self._leaving.is_set()):
+    def _find_ending(self, child: subprocess.Popen[bytes] | None, heard: _Transcript) -> Ending:
+        is_normal = isinstance(heard.last, reports.Restart)
+        if child is None:
+            # A process that has just begun to stop closes the connection without a report.
+            return Ending.DISMISSED if is_normal or heard.last is None else Ending.FAILED
+        if isinstance(heard.last, reports.Released):
+            self._released_child = child
+            return Ending.LEFT
+        code = child.wait()
+        if (code or not is_normal) and not (heard.has_error or self._leaving.is_set()):
             how = f"exited with code {code}" if code >= 0 else f"was ended by signal {-code}"
-            details = self._last_output or f"see kvorum.log in {self.data_dir}"
+            details = heard.output or f"see kvorum.log in {self.data_dir}"
             self._reason = f"the member's process ({find_python()}) {how}: {details}"
+        return Ending.RESTARTED if is_normal else Ending.FAILED
 
     def _handle_report(self, report: reports.Report) -> None:
         match report:
@@ -321,7 +336,6 @@ class MemberSupervisor:
             case reports.Address(address):
                 self._address = address
             case reports.Ready():
-                self._failures = 0
                 if not self.ready.done():
                     self.ready.set_result(None)
             case reports.Stopping():
@@ -329,7 +343,7 @@ class MemberSupervisor:
             case reports.Process(pid, namespace):
                 self._member_pid = pid if namespace == get_pid_namespace() else None
             case reports.Cluster(token) if self._options.accepts_cluster(token):
-                self._options = self._options._replace(cluster=token)
+                self._options = replace(self._options, cluster=token)
             case reports.Cluster():
                 self._fail_permanently(
                     "this program's cluster was replaced by a new one: restart the program"
@@ -339,16 +353,14 @@ class MemberSupervisor:
             case reports.Refused(text) if self._is_awaited:
                 self._fail_permanently(text)
             case reports.Refused(text) | reports.Failed(text):
-                self._reason, self._has_reported_error = text, True
+                self._reason = text
                 log.error("%s", text)
             case reports.Activity(text):
                 self._activity = text
             case reports.Reason(text):
                 self._reason = text
             case reports.Waiting(text) if text:
-                log.warning(
-                    "waiting for the %s: %s", "store" if self._options.is_local else "cluster", text
-                )
+                log.warning("waiting for the %s: %s", self._options.subject, text)
             case reports.Warn(text):
                 log.warning("%s", text)
             case reports.Restart(text):

@@ -27,7 +27,7 @@ time.time = lambda: _time() + sum(struct.unpack("dd", _offsets))
 def plant_bug(name):
     from kvorum.client import lease_holder, session
     from kvorum.common.clocks import boottime
-    from kvorum.local_store import lease_deadlines, lease_monitor
+    from kvorum.local_store import deadline_file, lease_deadlines, lease_monitor
     from kvorum.member.server.consensus.proposer import Proposer
 
     holder, monitor = lease_holder.LeaseHolder, lease_monitor.LeaseMonitor
@@ -53,11 +53,13 @@ def plant_bug(name):
         case "the member counts sleep":
             monitor._has_holder = lambda *_: False
         case "time stands still during sleep":
-            lease_monitor.boottime = lease_deadlines.boottime = time.monotonic
+            lease_monitor.boottime = deadline_file.boottime = time.monotonic
         case "time stands still while stopped":
-            lease_deadlines.DeadlineFile.load = lambda _: {}
+            deadline_file.DeadlineFile.load = lambda *_: {}
         case "restarts trust the wall clock":
-            lease_deadlines._choose_clock = lambda left, *_, **__: left.wall
+            lease_deadlines.Deadline.get_seconds_left = lambda self, now, **_: (
+                self.at.wall - now.wall
+            )
         case _:
             raise SystemExit(f"unknown bug: {name}")
 
