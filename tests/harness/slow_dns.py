@@ -73,7 +73,7 @@ def patch_resolver() -> Iterator[ManualResolver]:
         try:
             yield resolver
         finally:
-            for started in list(lookup._latest.values()):
+            for started in list(lookup._latest().values()):
                 resolver.respond(started.host, None)
                 started.wait()
-            lookup._latest.clear()
+            lookup._latest().clear()

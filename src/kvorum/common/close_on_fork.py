@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import os
 import threading
-from contextlib import suppress
 from typing import Final, Protocol
 from weakref import WeakSet
+
+from kvorum.common.per_process import PerProcess
 
 
 class HasFileno(Protocol):
@@ -15,19 +16,12 @@ class HasFileno(Protocol):
 
 CLOSE_ON_FORK: Final[WeakSet[HasFileno]] = WeakSet()
 """A member's connections to other processes."""
-FORK_LOCK: Final = threading.RLock()
+fork_lock: Final = PerProcess(threading.RLock)
 """While a thread holds this lock, other threads wait before they fork. Hold it between opening a
 descriptor and recording it."""
 
 
-def _release_in_child() -> None:
-    with suppress(RuntimeError):  # uWSGI can call this hook without the one before the fork
-        FORK_LOCK.release()
-
-
 if hasattr(os, "register_at_fork"):
     os.register_at_fork(
-        before=FORK_LOCK.acquire,
-        after_in_parent=FORK_LOCK.release,
-        after_in_child=_release_in_child,
+        before=lambda: fork_lock().acquire(), after_in_parent=lambda: fork_lock().release()
     )

@@ -30,7 +30,7 @@ from contextlib import suppress
 from threading import Lock
 from typing import IO, Any, Final, ParamSpec, Self, TypeVar
 
-from kvorum.common.close_on_fork import CLOSE_ON_FORK, FORK_LOCK
+from kvorum.common.close_on_fork import CLOSE_ON_FORK, fork_lock
 from kvorum.common.current_process import read_proc_stat
 from kvorum.common.interpreter import start_python
 from kvorum.common.log import MAX_TEXT_LENGTH, format_exception_stack, get_logger
@@ -164,7 +164,7 @@ class Worker:
     def _start(self, module: str) -> None:
         self._module = module
         # Not standard output, to which a library or a site's customization may print.
-        with FORK_LOCK:
+        with fork_lock():
             read_fd, write_fd = os.pipe()
             responses = open(read_fd, "rb", buffering=0)  # noqa: SIM115 - closed by `close`
             CLOSE_ON_FORK.add(responses)
@@ -270,7 +270,7 @@ def start_worker_process(module: str, *arguments: str, **options: Any) -> subpro
     with suppress(OSError):
         is_low_priority = os.getpriority(os.PRIO_PROCESS, 0) > 0
     # `Popen` waits until a pipe is closed, which a child that is forked meanwhile would keep open.
-    with FORK_LOCK:
+    with fork_lock():
         process = start_python(
             ["-m", module, *arguments],
             # A new session keeps a Ctrl-C in the terminal from reaching it. The sidecar's workers

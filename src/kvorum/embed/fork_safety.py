@@ -22,7 +22,7 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from typing import Any, Final
 
-from kvorum.common.close_on_fork import CLOSE_ON_FORK, FORK_LOCK
+from kvorum.common.close_on_fork import CLOSE_ON_FORK, fork_lock
 from kvorum.config import ServerConfig
 from kvorum.member.api.listeners import ListenerGroup
 from kvorum.net.urls import WILDCARD_TO_LOOPBACK
@@ -51,7 +51,7 @@ class CloseOnForkGuard:
         self._owner_pid = os.getpid()
         # Children inherit this pipe, and drop it last. Once the member has closed the write end,
         # EOF therefore means that no child holds any of its descriptors.
-        with FORK_LOCK:
+        with fork_lock():
             self._read_fd, self._write_fd = os.pipe()
             os.set_blocking(self._read_fd, False)
             _guards.add(self)
@@ -66,7 +66,7 @@ class CloseOnForkGuard:
         try:
             await asyncio.sleep(0)  # asyncio closes connections in the next loop iteration
         finally:
-            with FORK_LOCK:
+            with fork_lock():
                 _guards.discard(self)
                 os.close(self._write_fd)
             for listeners in self._listeners:

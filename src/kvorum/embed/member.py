@@ -8,7 +8,7 @@ from contextlib import AsyncExitStack, closing, nullcontext
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, Self
 
-from kvorum.common.close_on_fork import CLOSE_ON_FORK, FORK_LOCK
+from kvorum.common.close_on_fork import CLOSE_ON_FORK, fork_lock
 from kvorum.common.futures import shield
 from kvorum.common.gocompat.text_format import format_byte_size
 from kvorum.common.interpreter import can_spawn_python
@@ -150,7 +150,7 @@ class Member:
 
         Raises StartError if an address is not available.
         """
-        with FORK_LOCK:
+        with fork_lock():
             self._fork_guard = self._fork_guard or CloseOnForkGuard(
                 lambda: self.config, (self._client_listeners, self._peer_listeners)
             )

@@ -10,7 +10,6 @@ The blocking client uses this module, so it does not import asyncio. See `async_
 from __future__ import annotations
 
 import logging
-import os
 import socket
 import sys
 import threading
@@ -19,6 +18,7 @@ from contextlib import suppress
 from time import monotonic
 from typing import Any, Final, TypeAlias
 
+from kvorum.common.per_process import PerProcess
 from kvorum.net.urls import encode_host_for_lookup
 
 SLOW_LOOKUP_SECONDS: Final = 0.5
@@ -31,12 +31,9 @@ Address: TypeAlias = tuple[int, Any]
 """An address family, and a socket address of that family."""
 _Query: TypeAlias = Callable[[str], list[Any]]
 
-_latest: Final[dict[tuple[_Query, str], Lookup]] = {}
+_latest: Final[PerProcess[dict[tuple[_Query, str], Lookup]]] = PerProcess(dict)
 
 log: Final = logging.getLogger("kvorum.dns")
-
-if hasattr(os, "register_at_fork"):
-    os.register_at_fork(after_in_child=_latest.clear)  # the threads belong to the parent
 
 
 class Lookup:
@@ -142,13 +139,13 @@ def resolve_host(host: str, port: int, timeout: float | None) -> list[Address]:
 def keep_for_retry(host: str) -> None:
     """Report that an attempt to connect has run out of time. If the lookup was slow, the retries
     get its result, even if it has finished before they start."""
-    if lookup := _latest.get((_query_addresses, host)):
+    if lookup := _latest().get((_query_addresses, host)):
         lookup.expects_retry = True
 
 
 def is_resolving(host: str) -> bool:
     """Whether a lookup of this host is in progress."""
-    lookup = _latest.get((_query_addresses, host))
+    lookup = _latest().get((_query_addresses, host))
     return lookup is not None and not lookup.is_done
 
 
@@ -158,14 +155,14 @@ def describe_timeout(host: str) -> str:
 
 
 def _start_or_join(query: _Query, host: str) -> Lookup:
-    for key, old in _latest.copy().items():
+    for key, old in _latest().copy().items():
         is_replaced = key == (query, host) and not old.expects_retry
         is_obsolete = old.is_done and (is_replaced or monotonic() >= old._expires_at)
-        if is_obsolete and _latest.get(key) is old:
-            _latest.pop(key, None)
+        if is_obsolete and _latest().get(key) is old:
+            _latest().pop(key, None)
     new = Lookup(query, host)
     try:
-        lookup = _latest.setdefault((query, host), new)
+        lookup = _latest().setdefault((query, host), new)
         if lookup is new:
             new._start()
     except BaseException:

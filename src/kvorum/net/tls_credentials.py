@@ -3,13 +3,13 @@ connections are open."""
 
 from __future__ import annotations
 
-import os
 import ssl
 from collections.abc import Mapping
 from threading import RLock
 from typing import Any, Final, NamedTuple
 from weakref import WeakSet
 
+from kvorum.common.per_process import PerProcess
 from kvorum.net.tls.certificate_files import (
     load_key_pair,
     load_trusted_cas,
@@ -32,16 +32,7 @@ from kvorum.net.tls.ssl_contexts import (
 
 ALPN_PROTOCOLS: Final = ["h2", "http/1.1"]
 _http2_contexts: Final[WeakSet[ssl.SSLContext]] = WeakSet()
-_http2_lock = RLock()  # a signal handler may connect, too
-
-
-def _reset_lock_after_fork() -> None:
-    global _http2_lock  # a thread of the parent may hold the old one
-    _http2_lock = RLock()
-
-
-if hasattr(os, "register_at_fork"):
-    os.register_at_fork(after_in_child=_reset_lock_after_fork)
+_http2_lock: Final = PerProcess(RLock)  # reentrant, because a signal handler may connect, too
 
 
 class CertificateRejectedError(ConnectionAbortedError):
@@ -82,7 +73,7 @@ class TlsCredentials:
         # Only once: OpenSSL frees the previous list, which another thread may be copying for its
         # connection. Several clients can share a context.
         if context not in _http2_contexts:
-            with _http2_lock:
+            with _http2_lock():
                 if context not in _http2_contexts:
                     context.set_alpn_protocols(["h2"])
                     _http2_contexts.add(context)

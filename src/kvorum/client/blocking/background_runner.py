@@ -21,6 +21,7 @@ from kvorum.client.aio.resource_lifecycle import OWNER_POLL_SECONDS
 from kvorum.client.aio.transport import Transport
 from kvorum.client.blocking import gevent_support
 from kvorum.client.session import SharedConnectionState
+from kvorum.common.per_process import PerProcess
 
 T = TypeVar("T")
 
@@ -29,7 +30,7 @@ log: Final = logging.getLogger("kvorum.client")
 _STOP_TIMEOUT_SECONDS: Final = 3.0
 """Seconds that the thread may take to stop."""
 
-_running_threads: Final[dict[threading.Thread, Callable[[], object]]] = {}
+_running_threads: Final = PerProcess(dict[threading.Thread, Callable[[], object]])
 """All threads of clients in this process, each with a function that stops it."""
 
 
@@ -158,7 +159,7 @@ def _run_event_loop(
     if gevent_support.is_threading_patched():
         gevent_support.isolate_asyncio_state()
     thread = threading.current_thread()
-    _running_threads[thread] = lambda: loop.call_soon_threadsafe(stop_event.set)
+    _running_threads()[thread] = lambda: loop.call_soon_threadsafe(stop_event.set)
     try:
         main_task = loop.create_task(_run_until_stopped(transport, stop_event, owner))
         while not main_task.done():
@@ -169,7 +170,7 @@ def _run_event_loop(
             loop.run_until_complete(loop.shutdown_default_executor())
     finally:
         loop.close()
-        _running_threads.pop(thread, None)
+        _running_threads().pop(thread, None)
 
 
 async def _run_until_stopped(
@@ -189,7 +190,7 @@ async def _run_until_stopped(
 
 def _stop_thread(thread: threading.Thread) -> None:
     with suppress(KeyError, RuntimeError):  # it has stopped
-        _running_threads[thread]()
+        _running_threads()[thread]()
     if thread is not threading.current_thread():
         thread.join(_STOP_TIMEOUT_SECONDS)
         if thread.is_alive():
@@ -204,9 +205,5 @@ def stop_all_threads() -> None:
     # Leader jobs come first, because their functions may use any client until they return.
     if jobs := sys.modules.get("kvorum.client.blocking.leader_job"):
         jobs.stop_jobs()
-    for thread in list(_running_threads):
+    for thread in list(_running_threads()):
         _stop_thread(thread)
-
-
-if hasattr(os, "register_at_fork"):
-    os.register_at_fork(after_in_child=_running_threads.clear)  # the threads belong to the parent

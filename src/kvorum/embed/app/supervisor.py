@@ -21,7 +21,7 @@ from weakref import WeakSet
 from kvorum.client.errors import InvalidRequest, Unavailable
 from kvorum.client.session import SharedConnectionState
 from kvorum.client.settings import DEFAULT_TIMEOUT_SECONDS, parse_endpoint, resolve_settings
-from kvorum.common.close_on_fork import FORK_LOCK
+from kvorum.common.close_on_fork import fork_lock
 from kvorum.common.interpreter import find_python
 from kvorum.common.member_env_file import format_socket_url
 from kvorum.common.reserved_names import INSTANCE_METADATA
@@ -142,7 +142,7 @@ class MemberSupervisor:
         other child processes do not keep the member running."""
         if (latest := self.latest)._owner_pid == os.getpid() or latest.is_released:
             return latest
-        with FORK_LOCK:
+        with fork_lock():
             if latest._forked is None:
                 latest._forked = MemberSupervisor(latest._options, self._session, waits=False)
                 latest._forked._start_thread()  # it keeps using the members that its parent knew
@@ -260,7 +260,7 @@ class MemberSupervisor:
         """Connect to the member's process or start it, and handle its reports until the connection
         ends."""
         self._started_at, self._activity = time.monotonic(), ""
-        with FORK_LOCK, self._lock:
+        with fork_lock(), self._lock:
             if self._has_left:
                 return Attempt(Ending.LEFT)
             child, connection = None, connect_to_member_process(self._options.data_dir)
@@ -374,7 +374,7 @@ class MemberSupervisor:
 
     def _update_session(self) -> None:
         assert self._access is not None
-        with FORK_LOCK:
+        with fork_lock():
             self._connect_session(self._access)
 
     def _connect_session(self, access: reports.Access) -> None:

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import NamedTuple
 
-from kvorum.common.close_on_fork import FORK_LOCK
+from kvorum.common.close_on_fork import fork_lock
 from kvorum.common.fsync import fsync_directory
 from kvorum.common.log import get_logger
 from kvorum.common.types import Index, MemberID, Term
@@ -117,7 +117,7 @@ def _create_directory_durably(directory: Path) -> None:
         for path in reversed(missing):
             path.mkdir(mode=PRIVATE_DIRECTORY_MODE, exist_ok=True)
             # A parent may be accessible, but not readable. A forked child would keep it open.
-            with suppress(PermissionError), FORK_LOCK:
+            with suppress(PermissionError), fork_lock():
                 fsync_directory(path.parent)
         if not directory.is_dir():
             raise FileExistsError(errno.EEXIST, os.strerror(errno.EEXIST))

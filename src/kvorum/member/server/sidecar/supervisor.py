@@ -16,7 +16,7 @@ from typing import Final, ParamSpec, Protocol, TypeVar
 
 from kvorum.common import worker_processes
 from kvorum.common.backoff import Backoff
-from kvorum.common.close_on_fork import CLOSE_ON_FORK, FORK_LOCK
+from kvorum.common.close_on_fork import CLOSE_ON_FORK, fork_lock
 from kvorum.common.errors import EtcdError
 from kvorum.common.log import get_logger
 from kvorum.common.request_error_log import format_truncated_error
@@ -80,7 +80,7 @@ class _SubprocessHandle:
 
 async def start_sidecar_process(connection: ProcessConnection) -> SidecarProcessHandle:
     """Start the sidecar in another process. It exits as soon as the connection is closed."""
-    with FORK_LOCK:
+    with fork_lock():
         parent_sock, child_sock = socket.socketpair()
         CLOSE_ON_FORK.add(parent_sock)
         with child_sock:

@@ -20,7 +20,7 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
-from kvorum.common.close_on_fork import FORK_LOCK
+from kvorum.common.close_on_fork import fork_lock
 from kvorum.common.disk_errors import BAD_SECTOR_ERRNOS
 from kvorum.common.log import get_logger
 from kvorum.config import ServerConfig
@@ -191,7 +191,7 @@ def check_no_files_were_moved(config: ServerConfig) -> None:
     were only moved away. A new, empty member would make the data look lost."""
     data_dir = Path(config.data_dir)
     try:
-        with FORK_LOCK:  # a forked child only closes files inside the member's directory
+        with fork_lock():  # a forked child only closes files inside the member's directory
             names = os.listdir(data_dir)
             if not config.is_new_cluster or wal_exists(Path(config.wal_path)):
                 return
