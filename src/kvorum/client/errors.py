@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import errno
+import os
 from typing import Final
 
 from kvorum.common.errors import Code, MemoryBudgetExhausted
@@ -187,7 +189,10 @@ def to_client_error(error: RpcError, *, endpoint: str = "") -> Error:
             error_type = AccessDenied
         else:
             error_type = InvalidRequest
-    client_error = error_type(error.message, code_name)
+    message = error.message
+    if endpoint.startswith("unix") and os.strerror(errno.EACCES) in message:
+        message += ". Run all processes that share a store as the same user"
+    client_error = error_type(message, code_name)
     client_error.endpoint = endpoint
     return client_error
 

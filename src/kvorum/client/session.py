@@ -72,6 +72,10 @@ class SharedConnectionState:
         self._cluster_id = 0
         self.fatal_reason = ""
         """Why all calls fail from now on; empty unless the cluster is known to be gone for good."""
+        self.on_fatal: set[Callable[[str], object]] = set()
+        """Called with that reason, in any thread."""
+        self.is_embedded = False
+        """Whether the servers belong to this application, so their addresses cannot be wrong."""
         self.get_wait_reason: Callable[[], str] | None = None
         """While this is set, the servers are unknown, so calls wait for `connect`."""
         self._members_discovered = False
@@ -100,6 +104,17 @@ class SharedConnectionState:
     def has_reached_server(self) -> bool:
         """Whether a server has ever responded. Until then, the address may simply be wrong."""
         return self.timeline.revision > 0
+
+    @property
+    def expects_server(self) -> bool:
+        """Whether calls that wait through an outage should wait now."""
+        return self.has_reached_server or self.is_embedded
+
+    def fail_permanently(self, reason: str) -> None:
+        """Make all calls fail, and end all leases, because the data is gone."""
+        self.fatal_reason = reason
+        for callback in self.on_fatal.copy():
+            callback(reason)
 
     # --- a call ---------------------------------------------------------------------------------
 

@@ -43,11 +43,12 @@ from kvorum.client.errors import (
 from kvorum.client.lease import Lease, Lock
 from kvorum.client.operations.kv import SessionWithOptions
 from kvorum.client.operations.watch import PROGRESS_MARKER
-from kvorum.client.plan import DeadlineExceeded
+from kvorum.client.plan import DeadlineExceeded, Plan, SleepStep
 from kvorum.client.results import Entry, StrOrBytes
 from kvorum.client.rpc_methods import IDEMPOTENT_TXN, KEEP_ALIVE, LEASE_GRANT, LEASE_REVOKE, RANGE
 from kvorum.client.txn_ops import Key
 from kvorum.client.validation import check_int, check_seconds
+from kvorum.common.futures import shield
 from kvorum.pb import etcdserverpb as pb
 
 T = TypeVar("T")
@@ -90,8 +91,20 @@ class LeaseBackedResource(Resource[T]):
         self._timers.append(asyncio.get_running_loop().call_later(delay, start))
 
     def _cancel_timers(self) -> None:
+        self._view.session.on_fatal.discard(self._on_fatal)
         while self._timers:
             self._timers.pop().cancel()
+
+    def _on_fatal(self, reason: str) -> None:
+        """Runs in another thread, and the event loop may be busy."""
+        if self.lease._pid == os.getpid():
+            self.lease.mark_ended()
+            with suppress(RuntimeError):  # the loop is closed
+                self._loop.call_soon_threadsafe(self._lose_unless_released, reason)
+
+    def _lose_unless_released(self, reason: str) -> None:
+        if self._timers:
+            self.mark_lost(reason)
 
     async def grant_lease(self) -> Lease:
         """Create a new lease. The client chooses the lease's ID, so that it can revoke the lease
@@ -122,6 +135,10 @@ class LeaseBackedResource(Resource[T]):
         self.is_lost = False
         self._tasks = []
         self._start_later(self._get_renewal_delay(), self._keep_alive_loop)
+        self._loop = asyncio.get_running_loop()
+        view.session.on_fatal.add(self._on_fatal)
+        if view.session.fatal_reason:
+            self._on_fatal(view.session.fatal_reason)
         return self.lease
 
     async def close(self) -> None:
@@ -134,14 +151,24 @@ class LeaseBackedResource(Resource[T]):
         self._cancel_timers()
         await cancel_and_wait(self._tasks)
         self.lease.mark_ended()
-        if self.lease._clock() >= self._expires_at:
+        if self.lease._clock() >= self._expires_at or self._view.session.fatal_reason:
             return  # it has expired, or was never requested
+        # In a task of its own, which keeps trying after the application has stopped waiting.
+        await shield(self._transport.detach(self._revoke()))
+
+    def _revoke(self) -> Plan[None]:
         request = pb.LeaseRevokeRequest(ID=self.lease.id)
-        with suppress(LeaseLost):
-            await self._transport.run(
-                self._view.session.call(LEASE_REVOKE, request, RELEASE_TIMEOUT_SECONDS)
-            )
-        self._expires_at = 0.0
+        while self.lease._clock() < self._expires_at:
+            try:
+                yield from self._view.session.call(LEASE_REVOKE, request, RELEASE_TIMEOUT_SECONDS)
+            except (Unavailable, OutcomeUnknown):
+                yield SleepStep(_RETRY_INTERVAL_SECONDS)
+                continue
+            except LeaseLost:
+                pass
+            except Error as error:
+                log.warning("%s could not be released, and is left to expire: %s", self, error)
+            self._expires_at = 0.0
 
     def leave_to_expire(self) -> None:
         """Keep `close` from revoking the lease."""
@@ -269,7 +296,7 @@ class LockResource(LeaseBackedResource[Lock]):
 
     async def _acquire_on_server(self, deadline: float | None, wait_for_first_server: bool) -> Lock:
         original_view, self._view = self._view, self._view.replace(deadline=deadline)
-        if wait_for_first_server or self._view.session.has_reached_server:
+        if wait_for_first_server or self._view.session.expects_server:
             await retry_while_unavailable(self.grant_lease, self._new_backoff())
         else:
             await self.grant_lease()
@@ -482,7 +509,7 @@ class EphemeralKeyResource(Resource["EphemeralKeyResource"]):
 
     async def _rewrite_loop(self) -> None:
         """Write the key again whenever necessary."""
-        while True:
+        while not self._view.session.fatal_reason:
             await self._needs_rewrite.wait()
             self._needs_rewrite.clear()
             try:

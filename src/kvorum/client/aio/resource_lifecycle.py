@@ -19,7 +19,7 @@ from typing import Final, Generic, TypeVar
 
 from kvorum.client.aio.retry_tasks import log
 from kvorum.client.aio.transport import Transport, wait_deferring_cancellation
-from kvorum.client.errors import LeaseLost, Unavailable
+from kvorum.client.errors import LeaseLost
 
 T = TypeVar("T")
 R = TypeVar("R")
@@ -27,7 +27,7 @@ R = TypeVar("R")
 OWNER_POLL_SECONDS: Final = 1.0
 """How often to check whether the application still has a reference to a resource."""
 RELEASE_TIMEOUT_SECONDS: Final = 2.0
-"""Seconds that a release may take. After that, a lease is left to expire."""
+"""Seconds that the application waits for a release. The client then keeps trying."""
 
 
 class Resource(Generic[T]):
@@ -137,13 +137,11 @@ async def release_with_timeout(resource: Resource[T]) -> None:
         if close_task.done() and not close_task.cancelled() and close_task.exception() is None:
             return
     close_task.cancel()
-    log.warning("%s could not be released in time, and is left to expire", resource)
+    log.warning("%s is not released yet: the client keeps trying until it is closed", resource)
 
 
 async def _close_and_log_errors(resource: Resource[T]) -> None:
     try:
         await resource.close()
-    except Unavailable as error:
-        log.warning("%s could not be released, and is left to expire: %s", resource, error)
     except Exception:
         log.exception("%s could not be released, and is left to expire", resource)

@@ -200,7 +200,7 @@ class RecipeCallContext:
         """Wait before the next attempt to reach a server. Raises LeaseLost, and Unavailable if the
         time is up or the client has never reached a server, in which case its address may be
         wrong."""
-        if not self._caller.session.has_reached_server:
+        if not self._caller.session.expects_server:
             raise convert_error(error, Unavailable) from None
         self._check_lease()
         await sleep(self._outage_backoff.next_delay(error))
