@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import socket
 import subprocess
@@ -12,12 +13,15 @@ from functools import partial
 from http.client import HTTPConnection
 from pathlib import Path
 from typing import TYPE_CHECKING
+from unittest.mock import Mock
 from urllib.parse import urlsplit
 
 import pytest
 from playwright.sync_api import expect
 
 from kvorum import Client, embed
+from kvorum.cli.ctl import ui
+from kvorum.cli.framework.errors import CommandError
 from kvorum.testing import Factory, Member
 from tests.e2e.ui.gateway_client import PASSWORD, enable_auth
 from tests.harness.free_ports import find_free_port_range
@@ -83,6 +87,9 @@ def test_local_store_shows_lock_holder_and_no_cluster(open_tab: TabFactory, tmp_
         page = tab.open("#/events")
         expect(page.locator(".command code")).to_contain_text(f"KVORUM_DIR='{directory}' kvorumctl")
 
+        commands = tab.open("#/backups").locator(".command code")
+        expect(commands).to_contain_text(["kvorumctl snapshot save", "kvorumutl restore-local"])
+
         db.put("theme", "dark")
         with page.expect_websocket() as opened:
             tab.open("#/keys?k=theme")
@@ -107,6 +114,9 @@ def test_cluster_with_tls_needs_no_login(open_tab: TabFactory, tmp_path: Path) -
             check_lock_holder(tab)
             expect(tab.open("#/").locator("main")).to_contain_text("do not expire", timeout=WAIT_MS)
             assert "9999" not in tab.page.inner_text(".facts")
+            expect(tab.open("#/backups").locator("main")).to_contain_text(
+                "backup_to=", timeout=WAIT_MS
+            )
 
             db.close()  # this stops the member of that directory
             wait_for(lambda: fetch_status(link) == 200, "another member")
@@ -125,6 +135,14 @@ def test_only_own_page_with_secret_is_served(fresh_member: Member) -> None:
         assert fetch_status(link, Host=host) == 403
         assert fetch_status(link, Host=host, Origin=f"http://{host}") == 403
         assert fetch_status(link, "/metrics") == 403
+
+
+def test_port_cannot_be_forced(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Another user has all ports that the command tries. It must not take the one that is left."""
+    with socket.create_server((ui.HOST, 0)) as taken:
+        monkeypatch.setattr(ui, "_PORTS", [taken.getsockname()[1]])
+        with pytest.raises(CommandError, match="Another user"):
+            asyncio.run(ui._listen_on_random_port(Mock()))
 
 
 def test_login_is_renewed_and_another_member_takes_over(kvorum_factory: Factory) -> None:

@@ -9,6 +9,7 @@ between two runs, and leave a service worker in the browser that reads the next 
 from __future__ import annotations
 
 import asyncio
+import errno
 import hmac
 import json
 import os
@@ -41,6 +42,9 @@ from kvorum.pb import etcdserverpb, insightpb
 HOST: Final = "127.0.0.1"
 HEAD_TIMEOUT_SECONDS: Final = 10.0
 """How long a connection may stay open before it has shown the secret."""
+_PORTS: Final = range(10081, 65536)
+"""Browsers refuse some ports below these."""
+_MAX_PORT_ATTEMPTS: Final = 5
 _END_OF_HEAD: Final = b"\r\n\r\n"
 _FORWARDED_PATHS: Final = (b"/ui/", b"/v3/")
 _FORWARDED_HEADERS: Final = frozenset(
@@ -261,11 +265,25 @@ async def _check_dashboard(upstream: _Upstream) -> None:
                     raise CommandError(f"cannot use the dashboard: {problem}", EXIT_BAD_CONNECTION)
 
 
+async def _listen_on_random_port(proxy: _Proxy) -> asyncio.Server:
+    """The kernel would choose among the free ports, and any user can take all but one."""
+    for _ in range(_MAX_PORT_ATTEMPTS):
+        try:
+            return await asyncio.start_server(proxy.serve, HOST, secrets.choice(_PORTS))
+        except OSError as error:
+            if error.errno != errno.EADDRINUSE:
+                raise
+    raise CommandError(
+        f"{_MAX_PORT_ATTEMPTS} random ports of {HOST} are all in use. Another user may be trying to"
+        " choose the dashboard's address: see `ss -tanp`"
+    )
+
+
 async def _serve(invocation: Invocation, directory: str) -> None:
     upstream = _Upstream(invocation)
     await _check_dashboard(upstream)
     proxy = _Proxy(upstream)
-    server = await asyncio.start_server(proxy.serve, HOST, 0)
+    server = await _listen_on_random_port(proxy)
     for number in (signal.SIGTERM, signal.SIGHUP):
         if signal.getsignal(number) is not signal.SIG_IGN:  # as under nohup
             asyncio.get_running_loop().add_signal_handler(number, proxy.stopped.set)
