@@ -10,14 +10,14 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
 
-from kvorum.autocluster.bootstrap_protocol import KnownMember, PersistentNodeState
+from kvorum.autocluster.bootstrap_protocol import KnownMember, PersistentNodeState, get_directory_id
 from kvorum.autocluster.derived_credentials import DerivedCredentials, install_ca
 from kvorum.autocluster.identity import KnownCluster
 from kvorum.autocluster.node_state import state_from_json, state_to_json
 from kvorum.common.fsync import fsync_directory
 from kvorum.common.member_env_file import INSTANCE_STATE_FILE, DirectoryMode
 from kvorum.daemon.attached_app_processes import AttachedAppProcesses
-from kvorum.daemon.run_dir_lock import RunDirLock, check_empty
+from kvorum.daemon.run_dir_lock import RunDirLock, check_empty, check_not_plain_restore
 from kvorum.embed.app.ipc import JoinOptions
 from kvorum.member.server.repair import datadir_manifest
 from kvorum.member.wal.errors import WALError
@@ -71,6 +71,11 @@ class NodeDirectory(MemberDir):
 
     def check_empty(self) -> None:
         check_empty(self.path)
+
+    def check_own_data(self, state: PersistentNodeState) -> None:
+        """A cluster that has grown from a local store has that store's ID as its token."""
+        ids = get_directory_id(state.name), state.cluster, self.read_local_id()
+        check_not_plain_restore(self, *ids)
 
     def load_state(self) -> PersistentNodeState | None:
         """Return the state; None if there is no file. Raises `SetupError` if it is damaged."""

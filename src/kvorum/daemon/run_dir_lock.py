@@ -7,6 +7,7 @@ import os
 import stat
 import time
 from contextlib import suppress
+from pathlib import Path
 from typing import Any, Final
 
 from kvorum.common.member_env_file import (
@@ -17,7 +18,9 @@ from kvorum.common.member_env_file import (
 from kvorum.common.run_dir import RUN_DIR, check_owner, check_run_dir
 from kvorum.daemon.attached_app_processes import AlreadyRunningError, AttachedAppProcesses
 from kvorum.embed.app.ipc import STOP_TIMEOUT_SECONDS, connect_to_member_process
+from kvorum.member.server.repair import datadir_manifest
 from kvorum.provisioning.errors import SetupError
+from kvorum.provisioning.member_dir import MemberDir
 
 _POLL_SECONDS: Final = 0.02
 _FILES_WITHOUT_DATA: Final = (
@@ -98,7 +101,34 @@ def check_empty(directory: str) -> None:
     ``.gitkeep``, do not count."""
     names = {name.removesuffix(".part") for name in os.listdir(directory) if name[0] != "."}
     if unexpected := names.difference(_FILES_WITHOUT_DATA):
+        if names & {"data.new", "data.loaded"} or any(
+            os.path.isdir(os.path.join(directory, parent, "member", "wal"))
+            for parent in ("", "data")
+        ):
+            raise _make_restore_error(directory)
         raise SetupError(
             f"{directory} contains {min(unexpected)}, but is not a store that this version of"
             " Kvorum has created: data_dir must be empty at the first start"
         )
+
+
+def check_not_plain_restore(member_dir: MemberDir, *own_ids: str) -> None:
+    """Raise `SetupError` if the member's data was replaced with the result of a plain restore,
+    whose revisions may be lower, and whose logins do not fit. Only a restore writes a Raft snapshot
+    in the first term. Its log begins with the members, and if it was made for this directory, a
+    name contains one of these IDs."""
+    member = Path(member_dir.data_dir, "member")
+    if (member / datadir_manifest.FILE_NAME).exists() or not any(member.glob(f"snap/{1:016x}-*")):
+        return
+    with suppress(FileNotFoundError), open(member / "wal" / f"{0:016x}-{0:016x}.wal", "rb") as log:
+        start = log.read(1 << 16)
+        if not any(one and one.encode() in start for one in own_ids):
+            raise _make_restore_error(member_dir.path)
+
+
+def _make_restore_error(directory: str) -> SetupError:
+    return SetupError(
+        f"{directory} has data that embed.local and embed.join have not created, such as that of a"
+        " plain or unfinished restore. Move it away, and run `kvorumutl restore-local BACKUP"
+        f" --data-dir {directory}`"
+    )

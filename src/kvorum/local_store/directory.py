@@ -21,7 +21,7 @@ from kvorum.common.member_env_file import (
 from kvorum.common.run_dir import CLIENT_SOCKET, HOLDERS_DIR, RUN_DIR
 from kvorum.config import ServerConfig, cluster_settings, make_config
 from kvorum.daemon.attached_app_processes import AttachedAppProcesses, DataLostError
-from kvorum.daemon.run_dir_lock import RunDirLock, check_empty
+from kvorum.daemon.run_dir_lock import RunDirLock, check_empty, check_not_plain_restore
 from kvorum.embed.app.ipc import LocalOptions
 from kvorum.member.wal.segment_names import wal_exists
 from kvorum.net.urls import URL, parse_url
@@ -56,6 +56,7 @@ class StoreDirectory(MemberDir):
         self._lock = RunDirLock(self.path, apps, _UNREACHABLE_ADVICE)
         self._check_mode()
         self.id = self._load_or_create_id()
+        check_not_plain_restore(self, self.id)
         self.check_same_store(apps.options)
         # Copies and Kubernetes' fsGroup open files to other users. A volume's root may not be ours.
         for path in (self.path, self.data_dir):

@@ -1,11 +1,11 @@
 """Creates the data of a cluster that takes the place of a lost one, for `recovery` and
-`archive_restore`."""
+`archive_restore`, or that of a store of ``embed.local``."""
 
 from __future__ import annotations
 
 import base64
 import hashlib
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
 import bcrypt
@@ -46,6 +46,20 @@ def create_successor(
         auth.restore()
         _secure(auth, password_hash)
         _add_missing_settings(auth, initial_settings.items())
+    update_buckets(target.data_dir / "member" / "snap" / DB_FILE_NAME, buckets.changes)
+
+
+def create_local_copy(
+    source: SourceDatabase, target: RestoreTarget, verify: Callable[[], None]
+) -> None:
+    """Like `restore_data_dir`, but without logins, and without the alarms of other members."""
+    restore_data_dir(source, target, verify)
+    buckets = BucketBuffer(source)
+    auth = AuthStore(buckets, _reject_plaintext)
+    auth.restore()
+    auth.disable()
+    for key in source.read_bucket(Bucket.ALARM):
+        buckets.delete(Bucket.ALARM, key)
     update_buckets(target.data_dir / "member" / "snap" / DB_FILE_NAME, buckets.changes)
 
 

@@ -72,15 +72,16 @@ class Dashboard:
 
     def __init__(self, config: ServerConfig) -> None:
         """Read and compress the files, which takes a moment."""
-        token = config.initial_cluster_token
+        token, directory = config.initial_cluster_token, Path(config.data_dir).parent
+        manager = find_directory_mode(directory)
         variables = {
             "cluster": "Kvorum" if DEFAULT_TOKEN_PATTERN.fullmatch(token) else token,
             "member": config.name,
             "mode": config.ui,
             "directory": "",
+            "manager": manager.name.lower() if manager else "",
         }
-        directory = Path(config.data_dir).parent
-        if find_directory_mode(directory) is DirectoryMode.LOCAL:
+        if manager is DirectoryMode.LOCAL:
             path = os.fsencode(directory).decode(errors="replace")
             variables |= {"cluster": Path(path).name, "directory": shlex.quote(path)}
         self._files = _load_static_files(UI_DIRECTORY, variables)

@@ -5,11 +5,9 @@ from __future__ import annotations
 import asyncio
 import fcntl
 import os
-import re
 import shutil
 import signal
 import subprocess
-import sys
 import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -218,21 +216,6 @@ def test_copy_is_a_separate_store_without_holders(tmp_path: Path) -> None:
         with embed.local(tmp_path / "copy") as copy:
             assert copy.lock("lock").acquire(blocking=False)
         assert db.commit(when=lock)
-
-
-def test_snapshot_is_restored_as_the_guide_says(machine: Machine) -> None:
-    guide = (Path(__file__).parents[3] / "docs/guide/join.md").read_text()
-    section = guide.partition("### Backups")[2].partition("###")[0]
-    save, _, old_data, restore = re.findall("`(.*?)`", section)
-    env = machine.env | {"PATH": f"{Path(sys.executable).parent}:{os.defpath}"}
-    with embed.local(machine.data_dir) as db:
-        db.put("key", "saved")
-        subprocess.run(save, shell=True, cwd=machine.directory, env=env, check=True)
-    shutil.rmtree(machine.data_dir)
-    machine.run(OPEN)
-    shutil.rmtree(machine.directory / old_data)
-    subprocess.run(restore, shell=True, cwd=machine.directory, env=env, check=True)
-    assert machine.run(f"{OPEN}print(db.get('key').text)") == "saved"
 
 
 def test_deadlines_are_saved_again_after_an_error(machine: Machine) -> None:

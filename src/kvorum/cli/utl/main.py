@@ -89,6 +89,22 @@ ARCHIVE_RESTORE_COMMAND: Final = Command(
     *(flag for flag in SNAPSHOT_RESTORE_COMMAND.flags if flag.name not in _SNAPSHOT_ONLY_FLAGS),
 )
 
+LOCAL_RESTORE_COMMAND: Final = Command(
+    "restore-local FILE|ARCHIVE",
+    "Create a store for embed.local from a backup file, or from continuous backups",
+    ".utl.restore_local:run_local_restore",
+    Flag("data-dir", STRING, "directory to create, which embed.local then opens", required=True),
+    Flag(
+        "bump-revision",
+        UINT,
+        "start this far above the backup's highest revision, so that the tokens of locks keep "
+        "growing; raise it each time that you restore the same backup",
+        default=1_000_000_000,
+    ),
+    *(flag for flag in SNAPSHOT_RESTORE_COMMAND.flags if flag.name == "skip-hash-check"),
+    *_POINT_IN_TIME_FLAGS,
+)
+
 EXPORT_COMMAND: Final = Command(
     "export FILE|DIRECTORY|ARCHIVE [prefix]",
     "Print the keys of a backup or of a stopped member as JSON or YAML",
@@ -150,6 +166,7 @@ ROOT_COMMAND: Final = Command(
         runner.HELP_COMMAND,
         MIGRATE_COMMAND,
         ARCHIVE_RESTORE_COMMAND,
+        LOCAL_RESTORE_COMMAND,
         Command(
             "snapshot",
             "Inspect and restore backup files",

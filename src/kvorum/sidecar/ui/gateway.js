@@ -8,8 +8,8 @@ const REQUEST_TIMEOUT_SECONDS = 10;
 /** Timeout of a normal login in seconds. Without a quorum, a normal login never finishes. */
 const LOGIN_TIMEOUT_SECONDS = 4;
 
-/** The cluster and the member that serve this page, and whether it may write. `directory` is quoted for a shell. */
-export const serverInfo = /** @type {{ cluster: string, member: string, mode: "read" | "write", directory: string }} */ (
+/** The cluster and the member that serve this page, whether it may write, and what runs it. `directory` is quoted for a shell. */
+export const serverInfo = /** @type {{ cluster: string, member: string, mode: "read" | "write", directory: string, manager: "" | "up" | "join" | "local" }} */ (
   /** @type {unknown} */ (document.documentElement.dataset)
 );
 /** Whether this is a store of `embed.local`, which has no peers, certificates, users or archive. */

@@ -21,4 +21,4 @@ export const PAGES = [
   { name: "Leases", path: "leases", load: () => import("./pages/leases.js") },
   { name: "Events", path: "events", load: () => import("./pages/events.js") },
   { name: "Backups", path: "backups", load: () => import("./pages/backups.js") },
-].filter(({ path }) => !(isLocalStore && ["users", "backups"].includes(path)));
+].filter(({ path }) => !(isLocalStore && path === "users"));

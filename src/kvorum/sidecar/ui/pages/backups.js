@@ -5,6 +5,7 @@ import { useState } from "preact/hooks";
 import { clock, useQuery } from "../queries.js";
 import { Command, Notice, Section, SeverityIcon, Time, html } from "../components.js";
 import { QueryErrorBoundary } from "../error_boundary.js";
+import { serverInfo } from "../gateway.js";
 import { Table } from "../table.js";
 import { formatAge, formatShortTime, formatSize, formatTimestamp, toNumber } from "../format.js";
 
@@ -27,15 +28,7 @@ export function Page() {
   const { reports = [], timelines = [], unlisted } = state.response ?? {};
   const activeReport = reports.find((report) => report.taking) ?? reports[0];
   const rows = state.response && timelines.flatMap(buildRows);
-  if (state.response && !activeReport) {
-    return html`<${Notice}
-      severity="UNKNOWN"
-      title="No member takes backups"
-      explanation="If you start all members with --backup-to, one of them writes every change to an archive."
-    >
-      <p><${Command} text="kvorum up --backup-to s3://bucket/prefix" /></p>
-    <//>`;
-  }
+  if (state.response && !activeReport) return html`<${Advice} />`;
   const newest = toNumber(activeReport?.newest);
   const newestTimeline = timelines.find(({ begun }) => toNumber(begun));
   const first = toNumber(newestTimeline?.begun);
@@ -52,6 +45,29 @@ export function Page() {
       ${activeReport?.damage && html`<p><${SeverityIcon} severity="FAILING" /> The newest backup cannot be restored: ${activeReport.damage}</p>`}
       ${reports.flatMap(({ name, errors = [] }) => errors.map((error) => html`<p><${SeverityIcon} severity="WARNING" /> ${name}: ${error}</p>`))}
     <//>`;
+}
+
+/** How to get backups, which depends on what runs the member. */
+function Advice() {
+  const { manager } = serverInfo;
+  const archive = "s3://bucket/prefix";
+  const [explanation, ...commands] = {
+    local: [
+      "Take snapshots regularly, for example with cron. To restore one, stop the store, and turn the snapshot into a new directory.",
+      "kvorumctl snapshot save backup.db",
+      "kvorumutl restore-local backup.db --data-dir new",
+    ],
+    join: [
+      "If all instances pass these arguments to embed.join, one of them writes every change to an archive. With kvorum up --instances, they are --backup-to and --restore-from.",
+      `backup_to="${archive}", restore_from="${archive}"`,
+    ],
+    up: ["If you start all members with --backup-to, one of them writes every change to an archive.", `kvorum up --backup-to ${archive}`],
+    "": ["If you add this flag to all members, one of them writes every change to an archive.", `--backup-to ${archive}`],
+  }[manager];
+  const title = manager === "local" ? "This store takes no backups by itself" : "No member takes backups";
+  return html`<${Notice} severity="UNKNOWN" title=${title} explanation=${explanation}>
+    ${commands.map((text) => html`<p><${Command} text=${text} /></p>`)}
+  <//>`;
 }
 
 /** @param {pb.BackupTimeline} timeline @returns {Row[]} */
@@ -104,6 +120,8 @@ function BackupTable({ rows }) {
 function RestoreForm({ archive, last }) {
   const [targetTime, setTargetTime] = useState("");
   const at = targetTime || new Date(last).toISOString().slice(0, 19).replace("T", " ");
+  // embed.join cannot use the result of a plain restore, but it can grow from a local store.
+  const command = serverInfo.manager === "join" ? "restore-local" : "restore";
   return html`<div class="tools">
     <label
       >Restore to${" "}
@@ -114,6 +132,6 @@ function RestoreForm({ archive, last }) {
         title=${formatTimestamp(last)}
         onInput=${(/** @type {InputEvent} */ event) => setTargetTime(/** @type {HTMLInputElement} */ (event.target).value)}
     /></label>
-    <${Command} text="kvorumutl restore ${archive} --at '${at.replaceAll("'", "")}' --data-dir new" />
+    <${Command} text="kvorumutl ${command} ${archive} --at '${at.replaceAll("'", "")}' --data-dir new" />
   </div>`;
 }

@@ -1,0 +1,117 @@
+"""``restore-local``, which creates a store for ``embed.local`` from a snapshot or an archive."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import secrets
+import shutil
+import sys
+from collections.abc import Callable
+from pathlib import Path
+from typing import Final
+
+from kvorum.cli.framework.argparser import Invocation
+from kvorum.cli.framework.backup_archives import (
+    find_point,
+    is_archive_url,
+    parse_request,
+    resumable_download_dir,
+)
+from kvorum.cli.framework.errors import EXIT_BAD_ARGS, CommandError
+from kvorum.cli.framework.progress_bar import show_progress
+from kvorum.cli.framework.runner import ARCHIVE_FLAGS
+from kvorum.cli.utl.data_dir_files import resolve_database_path, translate_file_errors
+from kvorum.cli.utl.snapshot_digest import DigestVerifier
+from kvorum.common import log
+from kvorum.common.fsync import durable_rename
+from kvorum.member.bootstrap.initial_cluster import build_initial_cluster
+from kvorum.member.mvcc.offline_reader import read_last_revision
+from kvorum.provisioning.database_io import SourceDatabase, open_database_readonly
+from kvorum.provisioning.member_dir import MemberDir, write_private_file
+from kvorum.provisioning.restore import RestoreTarget
+from kvorum.provisioning.successor import create_local_copy
+
+_DOWNLOAD_DIR: Final = "data.loaded"
+_MAX_REVISION: Final = 1 << 62
+
+
+def run_local_restore(invocation: Invocation) -> int:
+    if len(invocation.args) != 1:
+        raise CommandError("restore-local requires one snapshot or archive", EXIT_BAD_ARGS)
+    if not 0 < invocation["bump-revision"] < _MAX_REVISION:
+        raise CommandError(
+            "--bump-revision must be a positive number below 2^62. Without it, the tokens of locks"
+            " would fall",
+            EXIT_BAD_ARGS,
+        )
+    (source,), directory = invocation.args, MemberDir(os.path.expanduser(invocation["data-dir"]))
+    with translate_file_errors():
+        log.set_log_level("warn")
+        _check_unused(directory)
+        restore = _restore_archive if is_archive_url(source) else _restore_snapshot
+        revision, first = restore(invocation, source, directory)
+    sys.stdout.write(
+        f"Restored revision {revision} to {directory.path}, which embed.local can now open."
+        f" Revisions continue at {first}.\n"
+    )
+    return 0
+
+
+def _check_unused(directory: MemberDir) -> None:
+    """Allow a mount point, and what an interrupted run has left."""
+    if not os.path.exists(directory.path):
+        return
+    ignored = "lost+found", _DOWNLOAD_DIR, os.path.basename(directory.bootstrap_data_dir)
+    if any(name[0] != "." and name not in ignored for name in os.listdir(directory.path)):
+        raise CommandError(
+            f"{directory.path} is not empty, and nothing is overwritten. Stop all processes that"
+            " use it and move it away, or choose another --data-dir"
+        )
+    if os.geteuid() == 0 != (owner := os.stat(directory.path).st_uid):
+        raise CommandError(
+            f"{directory.path} belongs to the user with the ID {owner}, who could not open root's"
+            " files: run this command as that user"
+        )
+
+
+def _restore_snapshot(invocation: Invocation, file: str, directory: MemberDir) -> tuple[int, int]:
+    for name in ("at", *(flag.name for flag in ARCHIVE_FLAGS)):
+        if invocation[name]:
+            raise CommandError(f"--{name} is only for archives, such as s3://bucket", EXIT_BAD_ARGS)
+    path = resolve_database_path(Path(file))
+    with (
+        show_progress("Restoring the snapshot"),
+        DigestVerifier(path, required=not invocation["skip-hash-check"]) as digest,
+        open_database_readonly(path, invocation["timeout"]) as source,
+    ):
+        revision = read_last_revision(source.view)
+        _create_store(source, directory, invocation["bump-revision"], digest.check)
+    return revision, revision + invocation["bump-revision"]
+
+
+def _restore_archive(invocation: Invocation, url: str, directory: MemberDir) -> tuple[int, int]:
+    request = parse_request(invocation, invocation["at"])
+    with resumable_download_dir(Path(directory.path, _DOWNLOAD_DIR)) as downloads:
+        point = asyncio.run(find_point(url, invocation["identity"], request, downloads))
+        first = point.highest_revision + invocation["bump-revision"]
+        with show_progress("Restoring the backups"), point.open_view() as (view, path):
+            source = SourceDatabase(path, True, path.stat().st_size, view, point.revision)
+            _create_store(source, directory, first - point.revision, lambda: None)
+    return point.revision, first
+
+
+def _create_store(
+    source: SourceDatabase, directory: MemberDir, bump: int, verify: Callable[[], None]
+) -> None:
+    """Until the last step, ``embed.local`` refuses the directory instead of creating a store."""
+    store_id, staging = secrets.token_hex(16), Path(directory.bootstrap_data_dir)
+    # The name lets `check_not_plain_restore` recognize the data. The member changes it.
+    name = f"local-{store_id}"
+    cluster = build_initial_cluster(f"{name}=http://localhost:2380", name, store_id)
+    os.makedirs(directory.path, mode=0o700, exist_ok=True)
+    shutil.rmtree(staging, ignore_errors=True)
+    create_local_copy(source, RestoreTarget(staging, None, cluster, False, bump), verify)
+    _check_unused(directory)  # an application may have been faster
+    durable_rename(staging, directory.data_dir)
+    write_private_file(directory.local_id_file, f"{store_id}\n")
