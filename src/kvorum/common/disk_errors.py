@@ -1,4 +1,4 @@
-"""The error numbers with which a system reports the problems of a disk."""
+"""The error numbers with which a system reports the problems of a disk, and other shortages."""
 
 from __future__ import annotations
 
@@ -6,6 +6,8 @@ import errno
 from typing import Final
 
 DISK_FULL_ERRNOS: Final = (errno.ENOSPC, errno.EDQUOT)
+SHORTAGE_ERRNOS: Final = (errno.EAGAIN, errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM)
+"""A lack of processes, descriptors or memory, which may be over in a moment."""
 BAD_SECTOR_ERRNOS: Final = (errno.EIO, errno.EBADMSG, errno.ENODATA, errno.EILSEQ)
 """The errors of a read that the drive has failed, or whose checksum the system has found wrong."""
 

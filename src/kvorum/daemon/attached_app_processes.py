@@ -4,23 +4,27 @@ their other end.
 The application that started this process is connected to standard input. Others, such as additional
 workers of a web server, connect to a Unix socket in the data directory. Each sends its
 `Options` first, so that the secret is in neither the command line nor the environment. Any
-further line means that it is leaving. This process sends `kvorum.embed.app.reports`.
+further line means that it is leaving, unless it offers to replace this process. This process sends
+`kvorum.embed.app.reports`.
 """
 
 from __future__ import annotations
 
 import os
+import random
 import signal
 import socket
 import sys
 import threading
 import time
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, suppress
+from contextlib import AbstractContextManager, ExitStack, nullcontext, suppress
 from dataclasses import replace
 from select import POLLOUT, poll
 from typing import Final, Generic, NoReturn, TypeVar
 
+from kvorum.common.disk_errors import SHORTAGE_ERRNOS
+from kvorum.common.installation import INSTALLATION
 from kvorum.common.supervision import (
     exit_process,
     keep_running,
@@ -41,12 +45,16 @@ from kvorum.net.unix_sockets import shorten_socket_path
 from kvorum.provisioning.errors import SetupError
 from kvorum.provisioning.member_dir import MemberDir
 from kvorum.provisioning.wait_reasons import save_wait_reason
+from kvorum.version import VERSION
 
 T = TypeVar("T", bound=Options)
 
 _POLL_SECONDS: Final = 0.05
 """The interval between two checks of whether a handover has finished."""
 _WAIT_CHECK_SECONDS: Final = 1.0
+_INSTALLATION_CHECK_SECONDS: Final = 0.8
+_OFFER_SECONDS: Final = 0.2
+"""How long applications have to respond. A later offer counts in the next round."""
 _REPLAYED_REPORT_KINDS: Final = (
     reports.Process,
     reports.Address,
@@ -82,7 +90,8 @@ def run_and_report_errors(
         apps.report(_to_report(setup_error))
     except OSError as error:
         path = error.filename or apps.options.data_dir
-        apps.report(reports.Refused(f"cannot use {path}: {error.strerror}"))
+        kind = reports.Failed if error.errno in SHORTAGE_ERRNOS else reports.Refused
+        apps.report(kind(f"cannot use {path}: {error.strerror}"))
     except Exception as error:
         apps.report(reports.Failed(f"the member's process has failed: {error!r}"))
         raise
@@ -122,6 +131,9 @@ class AttachedAppProcesses(Generic[T]):
         self._last_reports: dict[type[reports.Report], reports.Report] = {}
         self._reason, self._waiting_since = "", time.monotonic()
         self._member_dir: MemberDir | None = None
+        self._offers: list[socket.socket] = []
+        """The applications that have just offered to replace this process."""
+        self._installation_problem = ""
         self.report(reports.Process(os.getpid(), get_pid_namespace()))
         start_thread("program", self._wait_for_disconnect, first, lines, on_failure=exit_process)
         start_thread_with_restarts("program", self._report_long_waits)
@@ -149,16 +161,19 @@ class AttachedAppProcesses(Generic[T]):
         *,
         is_member_needed: Callable[[], bool] = lambda: False,
         back_up_writes: Callable[[], str] = lambda: "",
+        announce_restart: Callable[[], AbstractContextManager[str]] = lambda: nullcontext(""),
     ) -> None:
         """Accept more applications, unless ``check`` raises `SetupError` for them. The directory
         must be locked.
 
         After the last application has left, the member stays while it ``is_member_needed`` for a
         change of the cluster. Before any other leaves, ``back_up_writes`` waits until the writes so
-        far are backed up, and returns an error message, or nothing.
+        far are backed up, and returns an error message, or nothing. If this process's installation
+        is gone, it restarts within ``announce_restart``, unless that provides a reason to wait.
         """
         self._is_member_needed, self._back_up_writes = is_member_needed, back_up_writes
         self._member_dir = MemberDir(self.options.data_dir)
+        start_thread_with_restarts("program", self._watch_installation, announce_restart)
         if self._owns_stderr:
             log = os.open(self._member_dir.log_file, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600)
             os.dup2(log, 2)
@@ -173,6 +188,8 @@ class AttachedAppProcesses(Generic[T]):
             run_dir = os.open(os.path.dirname(path), os.O_RDONLY)
             self._socket_cleanup.callback(os.unlink, os.path.basename(path), dir_fd=run_dir)
         except OSError as error:  # a single application does not need it
+            if error.errno in SHORTAGE_ERRNOS:
+                raise
             self.report(reports.Warn(f"other processes cannot share this member: {error}"))
             return
         listener.listen()
@@ -187,13 +204,16 @@ class AttachedAppProcesses(Generic[T]):
                     _send_report(connection, report)
 
     def report_serving(self) -> None:
-        """Report that the member is serving clients. Skip applications that are not reading."""
+        self._repeat(reports.Serving())
+
+    def _repeat(self, report: reports.Report) -> None:
+        """Send a periodic report. Skip applications that are not reading."""
         with self._lock:
             for connection in self._connections:
                 poller = poll()
                 poller.register(connection, POLLOUT)
                 if poller.poll(0):
-                    _send_report(connection, reports.Serving())
+                    _send_report(connection, report)
 
     def report_waiting(self, reason: str) -> None:
         """Report what this node is waiting for; empty if it no longer waits."""
@@ -222,8 +242,44 @@ class AttachedAppProcesses(Generic[T]):
                     self.report(reports.Waiting(self._reason))
                 last = self._last_reports.get(reports.Waiting)
             reason = last.text if isinstance(last, reports.Waiting) else ""
+            reason = ". ".join(filter(None, (reason, self._installation_problem)))
             if self._member_dir and (reason or reason != saved):
                 save_wait_reason(self._member_dir, saved := reason)
+
+    def _watch_installation(self, announce: Callable[[], AbstractContextManager[str]]) -> None:
+        intact_at = time.monotonic()
+        while not self.is_leaving:
+            # At random, so that two instances do not keep announcing their restarts together.
+            time.sleep(_INSTALLATION_CHECK_SECONDS * random.uniform(0.5, 1))
+            if INSTALLATION.is_intact() is not False:
+                intact_at, self._installation_problem = time.monotonic(), ""
+                continue
+            text = f"the member's installation ({INSTALLATION}) was deleted or changed"
+            blocker = self._restart_with_offer(announce, f"{text}, so the member restarts")
+            if time.monotonic() - intact_at >= LONG_WAIT_SECONDS:
+                self._installation_problem = (
+                    f"{text}. It keeps serving, but snapshots, backups and `kvorumctl doctor` can"
+                    f" fail, and its log can grow. It restarts once {blocker}"
+                )
+                self.report(reports.Warn(self._installation_problem))
+
+    def _restart_with_offer(
+        self, announce: Callable[[], AbstractContextManager[str]], reason: str
+    ) -> str:
+        """Exit if an application can start a successor. Otherwise, return what must happen."""
+        self._repeat(reports.InstallationGone(VERSION))
+        time.sleep(_OFFER_SECONDS)
+        offers, self._offers = self._offers, []
+        with announce() if offers else nullcontext("") as blocker:
+            with self._lock:
+                chosen = next((one for one in offers if one in self._connections), None)
+                if blocker or chosen is None or self.is_leaving:
+                    return blocker or f"a process with Kvorum {VERSION} or later uses the directory"
+                for connection in self._connections:
+                    is_chosen = connection is chosen
+                    report = reports.Restart(reason) if is_chosen else reports.Replaced()
+                    _send_report(connection, report)
+            return self._stop_process(0)
 
     def _accept_connections(self, listener: socket.socket, check: Callable[[T], None]) -> None:
         while not self.is_leaving:
@@ -268,7 +324,9 @@ class AttachedAppProcesses(Generic[T]):
 
     def _wait_for_disconnect(self, connection: socket.socket, lines: Iterator[bytes]) -> None:
         """Wait until an application leaves or exits."""
-        has_exited = next(lines, None) is None
+        while (line := next(lines, None)) == reports.REPLACEMENT_OFFER.encode():
+            self._offers.append(connection)
+        has_exited = line is None
         # The others may be its children. If they end with its container, this process does, too.
         error = self._back_up_writes() if len(self._connections) > 1 and not has_exited else ""
         with self._lock:

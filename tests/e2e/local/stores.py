@@ -48,11 +48,15 @@ class Machine:
             file.write(struct.pack("dd", self.slept, self._clock_error))
 
     def start(
-        self, *arguments: str, in_container: bool = False, **options: Any
+        self,
+        *arguments: str,
+        in_container: bool = False,
+        python: Path | str = sys.executable,
+        **options: Any,
     ) -> subprocess.Popen[str]:
         """Start Python. A container has its own network and process IDs, and mounts the store at
         another path."""
-        command = [sys.executable, "-u", *arguments]
+        command = [str(python), "-u", *arguments]
         if in_container:
             self.data_dir.mkdir(exist_ok=True)
             (self.directory / "container" / "data").mkdir(parents=True, exist_ok=True)
@@ -97,6 +101,24 @@ class Machine:
             kill(processes)
         for program in self._programs:
             program.wait()
+
+
+C_FORK: Final = f"""{OPEN}
+import ctypes, os, signal, time
+kept = db.lock(f"kept/{{os.getpid()}}").acquire()
+time.sleep(0.3)  # Python itself only survives such a fork while its other threads are idle
+(taken, tell_taken), name = os.pipe(), f"forked/{{os.getpid()}}"
+if not (child := ctypes.PyDLL(None).fork()):
+    signal.alarm(60)
+    os.read(taken, 1)
+    os._exit(bool(db.lock(name).acquire(blocking=False)))
+with db.lock(name) as lock:
+    os.write(tell_taken, b"x")
+    status = os.waitpid(child, 0)[1]
+    time.sleep(0.5)
+    print("separate" if not status and db.commit(when=[lock, kept]) else status)
+"""
+"""Forks without Python's hooks, as uWSGI does. Both processes then want one lock."""
 
 
 def _read_parent(pid: int) -> int:

@@ -8,11 +8,14 @@ from __future__ import annotations
 import json
 import os
 import random
+import resource
+import shutil
 import signal
 import subprocess
 import time
 from collections import Counter
 from collections.abc import Callable
+from contextlib import suppress
 from itertools import count, pairwise
 from pathlib import Path
 from typing import Any, Final
@@ -20,10 +23,11 @@ from typing import Any, Final
 import pytest
 
 from kvorum import embed
-from tests.e2e.local.stores import OPEN, Machine, can_create_containers, kill, read_line
+from tests.e2e.local.releases import create_release
+from tests.e2e.local.stores import C_FORK, OPEN, Machine, can_create_containers, kill, read_line
 from tests.e2e.up.writer_processes import find_child_pids, send_signal
 from tests.harness.member_process import KVORUM_BINARY
-from tests.harness.polling import HANG_SECONDS
+from tests.harness.polling import HANG_SECONDS, wait_for
 from tests.harness.random_seeds import make_rng
 
 WORKERS: Final = 3
@@ -127,6 +131,42 @@ class Run:
     def let_a_fork_exit(self) -> None:
         assert self._rng.choice(self._workers).ask("fork exit")
         time.sleep(0.5)
+
+    def fork_in_c(self) -> None:
+        assert self._machine.run(C_FORK) == "separate", "a fork in C shares its parent's locks"
+
+    def release_during_slow_restart(self) -> None:
+        worker = self._rng.choice(self._workers)
+        assert worker.ask("acquire")
+        send_signal(members := self._machine.find_members(), signal.SIGSTOP)
+        assert worker.ask("release")
+        time.sleep(self._rng.uniform(0, 2))
+        kill(members)
+        assert worker.ask("free"), "a released lock stays taken"
+
+    def delete_release(self) -> None:
+        self._stop_workers()
+        python = create_release(self._machine.directory / "release")
+        starter = self._machine.hold(OPEN, python=python)
+        self._start_workers()
+        starter.communicate(timeout=HANG_SECONDS)
+        old = self._machine.find_members()
+        shutil.rmtree(python.parents[1])
+        wait_for(lambda: set(old).isdisjoint(self._machine.find_members()), "a restart")
+
+    def run_out_of_descriptors(self) -> None:
+        members, limits = self._machine.find_members(), resource.getrlimit(resource.RLIMIT_NOFILE)
+        workers = [worker.pid for worker in self._workers]
+        affected = self._rng.choice([workers, workers, members])
+        for pid in affected:
+            resource.prlimit(pid, resource.RLIMIT_NOFILE, (3, limits[1]))
+        if affected is workers:
+            kill(members)
+        time.sleep(self._rng.uniform(0.2, 1.5))
+        for pid in affected:
+            with suppress(ProcessLookupError):  # a member may stop
+                resource.prlimit(pid, resource.RLIMIT_NOFILE, limits)
+        assert all(worker.ask("ready") for worker in self._workers), "a shortage has lasted"
 
     def copy_directory(self) -> None:
         assert self._rng.choice(self._workers).ask("copy")
@@ -254,6 +294,9 @@ def test_invariants_hold_under_faults(machine: Machine, pytestconfig: pytest.Con
         ("late requests are applied", "die_with_a_write_in_flight", "after its lock had ended"),
         ("a fork keeps the lock", "kill_parent_of_a_fork", "a dead process holds"),
         ("a fork ends the lock", "let_a_fork_exit", "has lost its lease"),
+        ("only the hook resets", "fork_in_c", "shares its parent's"),
+        ("a release gives up", "release_during_slow_restart", "stays taken"),
+        ("a shortage is fatal", "run_out_of_descriptors", "shortage has lasted"),
         ("the client counts sleep", "suspend_machine", "has given up"),
         ("the member counts sleep", "suspend_machine", "has lost its lease"),
         ("time stands still during sleep", "suspend_machine", "has outlived"),

@@ -6,16 +6,21 @@ import os
 import shutil
 import signal
 import subprocess
+import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
 
-from kvorum import embed
+from kvorum import Client, Unavailable, embed
 from kvorum.embed.app.supervisor import MemberSupervisor
+from kvorum.recipes import Queue
 from tests.e2e.local.stores import OPEN, Machine, kill
 from tests.e2e.up.writer_processes import CLUSTER_SECRET, allocate_addresses, send_signal
 from tests.harness.polling import HANG_SECONDS, LONG_TTL, wait_for
+from tests.harness.prerequisites import skip_unless
 
 FORKING_PROGRAM = """
 import os, signal, sys, time
@@ -238,3 +243,66 @@ def test_key_lives_for_at_most_one_more_ttl(
     assert machine.run(count) == f"{is_kept:d}"
     machine.change_clocks(sleep=55)
     assert machine.run(count) == "0"
+
+
+def test_locks_are_lost_as_soon_as_the_store_is_gone(tmp_path: Path) -> None:
+    lost = threading.Semaphore(0)
+    with embed.local(tmp_path / "data") as db:
+        lock = db.lock("lock", ttl=LONG_TTL, on_lost=lost.release).acquire()
+        lease = db.lease(ttl=LONG_TTL, on_lost=lost.release).acquire()
+        (tmp_path / "data").rename(tmp_path / "moved")
+        assert all(lost.acquire(timeout=HANG_SECONDS) for _ in range(2))
+        assert not lock.held
+        assert not lease.held
+
+
+def test_waiting_calls_wait_until_the_cluster_has_formed(tmp_path: Path) -> None:
+    addresses = allocate_addresses(2)
+    with ExitStack() as stack, ThreadPoolExecutor() as pool:
+
+        def start(address: str) -> Client:
+            arguments = {"secret": CLUSTER_SECRET, "members": 1, "wait": False, "address": address}
+            return stack.enter_context(
+                embed.join(addresses, data_dir=tmp_path / address, **arguments)
+            )
+
+        db = start(addresses[0])
+        hasty = db.with_options(timeout=0.5)
+
+        def take_job() -> str:
+            with Queue(hasty, "jobs").take() as job:
+                return job.text
+
+        def take_lock() -> bool:
+            with hasty.lock("lock") as lock:
+                return lock.held
+
+        results = [pool.submit(take_job), pool.submit(take_lock)]
+        for _ in range(3):
+            with pytest.raises(Unavailable, match="has not joined"):
+                hasty.get("key")
+        Queue(start(addresses[1]).with_options(timeout=HANG_SECONDS), "jobs").put("job")
+        assert [result.result(HANG_SECONDS) for result in results] == ["job", True]
+
+
+def test_worker_of_another_user_is_told_the_cause(machine: Machine) -> None:
+    skip_unless(os.geteuid() == 0, "needs root")
+    code = """
+import os
+db.put("key", "")
+if not os.fork():
+    os.setuid(65534)
+    try:
+        db.with_options(timeout=0.5).put("key", "")
+    except Exception as error:
+        print("call:", error)
+    try:
+        embed.local("data")
+    except Exception as error:
+        print("start:", error)
+    os._exit(0)
+os.wait()
+"""
+    call, start = machine.run(OPEN + code).splitlines()
+    assert "as the same user" in call
+    assert "as the same user" in start

@@ -105,6 +105,13 @@ def write_and_die():
     os._exit(0)
 
 
+def wait_until(condition):
+    deadline = time.monotonic() + PATIENCE
+    while not condition() and time.monotonic() < deadline:
+        time.sleep(0.05)
+    return condition()
+
+
 def record_error(arguments):
     record("failed", f"{name}: {arguments.exc_value!r}")
 
@@ -119,12 +126,17 @@ competitor = threading.Thread(
     target=compete if kind == "blocking" else lambda: asyncio.run(compete_async())
 )
 competitor.start()
+brief_lock = db.lock(f"brief/{name}", ttl=10 * OWN_TTL)
 COMMANDS = {
     "held": lambda: lock.held,
     "expire": write_expiring_key,
     "fork": fork,
     "copy": copy_directory,
     "die": write_and_die,
+    "acquire": brief_lock.acquire,
+    "release": brief_lock.release,
+    "free": lambda: wait_until(lambda: not brief_lock.locked()),
+    "ready": lambda: wait_until(lambda: db.ready and writer.ready),
 }
 print("ready")
 for line in iter(sys.stdin.readline, ""):

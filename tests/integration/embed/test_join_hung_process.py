@@ -35,5 +35,5 @@ def test_failed_supervisor_makes_calls_fail(caplog: pytest.LogCaptureFixture) ->
     supervisor = MemberSupervisor(options, session, waits=False)
     supervisor._use_process = Mock(side_effect=KeyError("injected"))
     supervisor._run_thread()
-    assert "injected" in session.fatal_reason
+    assert "injected" in session.fail_permanently.call_args.args[0]
     assert "Traceback" in caplog.text

@@ -27,6 +27,7 @@ FAILED = Attempt(Ending.FAILED, reason="no space")
         (Attempt(Ending.YIELDED), Counters(2, 3), True, StartAgain(0.03, Counters(2, 4))),
         (Attempt(Ending.RESTARTED), Counters(9, 3), True, StartAgain(0, Counters(9))),
         (Attempt(Ending.DISMISSED), Counters(9, 3), True, StartAgain(0.1, Counters(9))),
+        (Attempt(Ending.REPLACED), Counters(9, 3), True, StartAgain(0.5, Counters(9))),
         (FAILED, Counters(0, 3), True, StartAgain(0.1, Counters(1))),
         (FAILED, Counters(4), True, StartAgain(10, Counters(5))),
         (FAILED, Counters(5), True, Fail("the member cannot start: no space")),

@@ -188,8 +188,8 @@ def join(
     client, and shares the member from then on.
 
     With ``wait=False``, this function returns at once, and the client's ``ready`` says when it is
-    safe to stop another instance. Calls wait for the cluster until their timeout. Errors that would
-    be raised as InvalidRequest are logged instead, and the start is retried.
+    safe to stop another instance. Calls wait for the cluster as they would in an outage. Errors
+    that would be raised as InvalidRequest are logged instead, and the start is retried.
 
     Raises Unavailable after `timeout` seconds, ValueError for invalid arguments, and InvalidRequest
     if this instance cannot run with these addresses or this directory. If the cluster's only member

@@ -7,11 +7,11 @@ import fcntl
 import os
 import socket
 import subprocess
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from typing import Final
 
 from kvorum.common.interpreter import start_python
-from kvorum.common.run_dir import RUN_DIR, check_run_dir
+from kvorum.common.run_dir import RUN_DIR, check_owner, check_run_dir
 from kvorum.embed.app.ipc import Options
 
 _EXCLUDED_ENV_PREFIXES: Final = ("ETCD_", "NOTIFY_SOCKET", "PYTHONOPTIMIZE", "PYTHONINSPECT")
@@ -26,10 +26,13 @@ def spawn_member_process(
     With ``may_yield``, return None if one is already running or about to. Only one of them can get
     the directory anyway, but dozens that start at once would delay it until leases expire.
     """
+    run_dir = os.path.join(options.data_dir, RUN_DIR)
+    with suppress(FileNotFoundError, NotADirectoryError):
+        check_owner(run_dir)  # for another user, anything else fails with "Permission denied"
     with ExitStack() as stack:
         locks = []
         try:
-            check_run_dir(run_dir := os.path.join(options.data_dir, RUN_DIR))
+            check_run_dir(run_dir)
             fd = os.open(os.path.join(run_dir, "process.lock"), os.O_RDWR | os.O_CREAT, 0o600)
             stack.callback(os.close, fd)
             fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -63,7 +66,7 @@ def _spawn(options: Options, locks: list[int]) -> tuple[subprocess.Popen[bytes],
                 # locks.
                 start_new_session=True,
             )
-        except OSError:
+        except BaseException:
             parent_socket.close()
             raise
     return child, parent_socket

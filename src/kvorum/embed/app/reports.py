@@ -103,6 +103,17 @@ class Restart(NamedTuple):
     text: str
 
 
+class InstallationGone(NamedTuple):
+    """The process's files were deleted. An application that can start this version or a later one
+    responds with `REPLACEMENT_OFFER`. This is repeated while it lasts."""
+
+    version: str
+
+
+class Replaced(NamedTuple):
+    """The process exits, and another application starts its successor."""
+
+
 class Released(NamedTuple):
     """The application has left, and others still use the member."""
 
@@ -128,9 +139,12 @@ Report = (
     | Failed
     | Lost
     | Restart
+    | InstallationGone
+    | Replaced
     | Released
     | Stopping
 )
+REPLACEMENT_OFFER: Final = "I can replace you"
 _KINDS: Final = {kind.__name__: kind for kind in get_args(Report)}
 
 

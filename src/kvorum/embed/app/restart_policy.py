@@ -9,6 +9,8 @@ RETRY_SECONDS: Final = 10.0
 """The interval between the starts of a process that keeps failing."""
 BACKOFF_SECONDS: Final = (0.1, 1.0, 2.0, 5.0, RETRY_SECONDS)
 """Seconds from one failed start to the next. The last value is repeated."""
+HEAD_START_SECONDS: Final = 0.5
+"""For the application that is to start a successor. Others may have older installations."""
 YIELD_SECONDS: Final = 0.03
 MAX_YIELDS: Final = 100
 """How often to wait for a process that another application has started. After that, this one
@@ -24,6 +26,8 @@ class Ending(Enum):
     """The process has ended for a normal reason, and needs a successor at once."""
     DISMISSED = auto()
     """The process of another application has ended like that, or had just begun to stop."""
+    REPLACED = auto()
+    """The process has chosen another application to start its successor."""
     FAILED = auto()
 
 
@@ -77,6 +81,8 @@ def decide_next(
             return StartAgain(0.0, Counters(failures))
         case Ending.DISMISSED:
             return StartAgain(BACKOFF_SECONDS[0], Counters(failures))
+        case Ending.REPLACED:
+            return StartAgain(HEAD_START_SECONDS, Counters(failures))
         case Ending.FAILED if is_awaited and failures >= len(BACKOFF_SECONDS):
             return Fail(f"the member cannot start: {attempt.reason}")
         case Ending.FAILED:

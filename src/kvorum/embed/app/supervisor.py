@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import logging
 import math
 import os
@@ -22,6 +23,8 @@ from kvorum.client.errors import InvalidRequest, Unavailable
 from kvorum.client.session import SharedConnectionState
 from kvorum.client.settings import DEFAULT_TIMEOUT_SECONDS, parse_endpoint, resolve_settings
 from kvorum.common.close_on_fork import fork_lock
+from kvorum.common.disk_errors import SHORTAGE_ERRNOS
+from kvorum.common.installation import INSTALLATION, is_at_least
 from kvorum.common.interpreter import find_python
 from kvorum.common.member_env_file import format_socket_url
 from kvorum.common.reserved_names import INSTANCE_METADATA
@@ -46,7 +49,15 @@ from kvorum.embed.app.restart_policy import (
     Stop,
     decide_next,
 )
+from kvorum.version import VERSION
 
+_EXIT_TIMEOUT_SECONDS: Final = 2.0
+"""How long a process that has closed its connection may take to exit."""
+_ENDINGS: Final[dict[type, Ending]] = {
+    reports.Released: Ending.LEFT,
+    reports.Replaced: Ending.REPLACED,
+    reports.Restart: Ending.RESTARTED,
+}
 _CONNECT_TIMEOUT_SECONDS: Final = 1.0
 """How long the client tries to connect to one member. During an election, it tries them all, and
 two frozen ones must not delay it for long."""
@@ -70,16 +81,21 @@ os.register_at_fork(after_in_child=_close_inherited_connections)
 class _Transcript(NamedTuple):
     """What has arrived on one connection."""
 
-    last: reports.Report | None = None
+    ending: Ending | None = None
+    """What the process has announced."""
+    has_reports: bool = False
     was_ready: bool = False
     has_error: bool = False
     output: str = ""
     """The last line of standard error."""
 
     def add(self, report: reports.Report) -> _Transcript:
-        was_ready = self.was_ready or isinstance(report, reports.Ready)
-        has_error = self.has_error or isinstance(report, reports.Refused | reports.Failed)
-        return _Transcript(report, was_ready, has_error, self.output)
+        return self._replace(
+            ending=_ENDINGS.get(type(report), self.ending),
+            has_reports=True,
+            was_ready=self.was_ready or isinstance(report, reports.Ready),
+            has_error=self.has_error or isinstance(report, reports.Refused | reports.Failed),
+        )
 
 
 class MemberSupervisor:
@@ -102,8 +118,8 @@ class MemberSupervisor:
         self._lock = threading.RLock()  # the garbage collector can call `release_member`
         self._owner_pid = os.getpid()
         self._is_started = self.is_released = False
-        self._released_child: subprocess.Popen[bytes] | None = None
-        """The member's process, if this application has started it, and left it to others."""
+        self._children: list[subprocess.Popen[bytes]] = []
+        """The processes that this application has started, and that may still run."""
         self._connection: socket.socket | None = None
         self._member_pid: int | None = None
         """The ID of the member's process, while this application is connected to it and can see
@@ -121,6 +137,7 @@ class MemberSupervisor:
 
     def start(self) -> None:
         """Let the client's calls wait until the member is known."""
+        self._session.is_embedded = True
         self._session.get_wait_reason = self._explain_missing_connection
         self._start_thread()
 
@@ -144,8 +161,12 @@ class MemberSupervisor:
             return latest
         with fork_lock():
             if latest._forked is None:
-                latest._forked = MemberSupervisor(latest._options, self._session, waits=False)
-                latest._forked._start_thread()  # it keeps using the members that its parent knew
+                if latest._connection is not None:
+                    with suppress(OSError):
+                        latest._connection.close()  # a fork in C code has skipped the hook
+                forked = MemberSupervisor(latest._options, self._session, waits=False)
+                forked._start_thread()  # it keeps using the members that its parent knew
+                latest._forked = forked
         latest._forked.wait_for_state()
         return latest._forked
 
@@ -247,8 +268,8 @@ class MemberSupervisor:
         if os.getpid() != self._owner_pid:
             # gevent kept this thread in a fork. `threading` has forgotten it, and fails if it ends.
             threading.Event().wait()
-        if self._released_child is not None:
-            self._released_child.wait()
+        for child in self._children:  # other applications may still use one
+            child.wait()
 
     @property
     def _has_left(self) -> bool:
@@ -258,33 +279,40 @@ class MemberSupervisor:
 
     def _use_process(self, *, may_yield: bool) -> Attempt:
         """Connect to the member's process or start it, and handle its reports until the connection
-        ends."""
+        ends. After any error of the system, the next attempt starts afresh."""
         self._started_at, self._activity = time.monotonic(), ""
+        try:
+            return self._connect_and_listen(may_yield=may_yield)
+        except (OSError, MemoryError) as error:
+            text = f"cannot run the member's process: {str(error) or 'out of memory'}"
+            may_pass = not isinstance(error, OSError) or error.errno in SHORTAGE_ERRNOS
+            self._handle_report(reports.Failed(text) if may_pass else reports.Refused(text))
+            self._is_state_known.set()
+            return self._end_attempt(Ending.FAILED)
+
+    def _connect_and_listen(self, *, may_yield: bool) -> Attempt:
         with fork_lock(), self._lock:
             if self._has_left:
                 return Attempt(Ending.LEFT)
+            self._children = [child for child in self._children if child.poll() is None]
             child, connection = None, connect_to_member_process(self._options.data_dir)
             if connection is None:
                 self._is_state_known.set()
-                try:
-                    spawned = spawn_member_process(self._options, may_yield=may_yield)
-                except OSError as error:
-                    text = f"cannot start the member's process: {error}"
-                    self._handle_report(reports.Refused(text))
-                    return self._end_attempt(Ending.FAILED)
-                if spawned is None:
+                if (spawned := spawn_member_process(self._options, may_yield=may_yield)) is None:
                     return self._end_attempt(Ending.YIELDED)
                 child, connection = spawned
                 self._member_pid = child.pid
+                self._children.append(child)
             self._connection = connection
             _connections.add(connection)
             _send_line(connection, self._options.encode())
         with connection:
-            heard = self._handle_reports(connection)
-            if os.getpid() != self._owner_pid:
-                return Attempt(Ending.LEFT)
-            with self._lock:
-                self._connection = self._member_pid = None
+            try:
+                heard = self._handle_reports(connection)
+            finally:
+                if os.getpid() == self._owner_pid:
+                    with self._lock:
+                        self._connection = self._member_pid = None
         return self._end_attempt(self._find_ending(child, heard), was_ready=heard.was_ready)
 
     def _end_attempt(self, ending: Ending, *, was_ready: bool = False) -> Attempt:
@@ -306,19 +334,21 @@ class MemberSupervisor:
         return heard
 
     def _find_ending(self, child: subprocess.Popen[bytes] | None, heard: _Transcript) -> Ending:
-        is_normal = isinstance(heard.last, reports.Restart)
+        if heard.ending is Ending.LEFT or os.getpid() != self._owner_pid:
+            return Ending.LEFT
         if child is None:
             # A process that has just begun to stop closes the connection without a report.
-            return Ending.DISMISSED if is_normal or heard.last is None else Ending.FAILED
-        if isinstance(heard.last, reports.Released):
-            self._released_child = child
-            return Ending.LEFT
-        code = child.wait()
-        if (code or not is_normal) and not (heard.has_error or self._leaving.is_set()):
+            is_dismissed = heard.ending is Ending.RESTARTED or not heard.has_reports
+            return Ending.DISMISSED if is_dismissed else heard.ending or Ending.FAILED
+        try:
+            code = child.wait(_EXIT_TIMEOUT_SECONDS)
+        except subprocess.TimeoutExpired:  # only the connection has failed
+            return heard.ending or Ending.DISMISSED
+        if not (heard.ending or heard.has_error or self._leaving.is_set()):
             how = f"exited with code {code}" if code >= 0 else f"was ended by signal {-code}"
             details = heard.output or f"see kvorum.log in {self.data_dir}"
             self._reason = f"the member's process ({find_python()}) {how}: {details}"
-        return Ending.RESTARTED if is_normal else Ending.FAILED
+        return heard.ending or Ending.FAILED
 
     def _handle_report(self, report: reports.Report) -> None:
         match report:
@@ -367,7 +397,12 @@ class MemberSupervisor:
                 log.info("%s", text)
             case reports.Changed(text):
                 log.info("changed the cluster's members: %s", text)
-            case reports.Waiting() | reports.Released():
+            case reports.InstallationGone(version):
+                if INSTALLATION.is_intact() and is_at_least(VERSION, version):
+                    with self._lock:
+                        if self._connection is not None and not self._leaving.is_set():
+                            _send_line(self._connection, reports.REPLACEMENT_OFFER)
+            case reports.Waiting() | reports.Released() | reports.Replaced():
                 pass
             case _:
                 assert_never(report)
@@ -391,9 +426,8 @@ class MemberSupervisor:
                 tls=None,
                 timeout=DEFAULT_TIMEOUT_SECONDS,
             )
-        except InvalidRequest as error:  # the directory is gone, and the process will start over
-            self._reason = str(error)
-            return
+        except InvalidRequest as error:  # the directory is gone, or there are no descriptors
+            raise OSError(errno.EAGAIN, str(error)) from None
         metadata = ((INSTANCE_METADATA, self._address),) if self._address else ()
         session.connect(
             settings._replace(connect_timeout=_CONNECT_TIMEOUT_SECONDS, metadata=metadata)
@@ -401,7 +435,7 @@ class MemberSupervisor:
 
     def _fail_permanently(self, reason: str) -> None:
         """Make all calls fail. Otherwise, recipes and locks would wait for a server forever."""
-        self._session.fatal_reason = reason
+        self._session.fail_permanently(reason)
         if self._is_awaited:
             self.ready.set_result(None)
         else:
@@ -416,5 +450,8 @@ def _describe_process() -> str:
 
 
 def _send_line(connection: socket.socket, line: str) -> None:
-    with suppress(OSError):  # the process has just exited
+    try:
         connection.sendall(f"{line}\n".encode())
+    except OSError:  # unless the process has just exited, it must not wait for the line
+        with suppress(OSError):
+            connection.shutdown(socket.SHUT_WR)

@@ -25,8 +25,12 @@ time.time = lambda: _time() + sum(struct.unpack("dd", _offsets))
 
 
 def plant_bug(name):
+    import asyncio
+
     from kvorum.client import lease_holder, session
+    from kvorum.client.aio.transport import Transport
     from kvorum.common.clocks import boottime
+    from kvorum.embed.app.supervisor import MemberSupervisor
     from kvorum.local_store import deadline_file, lease_deadlines, lease_monitor
     from kvorum.member.server.consensus.proposer import Proposer
 
@@ -47,6 +51,14 @@ def plant_bug(name):
             holder.reset_after_fork = lambda self: [
                 flock(fd, fcntl.LOCK_UN) for fd in self._files.values()
             ]
+        case "only the hook resets":
+            holder._check_for_fork = lambda _: None
+        case "a release gives up":
+            Transport.detach = lambda self, plan, **_: asyncio.create_task(
+                asyncio.wait_for(self.run(plan), 1.9)
+            )
+        case "a shortage is fatal":
+            MemberSupervisor._use_process = MemberSupervisor._connect_and_listen
         case "the client counts sleep":
             lease = session.Lease
             session.Lease = lambda id, ttl, expires_at, *_: lease(id, ttl, expires_at, boottime)
