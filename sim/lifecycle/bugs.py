@@ -6,7 +6,15 @@ from collections.abc import Sequence
 from typing import Any, Final, NamedTuple
 from unittest.mock import patch
 
-from kvorum.autocluster import bootstrap_protocol, diagnosis, identity, standby
+from kvorum.autocluster import (
+    bootstrap_protocol,
+    diagnosis,
+    identity,
+    local_node,
+    membership_controller,
+    membership_policy,
+    standby,
+)
 from kvorum.autocluster.bootstrap_protocol import (
     NodeStatusMessage,
     PeerStatuses,
@@ -14,11 +22,12 @@ from kvorum.autocluster.bootstrap_protocol import (
 )
 from kvorum.autocluster.identity import KnownCluster, learn_cluster
 from kvorum.autocluster.inspection import JoinInspection
+from kvorum.autocluster.membership_policy import LearnerProgress, MemberHealth, MembershipChange
 from kvorum.autocluster.node_addresses import ResolvedAddress
 from kvorum.backup import lineage
 from sim.lifecycle.run import Report, run_seed
 
-MAX_SEEDS: Final = 5000
+MAX_SEEDS: Final = 20_000
 
 
 class Bug(NamedTuple):
@@ -44,6 +53,14 @@ def _always_learn_members(own: NodeStatusMessage, others: PeerStatuses) -> Known
     return learn_cluster(own._replace(is_empty=True), others)
 
 
+def _hurry_for_handover(
+    members: Sequence[MemberHealth], *arguments: Any, **options: Any
+) -> MembershipChange | None:
+    if any(member.is_leaving for member in members):
+        options["replace_after"] = 3
+    return membership_policy.plan_membership_change(members, *arguments, **options)
+
+
 BUGS: Final = {
     "listen-on-loopback": Bug(
         identity, "choose_listen_host", lambda own, _: [*own.local_ips, "0.0.0.0"][0], "by itself"
@@ -67,6 +84,13 @@ BUGS: Final = {
     "recover-older-log": Bug(JoinInspection, "get_last_entry", lambda *_: None, "a newer log"),
     "own-passwords": Bug(standby, "complete_proposal", lambda _, state: state, "different data"),
     "ignore-duplicates": Bug(diagnosis, "find_duplicates", lambda _: {}, "beside its duplicate"),
+    "trust-any-learner": Bug(LearnerProgress, "is_stalled", lambda *_: False, "a broken standby"),
+    "ignore-progress": Bug(LearnerProgress, "update", lambda self, *_: self, "a slow learner"),
+    "hurry-for-handover": Bug(
+        membership_controller, "plan_membership_change", _hurry_for_handover, "needs a recovery"
+    ),
+    "remove-absent-member": Bug(membership_policy, "_list_removable", list, "too early"),
+    "restart-at-once": Bug(local_node, "find_restart_blocker", lambda *_: "", "restarted at once"),
     "adopt-old-members": Bug(identity, "learn_cluster", _always_learn_members, "given up its data"),
 }
 

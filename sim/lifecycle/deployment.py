@@ -45,7 +45,7 @@ class Deployment:
             data_dir="/volume",
             address="",
             members=self.members,
-            replace_after=10,
+            replace_after=scenario.replace_after,
             handover=HANDOVER_SECONDS,
             create=self.create,
             fallback_secrets=self.secrets[1:],

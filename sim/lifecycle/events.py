@@ -8,13 +8,17 @@ from typing import Final
 
 from sim.lifecycle.archive import Archive
 from sim.lifecycle.deployment import Deployment
+from sim.lifecycle.maintenance import Maintenance
 from sim.lifecycle.world import IPS, Machine, Volume, World
 
 _SECRET_STEPS: Final = (["old"], ["old", "new"], ["new", "old"], ["new"])
 
 
 class Events:
-    def __init__(self, world: World, deployment: Deployment, archive: Archive) -> None:
+    def __init__(
+        self, world: World, deployment: Deployment, archive: Archive, maintenance: Maintenance
+    ) -> None:
+        self._maintenance = maintenance
         self._world, self._deployment, self._archive = world, deployment, archive
         self._rng = world.rng
         self.happened: list[str] = []
@@ -27,6 +31,8 @@ class Events:
             *(self.toggle_mounts, self.forget_mounts, self.copy_volume, self.toggle_partition),
             *(self.toggle_slow_dns, self.toggle_archive, self.resize, self.change_secret),
             *(self.unlist, self.forbid_creation, self.recover, self.roll_back),
+            *(self._maintenance.break_standby, self._maintenance.hand_over_slowly),
+            *(self._maintenance.delete_release, self.lose_volumes_while_secret_changes),
         ]
         self._deployment.start(self._world.listed)
         chosen = self._rng.sample(kinds, self._rng.randint(1, 5))
@@ -179,12 +185,21 @@ class Events:
             world.update_dns()
             self._roll_out()
 
-    def change_secret(self) -> None:
+    def _choose_next_secrets(self) -> None:
         deployment = self._deployment
         step = _SECRET_STEPS.index(deployment.secrets)
         if all(map(deployment.is_current, self._world.listed)) and step + 1 < len(_SECRET_STEPS):
             deployment.secrets = _SECRET_STEPS[step + 1]
+
+    def change_secret(self) -> None:
+        self._choose_next_secrets()
         self._roll_out()
+
+    def lose_volumes_while_secret_changes(self) -> None:
+        first, *others = self._rng.sample(self._world.listed, len(self._world.listed))
+        self._replace_volumes(others)
+        self._choose_next_secrets()
+        self._replace_volumes([first])
 
     def forbid_creation(self) -> None:
         self._deployment.create = False

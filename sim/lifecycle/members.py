@@ -48,6 +48,7 @@ class Members:
     def __init__(self, world: World, archive: Archive, checker: Checker) -> None:
         self.world, self._archive, self._checker = world, archive, checker
         self.running: dict[Process, RunningMember] = {}
+        self.removed: list[int] = []
         self._writes = count()
 
     def find(self, source: Process, url: str) -> RunningMember | None:
@@ -82,7 +83,7 @@ class Members:
             if other.id == member.id:
                 continue
             target = self.find(member.process, moved.get(other.id, other.peer_urls[0]))
-            if target is None:
+            if target is None or member.process.machine.firewall or target.process.machine.firewall:
                 continue
             if not target.data.log.removed.isdisjoint((member.id, data.cluster)):
                 member.is_removed = True
@@ -102,7 +103,10 @@ class Members:
         if member.id not in votes or len(votes) <= len(voters) // 2:
             return False
         for peer in supporters:
-            peer.leader, peer.data.log = member, log
+            if not peer.data.log.last_index and peer.data.copied_seconds < self.world.copy_seconds:
+                peer.data.copied_seconds += 1
+            else:
+                peer.leader, peer.data.log = member, log
         return True
 
     def _lead(self, leader: RunningMember) -> None:
@@ -227,6 +231,7 @@ class Client(NodeClient):
         )
         if member_id in connected & log.voters and not is_safe:
             raise Unavailable(errors.Unhealthy.message)
+        self._members.removed.append(member_id)
         members = tuple(one for one in log.members if one.id != member_id)
         self._members.commit(
             leader, log._replace(members=members, removed=log.removed | {member_id})

@@ -36,7 +36,7 @@ class _Recovery(RecoveryFiles):
 
 
 class Directory(NodeDirectory):
-    lock = check_empty = save_access = update_access = _ignore
+    lock = check_empty = check_own_data = save_access = update_access = _ignore
     is_deleted = _deny
 
     def __init__(self, world: World, checker: Checker) -> None:
@@ -72,6 +72,10 @@ class Directory(NodeDirectory):
     def read_log_end(self) -> tuple[int, ...]:
         data = self._volume.data
         return (data.cluster, 0, data.log.last_index) if data else ()
+
+    def measure_progress(self) -> tuple[int, int]:
+        data = self._volume.data
+        return (data.copied_seconds, data.log.last_index) if data else (0, 0)
 
     def has_served(self) -> bool:
         return bool(self._volume.data and self._volume.data.has_served)

@@ -204,9 +204,15 @@ class SimulatedIO(NodeIO):
         self._run(is_private=False, remotes=remotes)
         return 0
 
+    def measure_progress(self, member_dir: NodeDirectory) -> tuple[int, int]:
+        assert isinstance(member_dir, Directory)
+        return member_dir.measure_progress()
+
     def _join(self) -> tuple[ClusterMember, ...]:
         self._pause()
         process = self._world.process
+        if process.machine.firewall == "outgoing":
+            raise SetupError("cannot reach the other members")
         urls = sorted(
             item.partition("=")[2] for item in process.config["initial-cluster"].split(",")
         )

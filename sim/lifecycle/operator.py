@@ -14,13 +14,14 @@ from sim.lifecycle.deployment import Deployment
 from sim.lifecycle.members import Members
 from sim.lifecycle.world import Machine, Volume
 
-PATIENCE_SECONDS: Final = 25.0
-"""The operator acts once no reason has changed for this long."""
+PATIENCE_SECONDS: Final = 15.0
+"""The operator acts once no reason has changed for this much longer than ``replace_after``."""
 MAX_WAIT_SECONDS: Final = 2 * STALE_DNS_SECONDS
 MAX_STEPS: Final = 12
 _HARMLESS_EVENTS: Final = {
     *("restart", "shut_down", "move", "swap_volumes", "change_secret"),
     *("toggle_partition", "toggle_slow_dns", "toggle_archive"),
+    *("break_standby", "hand_over_slowly", "delete_release"),
 }
 
 
@@ -75,7 +76,7 @@ class Operator:
         self._deployment.stop([one for one in world.machines if one not in world.listed])
         self._restart([one for one in world.listed if not self._deployment.is_current(one)])
 
-    def _is_healthy(self) -> bool:
+    def is_healthy(self) -> bool:
         if any(machine.reason for machine in self._world.listed):
             return False
         leaders = self._members.list_leaders()
@@ -89,9 +90,10 @@ class Operator:
     def _wait_until_healthy(self) -> bool:
         world, seen = self._world, set[tuple[str, str]]()
         started_at = changed_at = world.now
-        while world.now < min(changed_at + PATIENCE_SECONDS, started_at + MAX_WAIT_SECONDS):
+        patience = PATIENCE_SECONDS + world.scenario.replace_after
+        while world.now < min(changed_at + patience, started_at + MAX_WAIT_SECONDS):
             world.sleep(1)
-            if self._is_healthy():
+            if self.is_healthy():
                 return True
             reasons = {(machine.name, machine.reason) for machine in world.listed}
             if reasons - seen or any("If that lasts" in reason for _, reason in reasons):

@@ -10,6 +10,7 @@ from sim.lifecycle.archive import Archive
 from sim.lifecycle.checker import Checker
 from sim.lifecycle.deployment import Deployment
 from sim.lifecycle.events import Events
+from sim.lifecycle.maintenance import Maintenance
 from sim.lifecycle.members import Members
 from sim.lifecycle.node_io import SimulatedIO
 from sim.lifecycle.operator import Operator
@@ -34,8 +35,8 @@ def run_seed(seed: int, on_trace: Callable[[str], object] | None = None) -> Repo
     members = Members(world, archive, checker)
     io = SimulatedIO(members, archive, checker)
     deployment = Deployment(world, io, Recovery(io, members, archive, checker))
-    events = Events(world, deployment, archive)
     operator = Operator(members, deployment, archive, checker)
+    events = Events(world, deployment, archive, Maintenance(members, deployment, operator))
 
     def live() -> None:
         world.trace(str(world.scenario))

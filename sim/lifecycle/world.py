@@ -28,6 +28,7 @@ class Scenario(NamedTuple):
     listing: Literal["names", "ips", "one name"]
     members: int
     standbys: int
+    replace_after: float
     has_backups: bool
     has_debian_hosts: bool
     has_listed_hostnames: bool
@@ -58,6 +59,8 @@ class MemberData:
     has_served: bool = True
     has_wal: bool = True
     recovered_as: str = ""
+    copied_seconds: int = 0
+    """For how long a learner has been receiving its first snapshot."""
 
 
 @dataclass(eq=False)
@@ -79,6 +82,8 @@ class Machine:
     """The machine's own volume, while it runs with an empty directory instead."""
     side: int = 0
     """Machines on different sides of a partition cannot reach each other."""
+    firewall: Literal["", "outgoing", "incoming"] = ""
+    """Which connections between its member and the others fail."""
     options: JoinOptions | None = None
     """None while the application is not running."""
     process: Process | None = None
@@ -113,6 +118,7 @@ class World:
             listing=rng.choice(["names", "names", "ips", "one name"]),
             members=rng.choice([1, 3, 3, 3]),
             standbys=rng.choice([0, 0, 0, 1, 2]),
+            replace_after=rng.choice([10, 10, 30]),
             has_backups=rng.random() < 0.7,
             has_debian_hosts=rng.random() < 0.3,
             has_listed_hostnames=rng.random() < 0.6,
@@ -126,6 +132,8 @@ class World:
         """The machines that are meant to run."""
         self.records: dict[str, list[str]] = {}
         self.lookup_seconds = 0.0
+        self.copy_seconds = 0
+        """How long a new learner needs for its snapshot."""
         self.has_faults = True
         self._on_trace = on_trace
 

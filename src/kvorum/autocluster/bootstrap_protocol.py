@@ -131,6 +131,11 @@ class NodeStatusMessage(NamedTuple):
     reached: Mapping[str, str] = {}
     """The addresses of the serving members that responded in its last exchange, by ``process``."""
     is_ready: bool = True
+    progress: Sequence[int] = ()
+    """Until its member serves: the bytes of snapshots and database that it has, and the index of
+    the last entry that it has applied."""
+    restarts: bool = False
+    """Whether it is about to restart its member, so that no other node may."""
 
     @property
     def directory(self) -> str:

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import threading
-from collections.abc import Iterable, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
 from functools import lru_cache
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, NoReturn
 
@@ -27,7 +27,7 @@ from kvorum.autocluster.bootstrap_protocol import (
 )
 from kvorum.autocluster.identity import KnownCluster
 from kvorum.autocluster.member_settings import apply_overrides
-from kvorum.autocluster.membership_policy import to_known_member
+from kvorum.autocluster.membership_policy import find_restart_blocker, to_known_member
 from kvorum.autocluster.node_addresses import MAX_NODES, NodeAddressList, ResolvedAddress
 from kvorum.autocluster.node_io import NodeIO
 from kvorum.client.results import Member
@@ -63,6 +63,7 @@ class RuntimeState(NamedTuple):
     has_space: bool = False
     is_needed: bool = True
     """Whether the cluster is about to change. This is assumed until it has been checked."""
+    is_restarting: bool = False
     start_problem: str = ""
     """Why this node's member cannot start."""
     local_cluster: KnownCluster | None = None
@@ -113,6 +114,7 @@ class LocalNode:
             apps.report_activity(f"`kvorumctl recover` is working on {member_dir.path}")
         member_dir.recovery.finish()
         self.state = self._load_or_create_state()
+        member_dir.check_own_data(self.state)
         self.known = member_dir.load_cluster() if self.state.cluster else KnownCluster()
         """It is saved because none of the members may be in the list after a deployment."""
         self._adopt_recovered_member()
@@ -122,6 +124,7 @@ class LocalNode:
             self._check_compatible_options,
             is_member_needed=self.is_member_needed,
             back_up_writes=self._back_up_writes,
+            announce_restart=self.announce_restart,
         )
         password = member_dir.install_credentials(
             options.secrets, is_bound=bool(self.state.cluster and not self.local_id)
@@ -147,6 +150,20 @@ class LocalNode:
         """Whether the member must stay although its applications have left."""
         runtime = self.runtime
         return runtime.is_serving and runtime.is_needed
+
+    @contextmanager
+    def announce_restart(self) -> Iterator[str]:
+        """Keep the other nodes from restarting during the block. Provide what must happen before
+        this one may; empty if it may now."""
+        if not self.runtime.has_started:
+            yield ""
+            return
+        self._update(is_restarting=True)
+        try:
+            others = self.poll_peers()
+            yield find_restart_blocker(self.build_status(), others)
+        finally:
+            self._update(is_restarting=False)
 
     def _back_up_writes(self) -> str:
         is_member = self.state.stage is NodeLifecycleStage.MEMBER and self.runtime.has_started
@@ -320,6 +337,8 @@ class LocalNode:
             process=self._process,
             reached={one.process: one.address for one in peers if one.serves},
             is_ready=runtime.is_ready,
+            progress=(0, 0) if runtime.is_serving else self.io.measure_progress(self.member_dir),
+            restarts=runtime.is_restarting,
             is_empty=not (is_running or self.member_dir.has_any_data()),
         )
 

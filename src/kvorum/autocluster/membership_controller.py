@@ -11,6 +11,7 @@ from typing import Final, NoReturn
 from kvorum.autocluster.bootstrap_protocol import PeerStatuses
 from kvorum.autocluster.cluster_connection import ClusterConnection
 from kvorum.autocluster.diagnosis import describe_resize, find_missing_connection
+from kvorum.autocluster.identity import find_node
 from kvorum.autocluster.local_node import (
     FAST_POLL_SECONDS,
     POLL_SECONDS,
@@ -18,7 +19,8 @@ from kvorum.autocluster.local_node import (
 )
 from kvorum.autocluster.membership_policy import (
     REASON_DOWN_TOO_LONG,
-    URGENT_TIMEOUT_SECONDS,
+    SHRINK_TIMEOUT_SECONDS,
+    LearnerProgress,
     MemberHealth,
     MembershipChange,
     assess_member,
@@ -28,7 +30,7 @@ from kvorum.autocluster.membership_policy import (
     plan_membership_change,
     to_known_member,
 )
-from kvorum.autocluster.node_addresses import address_from_peer_url, peer_url_for
+from kvorum.autocluster.node_addresses import MAX_NODES, address_from_peer_url, peer_url_for
 from kvorum.autocluster.node_io import NodeClient
 from kvorum.client.errors import Error
 from kvorum.client.results import Member
@@ -48,6 +50,9 @@ class MembershipController:
         self._cluster = ClusterConnection(node)
         self._options = node.options
         self._down_since: dict[int, float] = {}
+        self._progress: dict[int, LearnerProgress] = {}
+        self._failed: list[str] = []
+        """The addresses of the learners that this node has removed, the latest one last."""
         self._last_led_at = 0.0
         """When this node last assessed the members as the leader."""
 
@@ -101,6 +106,9 @@ class MembershipController:
         # After a move, others can only find a voter by the name that it has published.
         elif change.action != "promote" or any(m.id == change.id and m.name for m in members):
             self._apply_change(client, change)
+            if change.action == "remove" and change.id in self._progress:
+                others = [address for address in self._failed if address != change.address]
+                self._failed = [*others, change.address][-MAX_NODES:]
         return True
 
     def _plan_change(self, members: list[Member], own: Member) -> MembershipChange | None:
@@ -121,6 +129,7 @@ class MembershipController:
             self._assess_members(members, own, statuses),
             leader=own.id,
             replace_after=node.options.replace_after,
+            failed=self._failed,
         )
         if decide(collect_options(members, {**standbys, **statuses}, cluster)) is None:
             return None
@@ -169,7 +178,7 @@ class MembershipController:
         others[node.address] = node.build_status()
         healths = [assess_member(member, others, node.state.cluster) for member in members]
         healths = [
-            health._replace(downtime=URGENT_TIMEOUT_SECONDS) if health.downtime else health
+            health._replace(downtime=SHRINK_TIMEOUT_SECONDS) if health.downtime else health
             for health in healths
         ]
         preferences = collect_options(members, others, node.state.cluster)
@@ -197,10 +206,9 @@ class MembershipController:
         node = self._node
         others = node.poll_peers()
         serving = node.filter_serving_peers(others)
-        known = node.known.members
         # Nobody can remove the only member, so it is still starting. If another node serves this
         # cluster, `_exit_if_split_brain` must decide, or the newer data could be dropped.
-        is_only_member = len(known) == 1 and known[0].address not in serving
+        is_only_member = self._may_be_only_member(serving)
         members = [] if is_only_member or not serving else self._cluster.fetch_members(serving)
         own = find_own_member(members, node.state.name, node.address)
         url = peer_url_for(node.address)
@@ -223,6 +231,14 @@ class MembershipController:
             node.io.log("warn", "this member was removed from its cluster while it was away")
             node.rejoin(REMOVED_MESSAGE)
 
+    def _may_be_only_member(self, serving: list[str]) -> bool:
+        """The saved list may lack the end of a handover, which the member's own data has."""
+        known, runtime = self._node.known.members, self._node.runtime
+        if runtime.local_cluster is None and len(known) == 2 and not runtime.start_problem:
+            return True
+        lists = known, runtime.local_cluster.members if runtime.local_cluster else ()
+        return any(len(one) == 1 and one[0].address not in serving for one in lists)
+
     def _update_peer_url(self, client: NodeClient, members: list[Member], own: Member) -> bool:
         """Update the member's peer URL if this node has a new address. Return whether it has."""
         url = peer_url_for(self._node.address)
@@ -241,21 +257,21 @@ class MembershipController:
     ) -> list[MemberHealth]:
         """Return the health of each member. The statuses must be newer than the member list: only
         then has a listed node that reports no member really lost it."""
-        node = self._node
-        earlier = (
-            self._down_since
-            if node.io.now() - self._last_led_at < _MAX_OBSERVATION_GAP_SECONDS
-            else {}
-        )
-        now = node.io.now()
-        self._down_since, self._last_led_at, healths = {}, now, []
+        now = self._node.io.now()
+        is_recent = now - self._last_led_at < _MAX_OBSERVATION_GAP_SECONDS
+        down_since, progress = (self._down_since, self._progress) if is_recent else ({}, {})
+        self._down_since, self._progress, self._last_led_at, healths = {}, {}, now, []
         for member in members:
-            health = assess_member(member, others, node.state.cluster)
+            health = assess_member(member, others, self._node.state.cluster)
             if health.downtime and member is not own:
-                since = self._down_since[member.id] = earlier.get(
-                    member.id, now - FAST_POLL_SECONDS
-                )
-                health = health._replace(downtime=now - since)
+                since = down_since.get(member.id, now - FAST_POLL_SECONDS)
+                self._down_since[member.id], health = since, health._replace(downtime=now - since)
+            if member.learner:
+                latest = progress.get(member.id) or LearnerProgress(0, 0, now)
+                if node := find_node(to_known_member(member), others):
+                    latest = latest.update(node.progress, now)
+                self._progress[member.id] = latest
+                health = health._replace(is_stalled=latest.is_stalled(now))
             healths.append(health)
         return healths
 

@@ -13,6 +13,7 @@ from typing import Final, Literal, NamedTuple
 from kvorum.autocluster.bootstrap_protocol import (
     KnownMember,
     NodeLifecycleStage,
+    NodeStatusMessage,
     PeerStatuses,
     get_directory_id,
     list_responses,
@@ -24,8 +25,12 @@ from kvorum.provisioning.member_replacement import plan_step
 
 LEARNER_TIMEOUT_SECONDS: Final = 10.0
 """How long a learner's node may be unresponsive. A learner blocks all other replacements."""
-URGENT_TIMEOUT_SECONDS: Final = 3.0
-"""How long a voter may be unresponsive while another one is about to stop."""
+STALL_TIMEOUT_SECONDS: Final = 20.0
+"""How long a learner may make no progress. It gets more time for what it has received, because it
+checks and loads a snapshot without any sign of progress."""
+_LOADED_BYTES_PER_SECOND: Final = 2 << 20
+SHRINK_TIMEOUT_SECONDS: Final = 3.0
+"""How long a voter may be unresponsive while the cluster has too many."""
 REASON_DOWN_TOO_LONG: Final = "it has been away too long"
 
 
@@ -40,6 +45,27 @@ class MemberHealth(NamedTuple):
     has_lost_data: bool = False
     """Whether its node, or an empty one that has taken its place, reports that it has no member."""
     is_leaving: bool = False
+    is_stalled: bool = False
+    """Whether it is a learner that makes no progress."""
+
+
+class LearnerProgress(NamedTuple):
+    """The most that a learner has reported. One that keeps starting over makes no progress."""
+
+    received_bytes: int
+    applied_index: int
+    changed_at: float
+
+    def update(self, reported: Sequence[int], now: float) -> LearnerProgress:
+        """See `NodeStatusMessage.progress`. An earlier build reports none, and never stalls."""
+        if not reported:
+            return self._replace(changed_at=now)
+        highest = max(self.received_bytes, reported[0]), max(self.applied_index, reported[1])
+        return self if highest == self[:2] else LearnerProgress(*highest, now)
+
+    def is_stalled(self, now: float) -> bool:
+        patience = STALL_TIMEOUT_SECONDS + self.received_bytes / _LOADED_BYTES_PER_SECOND
+        return now - self.changed_at >= patience
 
 
 class NodeJoinOptions(NamedTuple):
@@ -92,6 +118,18 @@ def assess_member(member: Member, statuses: PeerStatuses, cluster: str) -> Membe
         return health
     is_healthy = node.serves or member.learner
     return health._replace(downtime=0.0 if is_healthy else 1.0, is_leaving=node.leaves)
+
+
+def find_restart_blocker(own: NodeStatusMessage, others: PeerStatuses) -> str:
+    """Return what must happen before this node restarts its member; empty if it may. ``others``
+    must have been fetched after it has announced the restart, so of two nodes that do this at once,
+    at least one sees the other."""
+    for member in own.known_members:
+        if not member.is_learner and member.directory != own.directory:
+            node = find_node(member, others)
+            if not (node and node.serves and node.is_ready) or node.restarts or node.leaves:
+                return "all other members are serving"
+    return ""
 
 
 def collect_options(
@@ -148,22 +186,28 @@ def plan_membership_change(
     *,
     leader: int,
     replace_after: float,
+    failed: Sequence[str] = (),
 ) -> MembershipChange | None:
     """Return what the leader should do now. ``nodes`` has the preferences of all running nodes,
-    including the leader's. ``replace_after`` is in seconds."""
+    including the leader's. ``replace_after`` is in seconds. ``failed`` has the addresses of
+    learners that had to be removed, which are tried last, and in this order."""
     for member in members:
         if member.has_lost_data:
             return _plan_replacement("its data is lost", member)
+    target = compute_target_size(members, nodes)
+    standbys = sorted(
+        {node.address for node in nodes if not node.is_leaving}
+        - {member.address for member in members},
+        key=lambda address: (failed.index(address) if address in failed else -1, address),
+    )
+    staying = sum(not (member.is_leaving or member.learner) for member in members)
     for member in members:
+        if member.is_stalled and (standbys or staying >= target):
+            return _plan_replacement("it makes no progress", member)
         if member.learner and (member.is_leaving or member.downtime >= LEARNER_TIMEOUT_SECONDS):
             return _plan_replacement("it stopped while it was joining", member)
         if member.learner:
             return _plan_replacement("it has copied all data", new=member)
-    target = compute_target_size(members, nodes)
-    standbys = sorted(
-        {node.address for node in nodes if not node.is_leaving}
-        - {member.address for member in members}
-    )
     # Nodes that request a smaller cluster no longer list the members that should be removed.
     lists = [
         node.listed_addresses
@@ -173,7 +217,6 @@ def plan_membership_change(
     unlisted = [
         member for member in members if any(member.address not in listed for listed in lists)
     ]
-    is_leaving = any(member.is_leaving for member in members)
     if any(member.downtime or member.is_leaving for member in unlisted):
         return _plan_member_removal(members, unlisted, unlisted, leader)
     if len(members) > target:
@@ -182,21 +225,28 @@ def plan_membership_change(
         )
         if unlisted and is_restarting and len(members) % 2:
             return None  # that member is meant to stay, so the others go when it is back
-        return _plan_member_removal(members, members, unlisted, leader)
+        return _plan_member_removal(members, _list_removable(members), unlisted, leader)
     if not standbys:
         return None  # without a replacement, a member that may return is better than none
     longest_down = max(members, key=lambda member: member.downtime)
-    is_overdue = longest_down.downtime >= (
-        min(replace_after, URGENT_TIMEOUT_SECONDS) if is_leaving else replace_after
-    )
     # Replace the last removed member first. Otherwise, one standby could cost several members.
-    if is_overdue and len(members) >= target:
+    if longest_down.downtime >= replace_after and len(members) >= target:
         return _plan_replacement(REASON_DOWN_TOO_LONG, longest_down, standbys[0])
-    if sum(not member.is_leaving for member in members) < target:
+    if staying < target:
         leaving = next((member for member in members if member.is_leaving), None)
         reason = "the cluster needs another member"
         return _plan_replacement(reason, leaving, standbys[0], is_old_running=True)
     return None
+
+
+def _list_removable(members: Sequence[MemberHealth]) -> Sequence[MemberHealth]:
+    """A handover must end with the member that leaves, because one that is down may return. That
+    needs a majority of the others, which an even number with a leader always has in a moment."""
+    leaving = [member for member in members if member.is_leaving and not member.downtime]
+    running = sum(not member.downtime for member in members)
+    if leaving and running - 1 > (len(members) - 1) // 2:
+        return leaving
+    return [] if leaving and len(members) % 2 == 0 else members
 
 
 def _plan_member_removal(
@@ -207,6 +257,8 @@ def _plan_member_removal(
 ) -> MembershipChange | None:
     """Return the next step to remove one of the candidates; None while it is too early to tell
     whether one of them is down."""
+    if not candidates:
+        return None
     member = max(
         candidates,
         key=lambda other: (
@@ -218,7 +270,7 @@ def _plan_member_removal(
         ),
     )
     if member.downtime:
-        is_down = member.downtime >= URGENT_TIMEOUT_SECONDS
+        is_down = member.downtime >= SHRINK_TIMEOUT_SECONDS
         return _plan_replacement(REASON_DOWN_TOO_LONG, member) if is_down else None
     reason = "its program exits" if member.is_leaving else "members= is lower than before"
     transferees = [

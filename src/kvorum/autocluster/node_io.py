@@ -108,6 +108,10 @@ class NodeIO(Resolver, Protocol):
         """Return one of the `exit_codes` once the member has stopped."""
         ...
 
+    def measure_progress(self, member_dir: NodeDirectory) -> tuple[int, int]:
+        """See `NodeStatusMessage.progress`. This raises nothing."""
+        ...
+
     # The backups. These raise `SetupError` and OSError.
 
     def plan_restore(

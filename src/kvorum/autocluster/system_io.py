@@ -8,6 +8,7 @@ import os
 import secrets
 import time
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from threading import Event
 from typing import TYPE_CHECKING, Literal, NoReturn
 
@@ -29,7 +30,9 @@ from kvorum.provisioning.member_certificate import load_member_config
 from kvorum.provisioning.member_dir import AdminConnectionSettings
 
 if TYPE_CHECKING:
+    from kvorum.config import ServerConfig
     from kvorum.embed.app.ipc import JoinOptions
+    from kvorum.embed.member import Member
     from kvorum.embed.peer_locator import Locate
     from kvorum.member.bootstrap.initial_cluster import InitialCluster
     from kvorum.provisioning.archive_restore import RestorePlan, RestoreSource
@@ -40,6 +43,7 @@ lg = get_logger()
 class SystemIO(SystemResolver, NodeIO):
     def __init__(self) -> None:
         self._exchanger: StatusExchanger | None = None
+        self._member: Member | None = None
 
     def now(self) -> float:
         return time.monotonic()
@@ -105,12 +109,25 @@ class SystemIO(SystemResolver, NodeIO):
         on_error: Callable[[str], None],
         on_unsaved_changes: Callable[[str], None],
     ) -> int:
+        def create_member(config: ServerConfig) -> Member:
+            from kvorum.embed.member import Member
+
+            self._member = Member(config, locate=locate)
+            return self._member
+
         return start_from_args(
             ["--config-file", member_dir.config_file],
             lambda report: on_error(report.error),
             on_unsaved_changes,
-            locate,
+            create_member,
         )
+
+    def measure_progress(self, member_dir: NodeDirectory) -> tuple[int, int]:
+        size = 0
+        with suppress(OSError), os.scandir(f"{member_dir.data_dir}/member/snap") as entries:
+            # The database's file is sparse.
+            size = sum(entry.stat().st_blocks * 512 for entry in entries)
+        return size, self._member.applied_index if self._member else 0
 
     def plan_restore(
         self, member_dir: NodeDirectory, options: JoinOptions, remembered: int

@@ -24,7 +24,6 @@ from kvorum.config.server_config import format_single_member_cluster
 from kvorum.daemon import managed_dir, process_setup
 from kvorum.embed import Member
 from kvorum.embed.exit_reporter import REFRESH_INTERVAL_SECONDS, MemberExitReporter
-from kvorum.embed.peer_locator import Locate
 from kvorum.member.backend import DB_FILE_NAME, BackendError, DatabaseLockedError
 from kvorum.member.ipc.exit_report import MemberExitReport
 from kvorum.member.server.errors import (
@@ -167,10 +166,12 @@ async def _start_member(create_member: Callable[[], Member]) -> Member | None:
 
 
 def create_default_member(
-    config: ServerConfig, on_unsaved_changes: Callable[[str], object], locate: Locate | None
+    config: ServerConfig,
+    on_unsaved_changes: Callable[[str], object],
+    create: Callable[[ServerConfig], Member] | None,
 ) -> Member:
     """Return the member for the ``kvorum`` command."""
-    member = Member(config, locate=locate)
+    member = (create or Member)(config)
     member.on_unsaved_changes = on_unsaved_changes
     # Otherwise, the first dashboard user would have to wait for the sidecar, and events would be
     # logged late.

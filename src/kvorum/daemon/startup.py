@@ -22,7 +22,7 @@ from kvorum.daemon import process_setup
 from kvorum.provisioning.member_dir import find_member_dir_by_data_dir
 
 if TYPE_CHECKING:
-    from kvorum.embed.peer_locator import Locate
+    from kvorum.embed.member import Member
     from kvorum.member.ipc.exit_report import MemberExitReport
 
 
@@ -35,12 +35,12 @@ def start_from_args(
     args: list[str],
     on_error: Callable[[MemberExitReport], None] = lambda _: None,
     on_unsaved_changes: Callable[[str], object] = lambda _: None,
-    locate: Locate | None = None,
+    create: Callable[[ServerConfig], Member] | None = None,
 ) -> int:
     """Run ``kvorum`` with these arguments. Return one of the `exit_codes`. If the member stops
     because of an error, ``on_error`` is called with the reason. If it stops before its last changes
-    are in the backups, ``on_unsaved_changes`` is called with a message. ``locate`` is passed
-    to the member."""
+    are in the backups, ``on_unsaved_changes`` is called with a message. ``create`` replaces
+    the constructor of the member."""
     try:
         _start_failpoints()
         loaded = load_config(args, os.environ)
@@ -57,7 +57,7 @@ def start_from_args(
         return EXIT_BAD_FLAGS
     except ConfigError as error:
         return _report_bad_settings(args, error)
-    return _prepare_and_run(args, loaded, on_error, on_unsaved_changes, locate)
+    return _prepare_and_run(args, loaded, on_error, on_unsaved_changes, create)
 
 
 def _start_failpoints() -> None:
@@ -84,7 +84,7 @@ def _prepare_and_run(
     loaded: ResolvedConfig,
     on_error: Callable[[MemberExitReport], None],
     on_unsaved_changes: Callable[[str], object],
-    locate: Locate | None,
+    create: Callable[[ServerConfig], Member] | None,
 ) -> int:
     lg.info("Running: ", args=redact_arguments([sys.argv[0], *args]))
     for level, msg, fields in loaded.notices:
@@ -103,7 +103,7 @@ def _prepare_and_run(
     _log_compilation_status()
     config = _prepare_managed_member(loaded.config)
     create_member = partial(
-        create_default_member, on_unsaved_changes=on_unsaved_changes, locate=locate
+        create_default_member, on_unsaved_changes=on_unsaved_changes, create=create
     )
     return run_member(config, on_error, create_member)
 

@@ -125,6 +125,12 @@ class Member:
         return str(self.config.listen_client_urls[0].local_url)
 
     @property
+    def applied_index(self) -> int:
+        """The index of the last entry of the log that the member has applied; 0 before that."""
+        server = self._server
+        return 0 if server is None else server.consensus.applier.index
+
+    @property
     def failure(self) -> BaseException | None:
         """The error that keeps the member from continuing, or None."""
         if self._server is None or not self._server.failure.done():

@@ -222,7 +222,11 @@ A, B, C, D = (MemberHealth(number, address) for number, address in enumerate("ab
         ([A, B, C._replace(is_leaving=True)], "d", "add d"),
         ([A, B, C._replace(is_leaving=True), D], "", "remove c"),
         ([A._replace(is_leaving=True), B, C, D], "", "transfer leadership to b"),
-        ([A, B._replace(downtime=3), C._replace(is_leaving=True)], "d", "remove b"),
+        ([A, B._replace(downtime=59), C._replace(is_leaving=True)], "d", "add d"),
+        ([A, B._replace(downtime=59), C._replace(is_leaving=True), D], "", "remove c"),
+        ([A, B, D._replace(learner=True, is_stalled=True)], "", "promote d"),
+        ([A, B, D._replace(learner=True, is_stalled=True)], "c", "remove d"),
+        ([A, B, C, D._replace(learner=True, is_stalled=True)], "", "remove d"),
     ],
 )
 def test_policy_picks_next_membership_change(

@@ -14,23 +14,33 @@ from kvorum.autocluster.bootstrap_protocol import (
     PersistentNodeState,
     make_successor_token,
 )
-from kvorum.autocluster.identity import learn_cluster
-from kvorum.autocluster.local_node import LocalNode
+from kvorum.autocluster.identity import KnownCluster, learn_cluster
+from kvorum.autocluster.local_node import LocalNode, RuntimeState
 from kvorum.client.results import Member
 
 
 @pytest.mark.realtime
 @pytest.mark.parametrize(
-    ("members", "is_removed"),
-    [(["a:1"], False), (["old-address:1"], False), (["a:1", "b:1"], True)],
+    ("members", "local", "is_removed"),
+    [
+        (["a:1"], None, False),
+        (["old-address:1"], None, False),
+        (["a:1", "b:1"], None, False),
+        (["a:1", "b:1"], ["a:1"], False),
+        (["a:1", "b:1"], ["a:1", "b:1"], True),
+        (["a:1", "b:1", "c:1"], None, True),
+    ],
 )
 def test_only_member_is_not_considered_removed_while_starting(
-    members: list[str], is_removed: bool
+    members: list[str], local: list[str] | None, is_removed: bool
 ) -> None:
     """The instance that does not list this member may be the one with outdated data."""
     other = Member(1, "c:1-other", [], [], False)
     node = Mock(address="a:1")
     node.known.members = [KnownMember(address) for address in members]
+    node.runtime = RuntimeState(
+        "", local_cluster=local and KnownCluster(1, tuple(map(KnownMember, local)))
+    )
     node.state.name = "a:1-directory"
     node.filter_serving_peers.return_value = ["c:1"]
     node.io.connect = lambda _, targets: Mock(
