@@ -9,6 +9,7 @@ from unittest.mock import patch
 from kvorum.autocluster import (
     bootstrap_protocol,
     diagnosis,
+    founding,
     identity,
     local_node,
     membership_controller,
@@ -16,12 +17,15 @@ from kvorum.autocluster import (
     standby,
 )
 from kvorum.autocluster.bootstrap_protocol import (
+    BootstrapProposal,
     NodeStatusMessage,
     PeerStatuses,
     _find_remaining_data,
 )
+from kvorum.autocluster.founding import _restore
 from kvorum.autocluster.identity import KnownCluster, learn_cluster
 from kvorum.autocluster.inspection import JoinInspection
+from kvorum.autocluster.local_node import LocalNode
 from kvorum.autocluster.membership_policy import LearnerProgress, MemberHealth, MembershipChange
 from kvorum.autocluster.node_addresses import ResolvedAddress
 from kvorum.backup import lineage
@@ -53,6 +57,10 @@ def _always_learn_members(own: NodeStatusMessage, others: PeerStatuses) -> Known
     return learn_cluster(own._replace(is_empty=True), others)
 
 
+def _restore_with_own_password(node: LocalNode, proposal: BootstrapProposal, cluster: Any) -> None:
+    _restore(node, proposal._replace(password_hash=node.access.password), cluster)
+
+
 def _hurry_for_handover(
     members: Sequence[MemberHealth], *arguments: Any, **options: Any
 ) -> MembershipChange | None:
@@ -82,7 +90,7 @@ BUGS: Final = {
     "ignore-backups": Bug(standby, "choose_backup", lambda _: "", "ignores the backups"),
     "ignore-other-cluster": Bug(diagnosis, "find_conflict", lambda *_: "", "beside its successor"),
     "recover-older-log": Bug(JoinInspection, "get_last_entry", lambda *_: None, "a newer log"),
-    "own-passwords": Bug(standby, "complete_proposal", lambda _, state: state, "different data"),
+    "own-passwords": Bug(founding, "_restore", _restore_with_own_password, "different data"),
     "ignore-duplicates": Bug(diagnosis, "find_duplicates", lambda _: {}, "beside its duplicate"),
     "trust-any-learner": Bug(LearnerProgress, "is_stalled", lambda *_: False, "a broken standby"),
     "ignore-progress": Bug(LearnerProgress, "update", lambda self, *_: self, "a slow learner"),
