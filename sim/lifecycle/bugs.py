@@ -98,7 +98,9 @@ BUGS: Final = {
         membership_controller, "plan_membership_change", _hurry_for_handover, "needs a recovery"
     ),
     "remove-absent-member": Bug(membership_policy, "_list_removable", list, "too early"),
-    "restart-at-once": Bug(local_node, "find_restart_blocker", lambda *_: "", "restarted at once"),
+    "restart-at-once": Bug(
+        local_node, "find_restart_blockers", lambda *_: set(), "restarted at once"
+    ),
     "adopt-old-members": Bug(identity, "learn_cluster", _always_learn_members, "given up its data"),
 }
 

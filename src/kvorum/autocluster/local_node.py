@@ -27,7 +27,7 @@ from kvorum.autocluster.bootstrap_protocol import (
 )
 from kvorum.autocluster.identity import KnownCluster
 from kvorum.autocluster.member_settings import apply_overrides
-from kvorum.autocluster.membership_policy import find_restart_blocker, to_known_member
+from kvorum.autocluster.membership_policy import find_restart_blockers, to_known_member
 from kvorum.autocluster.node_addresses import MAX_NODES, NodeAddressList, ResolvedAddress
 from kvorum.autocluster.node_io import NodeIO
 from kvorum.client.results import Member
@@ -48,6 +48,7 @@ FAST_POLL_SECONDS: Final = 0.2
 """The polling interval while something is about to change."""
 POLL_SECONDS: Final = 1.0
 """The polling interval at other times."""
+_CATCH_UP_SECONDS: Final = 60.0
 _STANDBY_TTL_SECONDS: Final = 3.0
 """How long a standby counts as running after its last call. It calls every second."""
 
@@ -64,6 +65,8 @@ class RuntimeState(NamedTuple):
     is_needed: bool = True
     """Whether the cluster is about to change. This is assumed until it has been checked."""
     is_restarting: bool = False
+    blocked_since: Mapping[str, float] = {}
+    """Since when each of these processes has kept the node from restarting."""
     start_problem: str = ""
     """Why this node's member cannot start."""
     local_cluster: KnownCluster | None = None
@@ -161,7 +164,14 @@ class LocalNode:
         self._update(is_restarting=True)
         try:
             others = self.poll_peers()
-            yield find_restart_blocker(self.build_status(), others)
+            blockers, now = find_restart_blockers(self.build_status(), others), self.io.now()
+            # A member that does not catch up may need a snapshot that this one cannot send.
+            since = {one: self.runtime.blocked_since.get(one, now) for one in blockers - {""}}
+            self._update(blocked_since=since)
+            is_blocked = "" in blockers or any(
+                now - at < _CATCH_UP_SECONDS for at in since.values()
+            )
+            yield "all other members are serving" if is_blocked else ""
         finally:
             self._update(is_restarting=False)
 

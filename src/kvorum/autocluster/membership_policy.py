@@ -120,16 +120,20 @@ def assess_member(member: Member, statuses: PeerStatuses, cluster: str) -> Membe
     return health._replace(downtime=0.0 if is_healthy else 1.0, is_leaving=node.leaves)
 
 
-def find_restart_blocker(own: NodeStatusMessage, others: PeerStatuses) -> str:
-    """Return what must happen before this node restarts its member; empty if it may. ``others``
-    must have been fetched after it has announced the restart, so of two nodes that do this at once,
-    at least one sees the other."""
+def find_restart_blockers(own: NodeStatusMessage, others: PeerStatuses) -> set[str]:
+    """Return what keeps this node from restarting its member: the processes of voters that do not
+    serve, and an empty string for those that are down or about to be. ``others`` must have been
+    fetched after it has announced the restart, so of two nodes that do this at once, at least one
+    sees the other."""
+    blockers = set()
     for member in own.known_members:
         if not member.is_learner and member.directory != own.directory:
             node = find_node(member, others)
-            if not (node and node.serves and node.is_ready) or node.restarts or node.leaves:
-                return "all other members are serving"
-    return ""
+            if node is None or node.restarts or node.leaves:
+                blockers.add("")
+            elif not (node.serves and node.is_ready):
+                blockers.add(node.process)
+    return blockers
 
 
 def collect_options(

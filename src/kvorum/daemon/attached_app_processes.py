@@ -20,6 +20,7 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, ExitStack, nullcontext, suppress
 from dataclasses import replace
+from importlib import import_module
 from select import POLLOUT, poll
 from typing import Final, Generic, NoReturn, TypeVar
 
@@ -55,6 +56,16 @@ _WAIT_CHECK_SECONDS: Final = 1.0
 _INSTALLATION_CHECK_SECONDS: Final = 0.8
 _OFFER_SECONDS: Final = 0.2
 """How long applications have to respond. A later offer counts in the next round."""
+LATE_IMPORTS: Final = (
+    *("bcrypt", "kvorum.bolt.reader", "kvorum.member.backend.repack_subprocess"),
+    *("kvorum.member.membership.v2store", "kvorum.member.server.repair.compare.scrub_subprocess"),
+    *(
+        "kvorum.member.server.snapshots.db_stream",
+        "kvorum.member.server.snapshots.index_subprocess",
+    ),
+    *("lmdb.verify", "shutil", "tempfile"),
+)
+"""What a member leaves out at its start, but cannot keep running without."""
 _REPLAYED_REPORT_KINDS: Final = (
     reports.Process,
     reports.Address,
@@ -253,13 +264,16 @@ class AttachedAppProcesses(Generic[T]):
             time.sleep(_INSTALLATION_CHECK_SECONDS * random.uniform(0.5, 1))
             if INSTALLATION.is_intact() is not False:
                 intact_at, self._installation_problem = time.monotonic(), ""
+                if reports.Ready in self._last_reports:  # while the files are still there
+                    for name in LATE_IMPORTS:
+                        import_module(name)
                 continue
             text = f"the member's installation ({INSTALLATION}) was deleted or changed"
             blocker = self._restart_with_offer(announce, f"{text}, so the member restarts")
             if time.monotonic() - intact_at >= LONG_WAIT_SECONDS:
                 self._installation_problem = (
-                    f"{text}. It keeps serving, but snapshots, backups and `kvorumctl doctor` can"
-                    f" fail, and its log can grow. It restarts once {blocker}"
+                    f"{text}. It keeps serving, but snapshots, backups, repairs and `kvorumctl"
+                    f" doctor` can fail. It restarts once {blocker}"
                 )
                 self.report(reports.Warn(self._installation_problem))
 

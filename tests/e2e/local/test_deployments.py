@@ -172,3 +172,16 @@ def test_gunicorn_is_deployed_with_new_environments(
         assert acknowledged
         assert not failed
         assert db.cluster.members() == members
+
+
+def test_script_that_is_chosen_leaves_a_member_behind(machine: Machine) -> None:
+    """The application that stays cannot start one itself."""
+    python = create_release(machine.directory / "release")
+    check = "print()\ninput()\nprint(db.with_options(timeout=30).count())"
+    stays = machine.start("-c", OPEN + check, python=python)
+    read_line(stays)
+    old = machine.find_members()
+    shutil.rmtree(python.parents[1])
+    machine.run(f"{OPEN}import time\nwhile not db._supervisor._needed_until:\n    time.sleep(0.01)")
+    assert machine.find_members() not in (old, [])
+    assert stays.communicate("\n", 2 * HANG_SECONDS)[0] == "0\n"

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from itertools import product
 from pathlib import Path
 
@@ -9,6 +10,7 @@ import pytest
 
 from kvorum import version
 from kvorum.common.installation import Installation, is_at_least
+from kvorum.daemon.attached_app_processes import LATE_IMPORTS
 
 
 def test_versions_are_ordered() -> None:
@@ -32,3 +34,16 @@ def test_deleted_or_upgraded_files_are_noticed(
     assert installation.is_intact() is False
     module.write_text("1")
     assert installation.is_intact()
+
+
+def test_embedded_member_loads_early_what_it_cannot_run_without() -> None:
+    member = Path(version.__file__).with_name("member")
+    sources = [
+        path.read_text()
+        for package in ("backend", "server/snapshots", "server/cluster", "server/repair/compare")
+        for path in (member / package).glob("*.py")
+        if path.name != "bolt_import.py"  # only for the files of etcd
+    ]
+    late = set(re.findall(r"^ {8,}(?:from|import) ([a-z_.]+)(?: import|$)", "".join(sources), re.M))
+    assert late
+    assert late <= set(LATE_IMPORTS)

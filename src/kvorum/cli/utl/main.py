@@ -98,7 +98,7 @@ LOCAL_RESTORE_COMMAND: Final = Command(
         "bump-revision",
         UINT,
         "start this far above the backup's highest revision, so that the tokens of locks keep "
-        "growing; raise it each time that you restore the same backup",
+        "growing; raise it if you have restored anything since the backup was taken",
         default=1_000_000_000,
     ),
     *(flag for flag in SNAPSHOT_RESTORE_COMMAND.flags if flag.name == "skip-hash-check"),

@@ -33,15 +33,16 @@ from kvorum.provisioning.restore import RestoreTarget
 from kvorum.provisioning.successor import create_local_copy
 
 _DOWNLOAD_DIR: Final = "data.loaded"
-_MAX_REVISION: Final = 1 << 62
+_MAX_BUMP: Final = 10**15
+"""Leaves room for thousands of restores."""
 
 
 def run_local_restore(invocation: Invocation) -> int:
     if len(invocation.args) != 1:
         raise CommandError("restore-local requires one snapshot or archive", EXIT_BAD_ARGS)
-    if not 0 < invocation["bump-revision"] < _MAX_REVISION:
+    if not 0 < invocation["bump-revision"] <= _MAX_BUMP:
         raise CommandError(
-            "--bump-revision must be a positive number below 2^62. Without it, the tokens of locks"
+            "--bump-revision must be between 1 and 10^15. Without it, the tokens of locks"
             " would fall",
             EXIT_BAD_ARGS,
         )
@@ -104,7 +105,7 @@ def _restore_archive(invocation: Invocation, url: str, directory: MemberDir) -> 
 def _create_store(
     source: SourceDatabase, directory: MemberDir, bump: int, verify: Callable[[], None]
 ) -> None:
-    """Until the last step, ``embed.local`` refuses the directory instead of creating a store."""
+    """While this runs, and after a kill, ``embed.local`` refuses the directory."""
     store_id, staging = secrets.token_hex(16), Path(directory.bootstrap_data_dir)
     # The name lets `check_not_plain_restore` recognize the data. The member changes it.
     name = f"local-{store_id}"

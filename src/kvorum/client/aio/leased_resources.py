@@ -145,7 +145,9 @@ class LeaseBackedResource(Resource[T]):
         """Revoke the lease, which deletes the keys attached to it."""
         # An application that was frozen may get here before `_keep_alive_loop` notices that the
         # time is up.
-        if self.lease._clock() >= self._expires_at and self._timers:
+        if self._view.session.fatal_reason:
+            self._lose_unless_released(self._view.session.fatal_reason)
+        elif self.lease._clock() >= self._expires_at and self._timers:
             self.mark_lost("it could not be renewed in time")
         # Stop the tasks first. They would mistake what follows for a loss.
         self._cancel_timers()

@@ -31,6 +31,7 @@ from kvorum.common.interpreter import can_spawn_python
 from kvorum.embed.app.ipc import HANDOVER_SECONDS, JoinOptions, LocalOptions, Options
 from kvorum.embed.app.supervisor import MemberSupervisor
 
+_POLL_SECONDS: Final = 0.05
 MIN_SECRET_BYTES: Final = 20
 """Anyone who can connect to an instance can test guesses of the secret offline."""
 MIN_SECRET_BITS: Final = 40
@@ -55,8 +56,8 @@ class _InstanceTransport(Transport):
         self._attachment = _Attachment(self, supervisor)
 
     def _reset_after_fork(self) -> None:
+        self._attachment.supervisor.attach()  # first, so that it is repeated after an error
         super()._reset_after_fork()
-        self._attachment.supervisor.attach()
 
     def close(self) -> None:
         try:
@@ -99,7 +100,12 @@ class _Attachment:
         atexit.unregister(self._close_at_exit)
         supervisor = self.supervisor.latest
         try:
-            futures.wait([supervisor.release_member()], supervisor.stop_timeout)
+            while not supervisor.prepare_to_leave():
+                time.sleep(_POLL_SECONDS)
+        finally:
+            stopped = supervisor.release_member()
+        try:
+            futures.wait([stopped], supervisor.stop_timeout)
         finally:
             supervisor.kill_if_overdue()
 
@@ -290,7 +296,11 @@ async def _run_instance_async(
             yield client
     finally:
         try:
+            while not supervisor.prepare_to_leave():  # noqa: ASYNC110 - another thread decides that
+                await asyncio.sleep(_POLL_SECONDS)
+        finally:
             stopped = asyncio.wrap_future(supervisor.release_member())
+        try:
             await asyncio.wait([stopped], timeout=supervisor.stop_timeout)
         finally:
             supervisor.kill_if_overdue()

@@ -51,6 +51,10 @@ from kvorum.embed.app.restart_policy import (
 )
 from kvorum.version import VERSION
 
+_OFFER_SECONDS: Final = 1.5
+"""How long an application stays after it has offered to replace the process, and after the
+successor is ready, so that the others can attach. They may be unable to start one themselves."""
+_REPLACEMENT_SECONDS: Final = 10.0
 _EXIT_TIMEOUT_SECONDS: Final = 2.0
 """How long a process that has closed its connection may take to exit."""
 _ENDINGS: Final[dict[type, Ending]] = {
@@ -126,6 +130,7 @@ class MemberSupervisor:
         it."""
         self._kill_deadline = math.inf
         """When that process must have reacted to `release_member`, on the monotonic clock."""
+        self._needed_until, self._is_closing = 0.0, False
         self._session = session
         self._address = ""
         self._access: reports.Access | None = None
@@ -207,6 +212,14 @@ class MemberSupervisor:
         if isinstance(self._options, LocalOptions):
             return f"the store is not running yet: {self.attach().reason}"
         return f"this instance has not joined the cluster yet: {self.attach().reason}"
+
+    def prepare_to_leave(self) -> bool:
+        """Make no more offers. Return False while the application may have to start a successor."""
+        if os.getpid() != self._owner_pid:
+            return True
+        with self._lock:
+            self._is_closing = True
+            return time.monotonic() >= self._needed_until or self._has_left
 
     def release_member(self) -> Future[None]:
         """Release the member. The result is done once it has stopped, or has confirmed that other
@@ -366,6 +379,7 @@ class MemberSupervisor:
             case reports.Address(address):
                 self._address = address
             case reports.Ready():
+                self._needed_until = min(self._needed_until, time.monotonic() + _OFFER_SECONDS)
                 if not self.ready.done():
                     self.ready.set_result(None)
             case reports.Stopping():
@@ -394,18 +408,24 @@ class MemberSupervisor:
             case reports.Warn(text):
                 log.warning("%s", text)
             case reports.Restart(text):
+                if self._needed_until:
+                    self._needed_until = time.monotonic() + _REPLACEMENT_SECONDS
                 log.info("%s", text)
             case reports.Changed(text):
                 log.info("changed the cluster's members: %s", text)
             case reports.InstallationGone(version):
                 if INSTALLATION.is_intact() and is_at_least(VERSION, version):
-                    with self._lock:
-                        if self._connection is not None and not self._leaving.is_set():
-                            _send_line(self._connection, reports.REPLACEMENT_OFFER)
+                    self._offer_replacement()
             case reports.Waiting() | reports.Released() | reports.Replaced():
                 pass
             case _:
                 assert_never(report)
+
+    def _offer_replacement(self) -> None:
+        with self._lock:
+            if self._connection is not None and not (self._is_closing or self._leaving.is_set()):
+                self._needed_until = time.monotonic() + _OFFER_SECONDS
+                _send_line(self._connection, reports.REPLACEMENT_OFFER)
 
     def _update_session(self) -> None:
         assert self._access is not None

@@ -107,7 +107,13 @@ class Scrubber:
             try:
                 is_done = await self.scrub(is_urgent=is_urgent)
                 self.consecutive_failures = 0
-            except (errors.EtcdError, RequestFailedError, ViewClosedError, OSError) as error:
+            except (
+                errors.EtcdError,
+                RequestFailedError,
+                ViewClosedError,
+                OSError,
+                ImportError,
+            ) as error:
                 lg.warn("could not finish the scrub", error=str(error) or repr(error))
                 self.consecutive_failures += 1
                 is_done = False
