@@ -53,14 +53,13 @@ def run_seeds(seeds: range, processes: int) -> bool:
 
 
 def find_bugs(names: list[str], processes: int) -> bool:
+    has_found_all = True
     with get_context("fork").Pool(processes) as pool:
-        reports = pool.map(find_bug, names, chunksize=1)
-    for name, report in zip(names, reports, strict=True):
-        result = (
-            f"seed {report.seed}: {report.violation.splitlines()[0]}" if report else "NOT FOUND"
-        )
-        print(f"{name:24} {result}")
-    return all(reports)
+        for name, report in zip(names, pool.imap(find_bug, names), strict=True):
+            result = report and f"seed {report.seed}: {report.violation.splitlines()[0]}"
+            print(f"{name:24} {result or 'NOT FOUND'}", flush=True)
+            has_found_all &= bool(report)
+    return has_found_all
 
 
 if __name__ == "__main__":

@@ -23,7 +23,6 @@ from kvorum.autocluster.bootstrap_protocol import (
     _find_remaining_data,
 )
 from kvorum.autocluster.founding import _restore
-from kvorum.autocluster.identity import KnownCluster, learn_cluster
 from kvorum.autocluster.inspection import JoinInspection
 from kvorum.autocluster.local_node import LocalNode
 from kvorum.autocluster.membership_policy import LearnerProgress, MemberHealth, MembershipChange
@@ -51,10 +50,6 @@ def _never_restore_known_cluster(own: NodeStatusMessage, others: PeerStatuses) -
 
 def _ignore_known_members(own: NodeStatusMessage, statuses: PeerStatuses) -> str:
     return _find_remaining_data(own._replace(known_members=()), statuses)
-
-
-def _always_learn_members(own: NodeStatusMessage, others: PeerStatuses) -> KnownCluster:
-    return learn_cluster(own._replace(is_empty=True), others)
 
 
 def _restore_with_own_password(node: LocalNode, proposal: BootstrapProposal, cluster: Any) -> None:
@@ -101,7 +96,12 @@ BUGS: Final = {
     "restart-at-once": Bug(
         local_node, "find_restart_blockers", lambda *_: set(), "restarted at once"
     ),
-    "adopt-old-members": Bug(identity, "learn_cluster", _always_learn_members, "given up its data"),
+    "believe-old-members": Bug(
+        membership_controller.MembershipController,
+        "_may_be_only_member",
+        lambda *_: False,
+        "given up its data",
+    ),
 }
 
 
