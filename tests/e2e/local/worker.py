@@ -22,7 +22,7 @@ from kvorum.common.clocks import boottime
 OWN_TTL, SHARED_TTL, PATIENCE = 90, 2, 60
 name, journal_path, kind = sys.argv[1:]
 journal = os.open(journal_path, os.O_WRONLY | os.O_APPEND | os.O_CREAT)
-stopping = threading.Event()
+stopping, competing = threading.Event(), threading.Event()
 # The shared lock is so short that faults do end it, or keep it from being acquired.
 EXPECTED_ERRORS = (LeaseLost, OutcomeUnknown, Unavailable, WaitTimeout)
 
@@ -39,6 +39,8 @@ def record_hold(lock, since):
 
 def compete():
     with embed.local("data") as db:
+        db.lease().acquire()  # this starts the client's thread, which needs descriptors
+        competing.set()
         for number in count():
             if stopping.wait(0.02):
                 return
@@ -53,6 +55,7 @@ def compete():
 
 async def compete_async():
     async with embed.local_async("data") as db:
+        competing.set()
         for number in count():
             await asyncio.sleep(0.02)
             if stopping.is_set():
@@ -138,6 +141,7 @@ COMMANDS = {
     "free": lambda: wait_until(lambda: not brief_lock.locked()),
     "ready": lambda: wait_until(lambda: db.ready and writer.ready),
 }
+competing.wait()
 print("ready")
 for line in iter(sys.stdin.readline, ""):
     command, *arguments = line.split()
