@@ -74,8 +74,8 @@ class SharedConnectionState:
         """Why all calls fail from now on; empty unless the cluster is known to be gone for good."""
         self.on_fatal: set[Callable[[str], object]] = set()
         """Called with that reason, in any thread."""
-        self.is_embedded = False
-        """Whether the servers belong to this application, so their addresses cannot be wrong."""
+        self.attach: Callable[[], object] | None = None
+        """If the servers belong to this application: a fork calls this to use and follow them."""
         self.get_wait_reason: Callable[[], str] | None = None
         """While this is set, the servers are unknown, so calls wait for `connect`."""
         self._members_discovered = False
@@ -108,7 +108,7 @@ class SharedConnectionState:
     @property
     def expects_server(self) -> bool:
         """Whether calls that wait through an outage should wait now."""
-        return self.has_reached_server or self.is_embedded
+        return self.has_reached_server or self.attach is not None
 
     def fail_permanently(self, reason: str) -> None:
         """Make all calls fail, and end all leases, because the data is gone."""

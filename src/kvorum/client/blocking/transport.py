@@ -189,6 +189,8 @@ class Transport:
 
     def _reset_after_fork(self) -> None:
         """Start without connections in a fork, because the existing ones belong to the parent."""
+        if self.session.attach is not None:
+            self.session.attach()  # first, so that it is repeated after an error
         pid = os.getpid()
         with self._reset_locks.setdefault(pid, threading.RLock()):
             if self._pid == pid:

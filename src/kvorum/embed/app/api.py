@@ -55,10 +55,6 @@ class _InstanceTransport(Transport):
         super().__init__(session)
         self._attachment = _Attachment(self, supervisor)
 
-    def _reset_after_fork(self) -> None:
-        self._attachment.supervisor.attach()  # first, so that it is repeated after an error
-        super()._reset_after_fork()
-
     def close(self) -> None:
         try:
             super().close()  # releasing locks needs the member

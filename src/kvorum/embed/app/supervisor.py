@@ -142,7 +142,7 @@ class MemberSupervisor:
 
     def start(self) -> None:
         """Let the client's calls wait until the member is known."""
-        self._session.is_embedded = True
+        self._session.attach = self.attach
         self._session.get_wait_reason = self._explain_missing_connection
         self._start_thread()
 
