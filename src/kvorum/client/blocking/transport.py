@@ -48,6 +48,8 @@ class Transport:
     """The ID of the process that created the transport, or 0 until ``__init__`` has finished."""
 
     def __init__(self, session: SharedConnectionState) -> None:
+        if session.attach is not None:
+            session.attach()  # the session may be from before a fork
         self.session = session
         self.acquired: list[object] = []
         """Resources obtained through `acquire`, possibly without keeping a reference. Anything
