@@ -13,6 +13,7 @@ import sys
 import tempfile
 import threading
 import time
+import traceback
 from contextlib import suppress
 from itertools import count
 
@@ -39,8 +40,8 @@ def record_hold(lock, since):
 
 def compete():
     with embed.local("data") as db:
-        db.lease().acquire()  # this starts the client's thread, which needs descriptors
-        competing.set()
+        with db.lock(f"first/{name}"):  # imports and the client's thread need descriptors
+            competing.set()
         for number in count():
             if stopping.wait(0.02):
                 return
@@ -55,7 +56,8 @@ def compete():
 
 async def compete_async():
     async with embed.local_async("data") as db:
-        competing.set()
+        async with db.lock(f"first/{name}"):
+            competing.set()
         for number in count():
             await asyncio.sleep(0.02)
             if stopping.is_set():
@@ -116,7 +118,7 @@ def wait_until(condition):
 
 
 def record_error(arguments):
-    record("failed", f"{name}: {arguments.exc_value!r}")
+    record("failed", name, "".join(traceback.format_exception(arguments.exc_value)))
 
 
 threading.excepthook = record_error
