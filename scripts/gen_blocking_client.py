@@ -32,6 +32,7 @@ GENERATED_MODULES: Final = {
         "partitions",
         "queues",
         "call_context",
+        "waiting_line",
     ),
 }
 """The modules to convert from each package's ``aio`` directory."""

@@ -27,7 +27,6 @@ from typing import Final, Generic, NamedTuple
 from kvorum.client import (
     AsyncClient,
     AsyncWatch,
-    Compacted,
     Delete,
     Entry,
     Error,
@@ -48,6 +47,7 @@ from kvorum.client.results import V
 from kvorum.client.txn_ops import Scan, Touch
 from kvorum.client.validation import check_int, check_nonempty_str
 from kvorum.recipes.aio.call_context import RecipeCallContext, check_client_type
+from kvorum.recipes.aio.waiting_line import POLL_SECONDS, Place, WaitingLine
 from kvorum.recipes.claim_types import Job, Position
 
 _CANDIDATE_JOBS: Final = 4
@@ -58,9 +58,6 @@ _MAX_BATCH_OPS: Final = 128
 """Jobs per transaction, which is etcd's default for --max-txn-ops."""
 _MAX_BATCH_BYTES: Final = 1 << 20
 """etcd accepts requests of up to 1.5 MiB."""
-_POLL_SECONDS: Final = 0.4
-"""The worker behind the first looks this often, in case that one is frozen. The next one looks half
-as often, and so on."""
 _CLEANUP_SECONDS: Final = 2.0
 """How long a worker that was interrupted tries to give back a job."""
 _RECEIPT_SECONDS: Final = 10
@@ -73,15 +70,9 @@ log: Final = logging.getLogger("kvorum.client")
 class _State(NamedTuple):
     """What a worker has read."""
 
-    revision: int
     free: list[Entry]
     """The first free jobs in order, without their values."""
-    workers: int = 0
-    """How many look for a job."""
-    position: int = 0
-    """How many of those are ahead of this one."""
-    watch_from: str = ""
-    """The key of the worker that is two places ahead, or of the first."""
+    place: Place
 
 
 class _Hints:
@@ -97,10 +88,10 @@ class _Hints:
         """Return the index of the free job for the worker that has joined last."""
         previous, self._first_job = self._first_job, state.free[0].key if state.free else ""
         # If a job is still the first, the worker that should have taken it may be dead.
-        if self._first_job in (previous, "") or state.workers <= 1:
+        if self._first_job in (previous, "") or state.place.workers <= 1:
             return 0
-        self.contended_until = monotonic() + _POLL_SECONDS
-        return state.workers - 1
+        self.contended_until = monotonic() + POLL_SECONDS
+        return state.place.workers - 1
 
 
 @lru_cache(maxsize=100)
@@ -156,6 +147,7 @@ class AsyncQueue(Generic[V]):
         self._retry_delay = check_int("retry_delay", retry_delay, maximum=MAX_RETRY_DELAY_SECONDS)
         self._next_due_check = 0.0
         self._hints = _get_hints(name)
+        self._line = WaitingLine(f"{name}/waiting/", watched=2)
 
     async def put(self, value: V | str, *, timeout: float | None = None) -> str:  # noqa: ASYNC109
         """Add a job exactly once, even if a server fails in the meantime, and return its ID.
@@ -294,7 +286,7 @@ class AsyncQueue(Generic[V]):
     ) -> Job[V]:
         """Try the first free job. Who loses it joins the waiting workers, and each of those tries
         another one."""
-        own, index = f"{self._name}/waiting/{self._hints.revision:016x}-{lease.id:x}", 0
+        own, index = self._line.make_key(self._hints.revision, lease), 0
         if state is not None and not state.free:
             state = await self._read_state(context, own, Put(own, "", lease=lease))
         while True:
@@ -348,24 +340,19 @@ class AsyncQueue(Generic[V]):
             Scan(f"{prefix}/jobs-delayed/", 1),
             Scan(f"{prefix}/taken/"),
         ]
-        if own:
-            scans += (
-                Scan(f"{prefix}/waiting/", 1),
-                Scan(f"{prefix}/waiting/", 2, end=own, reverse=True),
-            )
-        return scans
+        return [*scans, *self._line.scan(own)] if own else scans
 
     async def _read_state(self, context: RecipeCallContext, own: str = "", *join: Put) -> _State:
         """``own`` is the worker's key in ``waiting/``, which ``join`` writes first."""
         while True:
             result = await context.commit(*join, *self._scan(own))
             found, revision, join = result.found, result.revision, ()
-            total, delayed, taken, *waiting = result.counts
+            total, delayed, taken = result.counts[:3]
             jobs = [job for key, job in found.items() if key.startswith(f"{self._name}/jobs/")]
             free = [job for job in jobs if self._make_marker_key(job) not in found]
-            workers, position = waiting or (0, 0)
+            place = self._line.locate(result, own) if own else Place(revision)
             self._hints.revision = revision
-            self._hints.scan_limit = taken + workers + _CANDIDATE_JOBS
+            self._hints.scan_limit = taken + place.workers + _CANDIDATE_JOBS
             has_more = total > len(jobs)
             if delayed and (not (free or has_more) or monotonic() >= self._next_due_check):
                 has_due_jobs = await context.retry_while_unavailable(
@@ -374,8 +361,7 @@ class AsyncQueue(Generic[V]):
                 self._next_due_check = 0 if has_due_jobs else monotonic() + _DUE_CHECK_SECONDS
                 has_more |= has_due_jobs
             if free or not has_more:
-                ahead = sorted(key for key in found if f"{self._name}/waiting/" < key < own)
-                return _State(revision, free, workers, position, min(ahead[-2:], default=""))
+                return _State(free, place)
 
     async def _return_due_jobs(self, context: RecipeCallContext) -> bool:
         """Move the first delayed jobs whose timers have expired. Return whether there were any."""
@@ -399,27 +385,17 @@ class AsyncQueue(Generic[V]):
     async def _wait_for_job(self, state: _State, own: str, context: RecipeCallContext) -> _State:
         """Wait until there may be a job, or this worker may have advanced."""
 
-        async def wait() -> _State | None:
-            db, after = context.db, state.revision
-            if not state.position:
-                async with db.watch(prefix=f"{self._name}/", after=after) as changes:
-                    await self._wait_for_free_job(changes, context)
-                return None
-            # Two workers, because the one in between may be frozen.
-            async with db.watch(start=state.watch_from, end=own, after=after) as changes:
-                position = state.position
-                while not await context.poll_event(changes, position * _POLL_SECONDS):
-                    context.check_deadline()
-                    polled = await self._read_state(context, own)
-                    if polled.free or not (position := polled.position):
-                        return polled
-            return None
+        async def watch() -> None:
+            after = state.place.revision
+            async with context.db.watch(prefix=f"{self._name}/", after=after) as changes:
+                await self._wait_for_free_job(changes, context)
 
-        context.check_deadline()
-        with suppress(Compacted):
-            if polled := await context.retry_while_unavailable(wait):
-                return polled
-        return await self._read_state(context, own)
+        async def poll() -> _State | None:
+            polled = await self._read_state(context, own)
+            return polled if polled.free or polled.place.position < state.place.position else None
+
+        polled = await self._line.wait(context, own, state.place, watch, poll)
+        return polled or await self._read_state(context, own)
 
     async def _wait_for_free_job(
         self, changes: AsyncWatch[WatchEvent], context: RecipeCallContext
