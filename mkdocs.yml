@@ -39,6 +39,7 @@ nav:
   - Integrations:
       - integrations/python-etcd3.md
       - integrations/celery.md
+      - integrations/celery-beat.md
       - integrations/pytorch.md
       - integrations/apscheduler.md
   - Testing:

@@ -24,7 +24,7 @@ from scripts.release import copy_sources, require
 
 PYTHON_VERSIONS: Final = {"oldest": "3.11", "newest": "3.14"}
 PROJECTS: Final = (".", "packages/server")
-CLUSTER_TEST: Final = "tests/e2e/up/test_runtime_dependencies.py"
+SLOW_TESTS: Final = ["tests/e2e/up/test_runtime_dependencies.py", "tests/e2e/celery"]
 UV: Final = Path(sys.executable).with_name("uv")
 COMPILE_MODE: Final = os.environ.get("KVORUM_COMPILE") or "1"
 
@@ -108,7 +108,7 @@ def run_tests(sources: Path, pytest_args: list[str]) -> bool:
         "INSTALLED": ".venv",
         "KVORUM_NO_EXTENSIONS": "1" if COMPILE_MODE == "0" else "",
     }
-    runs = [pytest_args] if pytest_args else [[CLUSTER_TEST], ["-m", "quick or medium"]]
+    runs = [pytest_args] if pytest_args else [SLOW_TESTS, ["-m", "quick or medium"]]
     codes = [subprocess.call(["pytest", *args], cwd=sources, env=env, **user) for args in runs]
     return not any(codes)
 

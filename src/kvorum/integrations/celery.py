@@ -1,12 +1,13 @@
-"""A scheduler for Celery beat with failover: ``celery beat -S kvorum``.
+"""Celery on Kvorum: `configure`, and a scheduler for beat with failover.
 
-See docs/integrations/celery.md.
+See docs/integrations/celery.md and celery-beat.md.
 """
 
 from __future__ import annotations
 
 import json
 import logging
+import os
 import socket
 import sys
 import time
@@ -20,15 +21,18 @@ from typing import Any, Final
 from uuid import NAMESPACE_URL, uuid4, uuid5
 from zoneinfo import ZoneInfo
 
-from celery import Task, beat, schedules
-from celery.exceptions import Ignore, Reject
+import celery
+from celery import Celery, Task, beat, schedules
+from celery.exceptions import Ignore, ImproperlyConfigured, Reject
 
-from kvorum.client import Client, Delete, Get, Key, Lock, Mirror, Put
+from kvorum.client import AsyncClient, Client, Delete, Get, Key, Lock, Mirror, Put
 from kvorum.client.errors import Error, LeaseLost, OutcomeUnknown, Unavailable
-from kvorum.integrations._scheduler_utils import check_json_round_trip, connect_with_prefix
+from kvorum.integrations._celery_client import create_client, get_ttl_setting
+from kvorum.integrations._scheduler_utils import check_json_round_trip
 
 log = logging.getLogger(__name__)
 
+_MIN_CELERY_VERSION: Final = (5, 5)
 _DAY_SECONDS: Final = 86_400
 _NEVER: Final = 2**62
 _CRON_FIELDS: Final = ("minute", "hour", "day_of_week", "day_of_month", "month_of_year")
@@ -40,15 +44,35 @@ _UNUSED_HOOKS: Final = ("apply_entry", "is_due", "populate_heap", "reserve")
 """Methods of Celery's scheduler that this one never calls."""
 
 
-def _create_client(app: Any) -> Client:
-    return connect_with_prefix(app.conf.get("kvorum_url"), "celery/")
+def configure(
+    app: Celery,
+    store: str | os.PathLike[str] | Client[Any] | AsyncClient[Any] | None = None,
+    *,
+    broker: bool = True,
+    results: bool = True,
+    beat: bool = True,
+) -> None:
+    """Make Kvorum the application's broker, result backend and scheduler.
 
+    `store` is a directory for `kvorum.embed.local`, a cluster's URL, or a client, such as that of
+    `kvorum.embed.join`. By default, it is the setting ``kvorum_url``. Nothing is opened until it is
+    needed. Set `broker`, `results` or `beat` to False to keep another one.
 
-def _get_ttl_setting(app: Any) -> int:
-    value = app.conf.get("kvorum_ttl", 10)  # text, if it comes from an environment variable
-    if not str(value).isdigit() or not int(value):
-        raise ValueError(f"kvorum_ttl must be a positive whole number of seconds, not {value!r}")
-    return int(value)
+    Raises ImproperlyConfigured for a version of Celery that is too old. A worker raises it at its
+    start for settings that cannot work.
+    """
+    if celery.VERSION < _MIN_CELERY_VERSION:
+        raise ImproperlyConfigured(f"Kvorum needs Celery 5.5 or later, not {celery.__version__}")
+    if store is not None:
+        app.conf.kvorum_url = store
+    if broker:
+        from kvorum.integrations import celery_broker
+
+        celery_broker.install(app)
+    if results:
+        app.conf.result_backend = "kvorum.integrations.celery_backend:Backend"
+    if beat:
+        app.conf.beat_scheduler = f"{__name__}:Scheduler"
 
 
 def _now_ms() -> int:
@@ -82,7 +106,7 @@ class Entries(MutableMapping[str, dict[str, Any]]):
     """The entries in the store, in the format of ``beat_schedule``. Changes apply immediately."""
 
     def __init__(self, app: Any) -> None:
-        self._app, self._db = app, _create_client(app)
+        self._app, self._db = app, create_client(app)
 
     def __setitem__(self, name: str, value: dict[str, Any]) -> None:
         entry = beat.ScheduleEntry(name, app=self._app, **value)
@@ -307,8 +331,8 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
             except Exception as error:
                 reason = str(error) or f"its schedule raised {error!r}"
                 raise ValueError(f"beat_schedule[{entry.name!r}] is invalid: {reason}") from None
-        self._ttl = _get_ttl_setting(self.app)
-        self._db, self._closed = _create_client(self.app).namespace("beat/"), Event()
+        self._ttl = get_ttl_setting(self.app)
+        self._db, self._closed = create_client(self.app).namespace("beat/"), Event()
         self._changed_keys = SimpleQueue[str]()
         self._next_poll_times: dict[str, int] = {}
         """The time of the next poll for each polled schedule."""
@@ -519,7 +543,7 @@ class Once(Task):  # type: ignore[misc]
 
     @cached_property
     def _db(self) -> Client:
-        return _create_client(self.app)
+        return create_client(self.app)
 
     def __init_subclass__(cls, **options: Any) -> None:
         # Many base classes, such as the one from Flask's documentation, override __call__ without
@@ -542,7 +566,7 @@ class Once(Task):  # type: ignore[misc]
         while True:
             with suppress(LeaseLost, Unavailable, OutcomeUnknown), ExitStack() as stack:
                 # If a worker dies in the task, its lock expires, and the next message runs.
-                stack.enter_context(self._db.lock(key, ttl=_get_ttl_setting(self.app)))
+                stack.enter_context(self._db.lock(key, ttl=get_ttl_setting(self.app)))
                 is_done, lock = self._db.get(key), stack.pop_all()
                 break
             log.warning("Task %s is waiting for the store", self.request.id)

@@ -1,0 +1,102 @@
+"""An application with the recommended settings. Its tasks record each start in ``journal``.
+
+TEST_STORE is its store, and TEST_BUG names a bug to plant. As a script, it is a producer.
+"""
+
+import json
+import os
+import random
+import signal
+import sys
+import time
+
+from celery import Celery, chord, group
+
+from kvorum.integrations import _celery_queues, celery_backend
+from kvorum.integrations.celery import configure
+
+app = Celery("tasks")
+configure(app, os.environ["TEST_STORE"])
+app.conf.update(task_acks_late=True, task_reject_on_worker_lost=True, worker_lost_wait=1)
+app.conf.update(json.loads(os.environ.get("TEST_SETTINGS", "{}")))
+
+
+def record(*fields):
+    with open("journal", "a") as journal:
+        journal.write(f"{json.dumps(fields)}\n")
+
+
+@app.task(bind=True)
+def work(self, value, name, seconds=0):
+    record("started", name, time.monotonic(), os.getpid(), self.request.hostname)
+    time.sleep(seconds)
+    return sum(value) if isinstance(value, list) else value + 1
+
+
+@app.task(bind=True, default_retry_delay=0.1)
+def fail(self, times):
+    if self.request.retries < times:
+        raise self.retry(exc=KeyError("missing"), max_retries=2)
+    return self.request.retries
+
+
+@app.task
+def repeat(text, times):
+    return text * times
+
+
+@app.task
+def kill(name, victim):
+    record("started", name, time.monotonic())
+    if victim == "worker":
+        os.kill(os.getppid(), signal.SIGKILL)
+    os.kill(os.getpid(), signal.SIGKILL)
+
+
+def produce(batch, seconds):
+    """Submit tasks of all shapes, and then wait for their results."""
+    rng, pending, deadline = random.Random(batch), [], time.monotonic() + seconds
+    while time.monotonic() < deadline:
+        names = (f"{batch}/{len(pending)}.{part}" for part in range(9))
+
+        def step(*value, names=names):
+            return work.s(*value, next(names), rng.choice([0, 0, 0.02, 0.2]))
+
+        signature, expected = rng.choice(
+            [
+                lambda: (step(1), 2),
+                lambda: (step(1).set(countdown=1), 2),
+                lambda: (step(1) | step() | step(), 4),
+                lambda: (chord([step(n) for n in range(3)], step()), 6),
+                lambda: (step(0) | group(step(), step() | step()) | step(), 5),
+            ]
+        )()
+        try:
+            result = signature.apply_async()
+        except Exception as error:
+            record("refused", batch, repr(error))
+            result = None
+        else:
+            record("accepted", batch, result.id, expected)
+        pending.append((result, expected))
+        time.sleep(rng.uniform(0, 0.2))
+    for result, expected in pending:
+        assert result is None or result.get() == expected
+
+
+match os.environ.get("TEST_BUG"):
+    case "claims are not returned":
+        _celery_queues.Ticket.put_back = lambda *_, **__: _celery_queues.Put("lost", os.urandom(1))
+        _celery_queues.Consumer._move_back = lambda self, entries, **_: self._commit(
+            *(_celery_queues.Delete(entry.key) for entry in entries)
+        )
+    case "acknowledgments are late":
+        settle = _celery_queues.Consumer.settle
+        _celery_queues.Consumer.settle = lambda self, *arguments: (
+            settle(self, *arguments) if random.random() < 0.8 else None
+        )
+    case "results do not wait":
+        celery_backend.keep_trying = lambda attempt: attempt()
+
+if __name__ == "__main__":
+    produce(sys.argv[1], float(sys.argv[2]))
