@@ -71,6 +71,8 @@ conformance: setup ## Run etcd's own test suites against Kvorum (needs Go; ARGS=
 	$(BIN)/python -m tests.conformance $(ARGS)
 kubernetes: setup ## Run a Kubernetes control plane on Kvorum while leaders are killed (ARGS=--help)
 	$(BIN)/python -m tests.kubernetes $(ARGS)
+celery: setup ## Run Celery's own integration tests, with Redis as the control (needs redis-server; ARGS=--help)
+	$(BIN)/python -m tests.celery_suite $(ARGS)
 kubelet: $(VENV)/.ready ## Test the Helm chart on a real Kubernetes node (needs root, and lists what else; ARGS=--help)
 	$(BIN)/python -m tests.kubelet $(ARGS)
 test-image: $(VENV)/.ready ## Build the container image, and test a cluster of it (needs root, Podman, runc, debootstrap and Go)

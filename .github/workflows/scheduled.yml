@@ -100,6 +100,10 @@ jobs:
             command: sudo -E env "PATH=$PATH" make etcd37 chaos
           - name: client-chaos
             command: make client-chaos
+          - name: celery-suite
+            command: make celery
+          - name: celery-faults
+            command: make test ARGS="--long --dist load --fault-seconds 1200 tests/e2e/celery"
           - name: torch
             command: make torch
           - name: image
@@ -130,6 +134,11 @@ jobs:
         run: |
           sudo apt-get update
           sudo apt-get install --yes nftables fuse3 libfuse3-dev pkg-config xfsprogs btrfs-progs
+      - name: Install Redis
+        if: matrix.name == 'celery-suite'
+        run: |
+          sudo apt-get update
+          sudo apt-get install --yes redis-server
       - name: Install Podman and debootstrap
         if: matrix.name == 'image'
         run: |
@@ -143,6 +152,7 @@ jobs:
           if-no-files-found: ignore
           path: |
             build/results
+            build/celery
             build/conformance-*/*/*.log
             build/kubernetes/**/*.log
             build/races
