@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import Any, Final, Protocol, TypeVar
 
 from bench import (
+    celery_tasks,
     client_comparison,
     everyday,
     kubernetes_profiles,
@@ -56,7 +57,7 @@ OverviewFormatter = Callable[[Sequence[WorkloadResult], Sequence[str]], str]
 def main(arguments: Sequence[str] | None = None) -> int:
     """Run the selected benchmarks and return the exit code, which is 1 if any of them failed."""
     options = build_parser().parse_args(arguments)
-    if options.local:
+    if options.local or options.celery:
         return compare_local_stores(options)
     client_workloads = (
         filter_workloads(options.only, client_comparison.list_client_workloads())
@@ -116,6 +117,7 @@ def build_parser() -> argparse.ArgumentParser:
     add("--keys", type=parse_positive_int, help="keys for --neighbor (200,000)")
     add("--requests", action="store_true", help="compare the CPU time of many kinds of requests")
     add("--clients", action="store_true", help="compare Kvorum's client with other clients")
+    add("--celery", action="store_true", help="compare Celery on embed.local with Celery on Redis")
     add("--local", action="store_true", help="compare embed.local with Redis and SQLite")
     add("--cluster", action="store_true", help="benchmark three-member clusters")
     add("--everyday", action="store_true", help="measure the cost of a member at ordinary rates")
@@ -372,15 +374,16 @@ def compare_clients(
 
 
 def compare_local_stores(options: argparse.Namespace) -> int:
+    name, module = ("celery", celery_tasks) if options.celery else ("local", local_store)
     root = create_data_root(options.data_root)
     try:
         rounds = options.rounds or (1 if options.quick else 5)
         context = collect_run_context(options, [], root, {"rounds": rounds})
-        results = local_store.compare(root, rounds)
+        results = module.compare(root, rounds)
     finally:
         shutil.rmtree(root, ignore_errors=True)
-    print(local_store.format_results(results))
-    write_json_report(options, context | {"flags": [], "local": results})
+    print(module.format_results(results))
+    write_json_report(options, context | {"flags": [], name: results})
     return 0
 
 

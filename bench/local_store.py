@@ -117,10 +117,10 @@ def _measure(store: str, directory: Path) -> dict[str, float]:
         subprocess.run(command, cwd=directory, check=True)
         return time.monotonic() - started_at
 
-    with _run_server(store, directory, address):
+    with run_server(store, directory, address):
         run_script()
     started_at = time.monotonic()
-    with _run_server(store, directory, address) as server:
+    with run_server(store, directory, address) as server:
         figures = {"script, s": time.monotonic() - started_at if store == MEMBER else run_script()}
         command = [sys.executable, "-c", _PROGRAMS[store] + _TIME_CALLS, address]
         with subprocess.Popen(
@@ -129,7 +129,7 @@ def _measure(store: str, directory: Path) -> dict[str, float]:
             assert app.stdout is not None
             figures |= json.loads(app.stdout.readline())
             processes = {*list_descendants(server or app.pid), server} - {app.pid, 0}
-            figures["memory, MiB"] = sum(map(_read_pss_kib, processes)) / 1024
+            figures["memory, MiB"] = sum(map(read_pss_kib, processes)) / 1024
             files = (directory / "data").rglob("*")
             figures["disk, MB"] = sum(path.lstat().st_blocks for path in files) * 512 / 1e6
             figures["contended, ms"] = _measure_contention(store, directory, address)
@@ -158,7 +158,7 @@ def _measure_contention(store: str, directory: Path, address: str) -> float:
 
 
 @contextmanager
-def _run_server(store: str, directory: Path, address: str) -> Iterator[int]:
+def run_server(store: str, directory: Path, address: str) -> Iterator[int]:
     """Provide the process ID once the store's server is ready, or 0 if it needs none."""
     if store == REDIS:
         durability = ["--appendonly", "yes", "--appendfsync", "always", "--save", ""]
@@ -183,7 +183,7 @@ def _run_server(store: str, directory: Path, address: str) -> Iterator[int]:
             server.terminate()
 
 
-def _read_pss_kib(pid: int) -> int:
+def read_pss_kib(pid: int) -> int:
     lines = Path(f"/proc/{pid}/smaps_rollup").read_text().splitlines()
     return next(int(line.split()[1]) for line in lines if line.startswith("Pss:"))
 

@@ -82,13 +82,13 @@ def _measure_workload(
         run_batch(10 * workers)
         time.sleep(1)
         pids = {server, *(pid for app in apps for pid in (app.pid, *list_descendants(app.pid)))}
-        before = _read_cpu_seconds(pids - {0})
+        before = read_cpu_seconds(pids - {0})
         for _ in range(batches):
             run_batch(size)
-        return 1000 * (_read_cpu_seconds(pids - {0}) - before) / (batches * size)
+        return 1000 * (read_cpu_seconds(pids - {0}) - before) / (batches * size)
 
 
-def _read_cpu_seconds(pids: set[int]) -> float:
+def read_cpu_seconds(pids: set[int]) -> float:
     """The scheduler's statistics are finer than the clock ticks in ``stat``."""
     files = [path for pid in pids for path in Path(f"/proc/{pid}/task").glob("*/schedstat")]
     return sum(int(path.read_text().split()[0]) for path in files) / 1e9
