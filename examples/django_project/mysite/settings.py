@@ -1,7 +1,9 @@
-"""Django's settings. Kvorum needs none."""
+"""The settings of Django and Celery. Kvorum needs none."""
 
 import os
 from pathlib import Path
+
+from celery.schedules import crontab
 
 ALLOWED_HOSTS = os.environ.get("ALLOWED_HOSTS", "localhost,127.0.0.1").split(",")
 if "PGDATABASE" in os.environ:  # PostgreSQL's other variables, such as PGHOST, apply too
@@ -26,3 +28,12 @@ LOGGING = {
     "handlers": {"console": {"class": "logging.StreamHandler"}},
     "root": {"handlers": ["console"], "level": "INFO"},
 }
+
+if "EMAIL_HOST" in os.environ:
+    EMAIL_HOST, EMAIL_PORT = os.environ["EMAIL_HOST"], int(os.environ.get("EMAIL_PORT", "25"))
+else:
+    EMAIL_BACKEND = "django.core.mail.backends.console.EmailBackend"
+
+# Repeat a task if its worker dies.
+CELERY_TASK_ACKS_LATE = CELERY_TASK_REJECT_ON_WORKER_LOST = True
+CELERY_BEAT_SCHEDULE = {"total": {"task": "mysite.tasks.send_total", "schedule": crontab(0, 22)}}

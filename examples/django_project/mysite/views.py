@@ -9,6 +9,7 @@ from kvorum import Put
 from mysite.banner import banner
 from mysite.models import DailyTotal
 from mysite.store import db
+from mysite.tasks import send_receipt
 
 
 def index(request):
@@ -23,6 +24,16 @@ def sell_ticket(request):
         if not db.commit(Put("sold", str(number)), when=lock):  # the lock has expired
             return HttpResponse(status=503)
     return JsonResponse({"ticket": number})
+
+
+@require_POST
+def order_receipt(request, ticket):
+    return JsonResponse({"task": send_receipt.delay(ticket).id})
+
+
+def task_status(request, task_id):
+    task = send_receipt.AsyncResult(task_id)
+    return JsonResponse({"state": task.state, "result": str(task.result)})
 
 
 def totals(request):

@@ -55,6 +55,7 @@ class DjangoSite:
     def __init__(self, parent: Path, job_log: Path) -> None:
         self.port = free_port()
         self.directory, self.log = parent / str(self.port), parent / f"{self.port}.log"
+        self.worker_log = parent / f"{self.port}-worker.log"
         self.data_dir = self.directory / "data"
         self.environment = BASE_ENV | {
             "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}",
@@ -94,6 +95,17 @@ class DjangoSite:
                 stdout=log,
                 stderr=log,
                 start_new_session=True,
+            )
+
+    def start_worker(self, **variables: str) -> subprocess.Popen[bytes]:
+        """Run the README's command for Celery."""
+        with self.worker_log.open("ab") as log:
+            return subprocess.Popen(
+                [*find_readme_line("celery -A").split(), f"--hostname={self.port}"],
+                cwd=self.directory,
+                env=self.environment | variables,
+                stdout=log,
+                stderr=log,
             )
 
     def run(self, command: str) -> str:

@@ -18,7 +18,8 @@ import pytest
 
 from tests.e2e.up.django_sites import DjangoSite
 from tests.e2e.up.writer_processes import allocate_addresses, find_child_pids, is_running
-from tests.harness.polling import wait_for
+from tests.harness.free_ports import free_port
+from tests.harness.polling import HANG_SECONDS, wait_for
 from tests.harness.prerequisites import require_prerequisite, skip_unless
 
 SiteFactory = Callable[[], DjangoSite]
@@ -223,6 +224,53 @@ def test_project_grows_to_three_instances_and_reloads(site_factory: SiteFactory)
     last.log.rename(last.directory / "last.log")  # without a majority, its job may log a failure
     assert sites[1].stop() == {}
     assert last.stop() == {}
+
+
+def test_project_grows_with_waiting_tasks(site_factory: SiteFactory) -> None:
+    first, second, last = sites = [site_factory() for _ in range(3)]
+
+    def order_receipt(site: DjangoSite, ticket: int) -> str:
+        return f"/tasks/{site.request('POST', f'/tickets/{ticket}/receipt')['task']}"
+
+    def wait_for_state(site: DjangoSite, task: str, state: str) -> None:
+        wait_for(lambda: site.request("GET", task)["state"] == state, f"the state {state}")
+
+    first.start("gunicorn")
+    first.wait_ready()
+    worker = first.start_worker(EMAIL_HOST="127.0.0.1", EMAIL_PORT=str(free_port()))
+    wait_for_state(first, retried := order_receipt(first, 0), "RETRY")
+    worker.terminate()
+    assert worker.wait(HANG_SECONDS) == 0
+    tasks = [retried, *(order_receipt(first, ticket) for ticket in range(1, 10))]
+    assert first.stop() == {}
+    first.worker_log.unlink()
+
+    addresses = allocate_addresses(3)
+    for site, address in zip(sites, addresses, strict=True):
+        site.switch_to_join(addresses, address=address)
+        site.start("gunicorn")
+    workers = [site.start_worker() for site in sites]
+    for site in sites:
+        site.wait_ready()
+    for ticket, task in enumerate(tasks):
+        wait_for_state(last, task, "SUCCESS")
+        assert last.request("GET", task)["result"] == f"sent the receipt for ticket {ticket}"
+
+    def count_in_logs(text: str) -> int:
+        return sum(site.worker_log.read_text().count(text) for site in sites)
+
+    wait_for(lambda: count_in_logs("beat: Leading") == 1, "a scheduler")
+    assert "total" in first.run("kvorumctl get --prefix --keys-only celery/beat/runs/")
+    first.run("celery -A mysite.tasks call mysite.tasks.send_total")
+    wait_for(lambda: count_in_logs("0 tickets are sold") == 1, "the total")
+    assert count_in_logs("You have ticket") == len(tasks)
+
+    first.kill()
+    second.buy_ticket()  # its lock waits for a new leader
+    wait_for_state(last, order_receipt(second, 10), "SUCCESS")
+    for site, worker in zip(sites, workers, strict=True):
+        site.kill()
+        worker.wait()
 
 
 @pytest.mark.root
