@@ -319,15 +319,17 @@ class Consumer:
                     is_overdue &= not tickets
                     self._claiming = ""
             else:
-                waits = partial(self._watch, queue, view.place), partial(self._poll, queue)
+                waits = partial(self._watch, queue, view), partial(self._poll, queue)
                 is_overdue = bool(await line.wait(self._context, view.own, view.place, *waits))
-                view = None
+                view = view if view.list_own_tickets(False) else None
         self._has_changed.set()
 
-    async def _watch(self, queue: str, place: Place) -> None:
-        async with self._db.watch(prefix=f"queues/{queue}/", after=place.revision) as changes:
-            while (await self._context.wait_for_event(changes)).entry is None:
+    async def _watch(self, queue: str, view: _View) -> None:
+        """Add the next message to the view, which saves a request before the claim."""
+        async with self._db.watch(prefix=f"queues/{queue}/", after=view.place.revision) as changes:
+            while (change := await self._context.wait_for_event(changes)).entry is None:
                 pass
+            view.tickets.append(Ticket.parse(change.key))
 
     async def _poll(self, queue: str) -> bool:
         """Return True if a message has waited for long, so those ahead may be frozen."""
