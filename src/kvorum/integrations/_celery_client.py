@@ -13,7 +13,7 @@ from weakref import WeakKeyDictionary
 from kvorum import embed
 from kvorum.client import Client
 from kvorum.client.backoff import OutageBackoff
-from kvorum.client.errors import Error, OutcomeUnknown, QuotaExceeded, Unavailable
+from kvorum.client.errors import Error, OutcomeUnknown, Unavailable
 from kvorum.integrations._scheduler_utils import connect_with_prefix
 
 T = TypeVar("T")
@@ -48,13 +48,13 @@ def get_ttl_setting(app: Any) -> int:
     return int(value)
 
 
-def keep_trying(attempt: Callable[[], T]) -> T:
-    """Wait through outages, and for space. A task that was accepted must not fail for either."""
+def keep_trying(attempt: Callable[[], T], *also: type[Error]) -> T:
+    """Wait through outages, and through these errors."""
     backoff = OutageBackoff("a task")
     while True:
         try:
             return attempt()
-        except (OutcomeUnknown, QuotaExceeded, Unavailable) as error:
+        except (OutcomeUnknown, Unavailable, *also) as error:
             time.sleep(backoff.next_delay(error))
 
 

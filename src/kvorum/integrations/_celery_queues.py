@@ -1,6 +1,6 @@
 """How the broker for Celery stores messages. This module does not depend on Celery.
 
-- ``bodies/ID``: a message. It is written once, and only its small *ticket* moves.
+- ``bodies/ID.SIZE``: a message. It is written once, and only its small *ticket* moves.
 - ``queues/QUEUE/TICKET``: the messages that wait, in order.
 - ``waiting/QUEUE/``: the consumers that have room for one (`WaitingLine`).
 - ``claims/LEASE/QUEUE/TICKET``: the messages that a consumer has not acknowledged yet.
@@ -21,6 +21,7 @@ from functools import partial
 from itertools import accumulate
 from math import inf
 from secrets import token_hex
+from statistics import fmean
 from typing import Final, NamedTuple, NoReturn
 
 from kvorum.client import (
@@ -56,6 +57,8 @@ _MAX_USED_SHARE: Final = 0.8
 """Of the quota. The autopilot frees space from 70% on."""
 _MAX_BACKLOG_SHARE: Final = 0.35
 """Of the quota. Claims, results and their history need about as much again."""
+_RESERVED_SHARE: Final = 0.1
+"""How far running tasks may exceed both limits."""
 _OVERHEAD_BYTES: Final = 400
 """What a message needs in the store, besides its body."""
 _ETCD_QUOTA_BYTES: Final = 2 << 30
@@ -85,7 +88,7 @@ class Ticket(NamedTuple):
 
     @property
     def body_key(self) -> str:
-        return f"bodies/{self.id}"
+        return f"bodies/{self.id}.{self.size}"
 
     def put_back(self, *, is_interrupted: bool) -> Put:
         """Only the first interruption is retried at once. The delays are random, so a message that
@@ -106,9 +109,10 @@ class Publisher:
         self._db = db
         self._state: CommitResult | None = None
         self._stale_at = self._last_time = 0.0
-        self._spare_bytes = 0.0
+        self._spare_bytes = inf
         """How much more this may publish before it checks the space again."""
-        self._refusal = ""
+        self._excess = 0.0
+        """The share of the quota by which the store is over a limit."""
 
     def publish(self, queue: str, body: bytes, priority: int, eta: int, *, is_work: bool) -> None:
         """Add a message once, even if a response is lost. Raises the client's errors.
@@ -125,9 +129,13 @@ class Publisher:
         self._spare_bytes -= len(body) + _OVERHEAD_BYTES
         while True:
             if self._state is None or self._spare_bytes < 0 or time.monotonic() > self._stale_at:
-                context.retry_while_unavailable(partial(self._refresh, context.db, len(body)))
-            if self._refusal and not is_work:
-                raise QuotaExceeded(self._refusal)
+                context.retry_while_unavailable(partial(self._refresh, context.db))
+            if self._excess > (_RESERVED_SHARE if is_work else 0):
+                raise QuotaExceeded(
+                    "the store accepts no more tasks, because the rest of its quota is for workers"
+                    " and locks. Let the workers catch up, lower result_expires, or run"
+                    " `kvorumctl config set quota-backend-bytes`"
+                )
             state, self._state = self._state, None
             assert state is not None
             if context.write_at_most_once(
@@ -136,23 +144,18 @@ class Publisher:
                 self._state = state
                 return
 
-    def _refresh(self, db: Client, size: int) -> None:
+    def _refresh(self, db: Client) -> None:
         started_at, status = time.monotonic(), send(db, STATUS, pb.StatusRequest())
         quota, used = status.dbSizeQuota or _ETCD_QUOTA_BYTES, status.dbSizeInUse
-        # Counting is slow, so it is only done if the backlog can be that large.
-        count = db.count(prefix="bodies/") if used > _MAX_BACKLOG_SHARE * quota else 0
-        self._state, self._refusal = db.commit(Get(_FENCE), retry=True), ""
-        backlog = count * (size + _OVERHEAD_BYTES)
-        if used > _MAX_USED_SHARE * quota or backlog > _MAX_BACKLOG_SHARE * quota:
-            self._refusal = (
-                f"the store accepts no more tasks: {used / quota:.0%} of its quota is in use, and"
-                " the rest is for workers and locks. Let the workers catch up, lower"
-                " result_expires, or raise quota-backend-bytes"
-            )
-        self._spare_bytes = quota / 100
-        self._stale_at = time.monotonic() + max(
-            1, 20 * (time.monotonic() - started_at) * bool(count)
-        )
+        self._state, backlog = db.commit(Get(_FENCE), retry=True), 0.0
+        # Counting is slow, so it needs a reason. In a burst, the reported size lags behind.
+        if used > _MAX_BACKLOG_SHARE * quota or self._spare_bytes < 0:
+            sample = db.commit(Scan("bodies/", _MAX_SCAN), retry=True)
+            size = fmean([int(key.rpartition(".")[2]) for key in sample.found] or [0])
+            backlog = sample.counts[0] * (size + _OVERHEAD_BYTES)
+        self._excess = max(used / quota - _MAX_USED_SHARE, backlog / quota - _MAX_BACKLOG_SHARE)
+        self._spare_bytes, now = quota / 100, time.monotonic()
+        self._stale_at = now + max(1, 20 * (now - started_at) * bool(backlog))
 
 
 def purge(db: Client, queue: str) -> int:

@@ -58,21 +58,37 @@ def configure(
     `kvorum.embed.join`. By default, it is the setting ``kvorum_url``. Nothing is opened until it is
     needed. Set `broker`, `results` or `beat` to False to keep another one.
 
-    Raises ImproperlyConfigured for a version of Celery that is too old. A worker raises it at its
-    start for settings that cannot work.
+    Raises ImproperlyConfigured for a version of Celery that is too old. The program exits with a
+    message if other settings override these, and a worker if they cannot work.
     """
     if celery.VERSION < _MIN_CELERY_VERSION:
         raise ImproperlyConfigured(f"Kvorum needs Celery 5.5 or later, not {celery.__version__}")
     if store is not None:
         app.conf.kvorum_url = store
+    expected: dict[str, str] = {}
     if broker:
-        from kvorum.integrations import celery_broker
+        from kvorum.integrations.celery_broker import BROKER_URL, install
 
-        celery_broker.install(app)
+        install(app)
+        expected = dict.fromkeys(("broker_url", "broker_read_url", "broker_write_url"), BROKER_URL)
     if results:
-        app.conf.result_backend = "kvorum.integrations.celery_backend:Backend"
+        expected["result_backend"] = "kvorum.integrations.celery_backend:Backend"
+        app.conf.result_backend = expected["result_backend"]
     if beat:
         app.conf.beat_scheduler = f"{__name__}:Scheduler"
+
+    def check(**_: object) -> None:
+        for name, value in expected.items():
+            if getattr(app.conf, name) != value:
+                # Celery only logs the exceptions of a signal's receivers.
+                raise SystemExit(
+                    f"Celery would not use Kvorum, because {name} is set. Remove it, and"
+                    f" CELERY_{name.upper()} from the settings and the environment"
+                )
+
+    app.on_after_configure.connect(check, weak=False)
+    if app.configured:
+        check()
 
 
 def _now_ms() -> int:

@@ -8,7 +8,7 @@ once, and no part has to read the others. ``added/`` and ``size`` do that for th
 from __future__ import annotations
 
 import time
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from functools import cached_property, partial
 from math import ceil, inf
@@ -24,7 +24,14 @@ from celery.result import GroupResult, allow_join_result
 from kombu.exceptions import EncodeError
 
 from kvorum.client import Client, CommitResult, Delete, Entry, Get, Key, Put, TxnGuard
-from kvorum.client.errors import Compacted, InvalidRequest, OutcomeUnknown, Unavailable
+from kvorum.client.backoff import OutageBackoff
+from kvorum.client.errors import (
+    Compacted,
+    InvalidRequest,
+    OutcomeUnknown,
+    QuotaExceeded,
+    Unavailable,
+)
 from kvorum.integrations._celery_client import get_shared_client, is_too_large, keep_trying, log
 
 _MIN_CHORD_SECONDS: Final = 7 * 86_400
@@ -49,7 +56,9 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
 
     def _commit(self, *ops: Any, is_work: bool = False, **conditions: Any) -> CommitResult:
         attempt = partial(self._db.commit, *ops, **conditions, retry=True)
-        return keep_trying(attempt) if is_work or get_current_worker_task() else attempt()
+        if is_work or get_current_worker_task():
+            return keep_trying(attempt, QuotaExceeded)
+        return attempt()
 
     def get(self, key: bytes) -> bytes | None:
         return self.mget([key])[0]
@@ -96,17 +105,14 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
 
     # Waiting
 
-    def _follow(
-        self,
-        ids: Iterable[str],
-        timeout: float | None,
-        interval: float,
-        on_interval: Any,
-        on_message: Any,
+    def get_many(
+        self, task_ids: Any, timeout: float | None = None, interval: float = 0.5, **options: Any
     ) -> Iterator[tuple[str, dict[str, Any]]]:
         """Yield the final state of each task. Wait through outages."""
-        pending = {Key(self.get_key_for_task(id)): id for id in ids}
-        deadline = time.monotonic() + (timeout or inf)
+        self._ensure_not_eager()
+        on_interval, on_message = options.get("on_interval"), options.get("on_message")
+        pending = {Key(self.get_key_for_task(id)): id for id in task_ids}
+        deadline, backoff = time.monotonic() + (timeout or inf), OutageBackoff("get()")
 
         def tick() -> float:
             if on_interval:
@@ -144,8 +150,8 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
                         except TimeoutError:
                             continue
                         yield from receive(change.key, change.entry.raw if change.entry else None)
-            except (Compacted, OutcomeUnknown, Unavailable):
-                time.sleep(min(tick(), 0.1))
+            except (Compacted, OutcomeUnknown, Unavailable) as error:
+                time.sleep(min(backoff.next_delay(error), tick()))
 
     def wait_for_pending(
         self, result: Any, timeout: float | None = None, interval: float = 0.5, **options: Any
@@ -153,13 +159,6 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
         for _, meta in self.get_many({result.id}, timeout, interval, **options):
             result._maybe_set_cache(meta)
         return result.maybe_throw(options.get("propagate", True), options.get("callback"))
-
-    def get_many(
-        self, task_ids: Any, timeout: float | None = None, interval: float = 0.5, **options: Any
-    ) -> Iterator[tuple[str, dict[str, Any]]]:
-        self._ensure_not_eager()
-        callbacks = options.get("on_interval"), options.get("on_message")
-        return self._follow(task_ids, timeout, interval, *callbacks)
 
     # Chords
 
@@ -197,7 +196,7 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
                 self._put_chord_key(group_id, "done"),
                 *reads,
                 when=Key(part.key).missing,
-                otherwise=reads,
+                otherwise=(part, *reads) if state == states.SUCCESS else reads,
                 is_work=True,
             ).found
         except InvalidRequest as error:

@@ -27,11 +27,13 @@ from celery.exceptions import ImproperlyConfigured
 from celery.worker.consumer import Gossip, Mingle
 from kombu.exceptions import ChannelError
 from kombu.transport import TRANSPORT_ALIASES, virtual
+from kombu.transport.base import to_rabbitmq_queue_arguments
 from kombu.utils import json
 
 from kvorum.client import AsyncClient, Client
 from kvorum.client.errors import (
     Compacted,
+    Error,
     InvalidRequest,
     OutcomeUnknown,
     QuotaExceeded,
@@ -68,9 +70,23 @@ def _decode(data: bytes) -> dict[str, Any]:
     return {**json.loads(head), "body": body}
 
 
+def _is_retry(headers: dict[str, Any], request: Any) -> bool:
+    return bool(headers.get("id") == request.id and headers["retries"] > request.retries)
+
+
+def _explain(error: Error, size: int) -> Error:
+    if not is_too_large(error):
+        return error
+    return InvalidRequest(
+        f"a message of {size:,} bytes is too large for the store. Save the data elsewhere, and pass"
+        " its name to the task"
+    )
+
+
 class Channel(virtual.Channel):  # type: ignore[misc]
     connection: Transport
     do_restore = False
+    prepare_queue_arguments = staticmethod(to_rabbitmq_queue_arguments)
 
     def __init__(self, connection: Transport, **options: Any) -> None:
         super().__init__(connection, **options)
@@ -90,12 +106,10 @@ class Channel(virtual.Channel):  # type: ignore[misc]
         super().exchange_declare(exchange, type, **options)
 
     def queue_declare(self, queue: str = "", passive: bool = False, **options: Any) -> Any:
-        if unknown := sorted((options.get("arguments") or {}).keys() - {"x-max-priority"}):
-            raise ImproperlyConfigured(
-                f"Kvorum does not support {unknown[0]} for the queue {queue}"
-            )
         if options.get("auto_delete") or options.get("exclusive"):
             self.connection.temporary.setdefault(queue, {})
+        elif unknown := (options.get("arguments") or {}).keys() - {"x-max-priority"}:
+            raise ImproperlyConfigured(f"Kvorum does not support {min(unknown)} for {queue!r}")
         size = self._db.count(prefix=f"queues/{_escape(queue)}/") if passive else 0
         return virtual.base.queue_declare_ok_t(queue, size, 0)
 
@@ -139,24 +153,27 @@ class Channel(virtual.Channel):  # type: ignore[misc]
         data = f"{json.dumps(message)}\n".encode() + (
             body.encode() if isinstance(body, str) else body
         )
-        is_event = exchange == self.connection.app.conf.event_exchange
+        is_event = self._is_for_events(exchange)
         if is_event and time.monotonic() < self._drops_events_until:
             return
+        task = None if is_event else get_current_worker_task()
+        route = partial(self._route, message, data, exchange, routing_key or "", task is not None)
         try:
-            is_work = get_current_worker_task() is not None and not is_event
-            route = partial(self._route, message, data, exchange, routing_key or "", is_work)
-            keep_trying(route) if is_work else route()
+            route() if task is None else keep_trying(route)
         except (InvalidRequest, OutcomeUnknown, QuotaExceeded, Unavailable) as error:
+            problem = _explain(error, len(data))
             if is_event:
-                log.warning("Events are dropped for %d seconds: %s", _EVENT_PAUSE_SECONDS, error)
-                self._drops_events_until = time.monotonic() + _EVENT_PAUSE_SECONDS
-            elif is_too_large(error):
-                raise InvalidRequest(
-                    f"a message of {len(data):,} bytes is too large for the store. Save the data"
-                    " elsewhere, and pass its name to the task"
-                ) from None
-            else:
-                raise
+                log.warning("Events are dropped: %s", problem)
+                if not is_too_large(error):
+                    self._drops_events_until = time.monotonic() + _EVENT_PAUSE_SECONDS
+                return
+            if task and _is_retry(message["headers"], task.request):
+                # Celery drops a task whose retry cannot be sent, and would leave it pending.
+                task.backend.mark_as_failure(task.request.id, problem, request=task.request)
+            raise problem from None
+
+    def _is_for_events(self, exchange: str) -> bool:
+        return bool(exchange == self.connection.app.conf.event_exchange)
 
     def _route(
         self, message: Any, data: bytes, exchange: str, routing_key: str, is_work: bool
@@ -172,8 +189,8 @@ class Channel(virtual.Channel):  # type: ignore[misc]
         for queue in queues:
             self._publisher.publish(_escape(queue), data, priority, max(eta, 0), is_work=is_work)
         declared = self.state.exchanges.get(exchange)
-        is_transient = message["properties"].get("delivery_mode") != 2
-        if declared and (is_transient or declared["type"] == "fanout" or not declared["durable"]):
+        is_event = self._is_for_events(exchange)
+        if declared and (is_event or declared["type"] == "fanout" or not declared["durable"]):
             key = f"broadcasts/{_escape(exchange)}/{_escape(routing_key.partition('.')[0])}"
             self._db.put(key, data, ttl=_BROADCAST_SECONDS)
         elif not queues:
@@ -386,18 +403,24 @@ class Transport(virtual.Transport):  # type: ignore[misc]
     def post(self, deliver: Callable[..., bool], *arguments: object) -> None:
         self._inbox.append(partial(deliver, *arguments))
         if len(self._inbox) == 1:
-            with suppress(OSError, IndexError):  # it is full, or closed
-                self._sockets[1].send(b"\0")
+            self._wake()
+
+    def _wake(self) -> None:
+        with suppress(OSError, IndexError):  # it is full, or closed
+            self._sockets[1].send(b"\0")
 
     def _deliver_next(self) -> bool:
-        """Return whether there was a message."""
+        """Return whether there was a message. The socket stays readable while there are more, so
+        Celery can acknowledge a task, or stop, before the next one."""
+        is_delivered = False
+        while self._inbox and not is_delivered:
+            is_delivered = self._inbox.popleft()()
         if not self._inbox:
-            with suppress(OSError):
+            with suppress(OSError, IndexError):
                 self._sockets[0].recv(4096)
-        while self._inbox:
-            if self._inbox.popleft()():
-                return True
-        return False
+            if self._inbox:  # its byte may have been among those
+                self._wake()
+        return is_delivered
 
     def drain_events(self, connection: Any, timeout: float | None = None) -> None:
         self.open_inbox()
@@ -413,13 +436,9 @@ class Transport(virtual.Transport):  # type: ignore[misc]
             self._sockets[0].setblocking(False)
 
     def register_with_event_loop(self, connection: Any, loop: Any) -> None:
-        def deliver() -> None:
-            while self._deliver_next():
-                pass
-
         self.open_inbox()
         self._hub = loop
-        loop.add_reader(self._sockets[0], deliver)
+        loop.add_reader(self._sockets[0], self._deliver_next)
 
 
 def install(app: Celery) -> None:
@@ -437,7 +456,10 @@ def _check_worker(sender: Any, **_: Any) -> None:
     Mingle.compatible_transports.add(Transport.driver_type)
     Gossip.compatible_transports.add(Transport.driver_type)
     is_used = {
-        "another broker_url": conf.broker_url != BROKER_URL,
+        "a temporary queue with a direct exchange that is not durable": any(
+            queue.auto_delete and queue.exchange.type == "direct" and not queue.exchange.durable
+            for queue in sender.app.amqp.queues.values()
+        ),
         "broker_transport_options": conf.broker_transport_options.keys() != {_APP_OPTION},
         "broker_use_ssl": conf.broker_use_ssl,
         "worker_disable_prefetch": conf.get("worker_disable_prefetch"),

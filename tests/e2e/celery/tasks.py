@@ -45,6 +45,17 @@ def repeat(text, times):
     return text * times
 
 
+@app.task(bind=True)
+def grow(self, text):
+    raise self.retry(args=[text * 1000], countdown=0)
+
+
+@app.task
+def fan_out(text):
+    while True:
+        repeat.apply_async((text, 0), queue="other")
+
+
 @app.task
 def kill(name, victim):
     record("started", name, time.monotonic())
@@ -96,7 +107,7 @@ match os.environ.get("TEST_BUG"):
             settle(self, *arguments) if random.random() < 0.8 else None
         )
     case "results do not wait":
-        celery_backend.keep_trying = lambda attempt: attempt()
+        celery_backend.keep_trying = lambda attempt, *_: attempt()
 
 if __name__ == "__main__":
     produce(sys.argv[1], float(sys.argv[2]))

@@ -7,6 +7,7 @@ from contextlib import closing
 from pathlib import Path
 from types import SimpleNamespace
 
+import pytest
 from celery import Celery, chord
 
 from kvorum import Client
@@ -88,6 +89,25 @@ def test_part_of_a_chord_that_runs_twice_counts_once(make_site: SiteFactory) -> 
         return site.db.count(prefix="bodies/")
 
     assert [finish(index) for index in (0, 0, 1, 1)] == [0, 0, 1, 1]
+
+
+def test_success_replaces_the_failure_of_a_part(make_site: SiteFactory) -> None:
+    site = make_site()
+    callback = site.app.signature("tasks.work", ("sum",))
+    site.app.backend.set_chord_size("chord", 2)
+    for index, state, result in ((0, "FAILURE", OSError()), (0, "SUCCESS", 1), (1, "SUCCESS", 2)):
+        part = SimpleNamespace(id=str(index), group="chord", group_index=index, chord=callback)
+        site.app.backend.on_chord_part_return(part, state, result)
+    assert site.db.count(prefix="bodies/") == 1
+
+
+@pytest.mark.parametrize("name", ["CELERY_BROKER_URL", "CELERY_RESULT_BACKEND"])
+def test_producer_refuses_a_leftover_setting(name: str) -> None:
+    with Celery(set_as_current=False) as app:
+        app.config_from_object(SimpleNamespace(**{name: "redis://"}), namespace="CELERY")
+        configure(app, "unused")
+        with pytest.raises(SystemExit, match=name):
+            app.send_task("task")
 
 
 def test_results_alone(kvorum_factory: Factory) -> None:

@@ -134,6 +134,8 @@ def test_large_messages_and_results(make_site: SiteFactory) -> None:
             site.send("repeat", "x" * size, 0)
         with pytest.raises(EncodeError, match="too large for the store"):
             site.send("repeat", "x", size).get(HANG_SECONDS)
+    with pytest.raises(InvalidRequest, match="too large for the store"):
+        site.send("grow", "x" * 2000).get(HANG_SECONDS)
     repeat = site.app.signature("tasks.repeat")
     for part, after in ((2_000_000, 0), (900_000, 0)):  # the part, or the callback's message
         header = [repeat.clone(("x", part)), repeat.clone(("x", part))]
@@ -155,6 +157,28 @@ def test_full_store_refuses_tasks_but_keeps_working(
         assert not site.db.cluster.status()[0].alarms
 
 
+def test_task_that_sends_others_cannot_fill_the_store(
+    make_site: SiteFactory, kvorum_factory: Factory
+) -> None:
+    with kvorum_factory.member(quota_backend_bytes=16 << 20) as member:
+        site = make_site(member.url)
+        site.start_worker()
+        with pytest.raises(QuotaExceeded, match="accepts no more tasks"):
+            site.send("fan_out", "x" * 100_000).get(HANG_SECONDS)
+        with site.db.lock("lock"):
+            site.start_worker("--queues=other")
+            site.wait_until_drained()
+
+
+def test_solo_pool_acknowledges_each_task_before_the_next(make_site: SiteFactory) -> None:
+    site = make_site()
+    for name, seconds in (("first", 0), ("second", 600)):
+        site.send("work", 0, name, seconds)
+    site.start_worker("--pool=solo")
+    wait_for(lambda: site.list_starts("second") or None, "the second task")
+    wait_for(lambda: site.db.count(prefix="bodies/") == 1, "the acknowledgment")
+
+
 def test_many_messages_return_without_stalling_the_worker(make_site: SiteFactory) -> None:
     site = make_site()
     first = site.start_worker()
@@ -173,7 +197,8 @@ def test_many_messages_return_without_stalling_the_worker(make_site: SiteFactory
     ("settings", "name"),
     [
         ({"broker_transport_options": {"visibility_timeout": 1}}, "broker_transport_options"),
-        ({"broker_url": "memory://"}, "another broker_url"),
+        ({"broker_url": "memory://"}, "broker_url is set"),
+        ({"broker_write_url": "memory://"}, "broker_write_url is set"),
         ({"worker_disable_prefetch": True}, "worker_disable_prefetch"),
     ],
 )
