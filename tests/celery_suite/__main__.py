@@ -55,6 +55,9 @@ def prepare_tests(sources: Path, directory: Path) -> None:
         guard = r"""(if not manager.app.conf.result_backend.startswith)\(['"]redis['"]\)"""
         text = re.sub(guard, r'\1(("redis", "kvorum"))', path.read_text())
         path.write_text(text.replace("TIMEOUT = 60", "TIMEOUT = 20"))
+    # The tests block in Redis for longer than the default timeout of redis-py 8.
+    path = directory / "t" / "integration" / "tasks.py"
+    path.write_text(path.read_text().replace("port=port)", "port=port, socket_timeout=None)"))
 
 
 def run_tests(sources: Path, arguments: list[str], store: str) -> dict[str, bool]:

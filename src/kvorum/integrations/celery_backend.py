@@ -8,6 +8,7 @@ once, and no part has to read the others. ``added/`` and ``size`` do that for th
 from __future__ import annotations
 
 import time
+from collections import UserList
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from functools import cached_property, partial
@@ -158,6 +159,8 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
     ) -> Any:
         for _, meta in self.get_many({result.id}, timeout, interval, **options):
             result._maybe_set_cache(meta)
+        if result.failed() and (on_interval := options.get("on_interval")):
+            on_interval()  # raises the error of an earlier task, which is the cause of this one
         return result.maybe_throw(options.get("propagate", True), options.get("callback"))
 
     # Chords
@@ -176,7 +179,7 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
     def apply_chord(self, header_result_args: Any, body: Any, **_: Any) -> None:
         """The parts alone do not show nested groups. Those of a generator must stay unread."""
         group_id, results = header_result_args
-        is_lazy = hasattr(results, "fully_consumed")
+        is_lazy = isinstance(results, UserList)
         if not is_lazy and any(isinstance(result, GroupResult) for result in results):
             self.app.GroupResult(group_id, results).save(backend=self)
 

@@ -5,7 +5,9 @@ from __future__ import annotations
 import json
 import signal
 import time
+from collections.abc import Iterator
 from itertools import pairwise
+from typing import Any
 
 import pytest
 from celery import chord, group
@@ -38,6 +40,20 @@ def test_pool_runs_all_shapes_and_stops_warmly(make_site: SiteFactory, pool: str
     assert (running.state, later.state) == ("SUCCESS", "PENDING")
     assert (site.db.count(prefix="queues/celery/"), site.db.count(prefix="bodies/")) == (1, 1)
     assert not site.db.count(prefix="state/") + site.db.count(prefix="chords/")
+
+
+def test_chord_starts_while_it_is_generated_and_raises_its_cause(make_site: SiteFactory) -> None:
+    site = make_site()
+    site.start_worker()
+    work = site.app.signature("tasks.work")
+
+    def generate_parts() -> Iterator[Any]:
+        yield from (work.clone((n, f"part{n}")) for n in range(5))  # Celery looks ahead
+        wait_for(lambda: site.list_starts("part0") or None, "the first part")
+        yield site.app.signature("tasks.fail", (3,))
+
+    with pytest.raises(KeyError, match="missing"):
+        chord(generate_parts(), work.clone(("sum",)), app=site.app)().get(HANG_SECONDS, interval=60)
 
 
 def test_priorities_routes_expiry_limits_and_revocation(make_site: SiteFactory) -> None:
