@@ -153,10 +153,11 @@ def test_large_messages_and_results(make_site: SiteFactory) -> None:
     with pytest.raises(InvalidRequest, match="too large for the store"):
         site.send("grow", "x" * 2000).get(HANG_SECONDS)
     repeat = site.app.signature("tasks.repeat")
-    for part, after in ((2_000_000, 0), (900_000, 0)):  # the part, or the callback's message
-        header = [repeat.clone(("x", part)), repeat.clone(("x", part))]
-        with pytest.raises(ChordError, match="too large for the store"):
-            chord(header, repeat.clone((after,)), app=site.app)().get(HANG_SECONDS)
+    # A part's result is too large, or only the callback's message.
+    for size, error in ((2_000_000, EncodeError), (900_000, ChordError)):
+        header = [repeat.clone(("x", size)), repeat.clone(("x", size))]
+        with pytest.raises(error, match="too large for the store"):
+            chord(header, repeat.clone((0,)), app=site.app)().get(HANG_SECONDS)
 
 
 def test_full_store_refuses_tasks_but_keeps_working(
