@@ -1,6 +1,6 @@
 """An application with the recommended settings. Its tasks record each start in ``journal``.
 
-TEST_STORE is its store, and TEST_BUG names a bug to plant. As a script, it is a producer.
+TEST_STORE is its store, and TEST_CELERY_BUG names a bug to plant. As a script, it is a producer.
 """
 
 import json
@@ -95,7 +95,7 @@ def produce(batch, seconds):
         assert result is None or result.get() == expected
 
 
-match os.environ.get("TEST_BUG"):
+match os.environ.get("TEST_CELERY_BUG"):
     case "claims are not returned":
         _celery_queues.Ticket.put_back = lambda *_, **__: _celery_queues.Put("lost", os.urandom(1))
         _celery_queues.Consumer._move_back = lambda self, entries, **_: self._commit(

@@ -168,7 +168,7 @@ def test_no_task_is_lost(machine: Machine, store: str, pytestconfig: pytest.Conf
     ],
 )
 def test_planted_bug_is_found(machine: Machine, bug: str, step: str, message: str) -> None:
-    machine.env["TEST_BUG"] = bug
+    machine.env["TEST_CELERY_BUG"] = bug
     with (
         start_run(machine, "local", patience=30) as run,
         pytest.raises((AssertionError, pytest.fail.Exception), match=message),
