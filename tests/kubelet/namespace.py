@@ -103,7 +103,18 @@ class Namespace:
         self.run(
             "kubectl delete --wait=false " + " ".join(f"pvc/data-kvorum-{n}" for n in ordinals)
         )
-        self.run("kubectl delete " + " ".join(f"pod/kvorum-{n}" for n in ordinals))
+        self.delete_pods(*(f"kvorum-{n}" for n in ordinals))
+
+    def delete_pods(self, *names: str) -> None:
+        """kubectl itself can miss that a pod was replaced, and then waits for its successor."""
+
+        def list_ids() -> set[str]:
+            command = f"kubectl get pod {' '.join(names)} --ignore-not-found --no-headers"
+            return set(self.run(f"{command} -o custom-columns=:metadata.uid").split())
+
+        old = list_ids()
+        self.run(f"kubectl delete --wait=false pod {' '.join(names)}")
+        wait_for(lambda: old.isdisjoint(list_ids()), "the pods to end", timeout=300, interval=1)
 
     def close(self) -> None:
         """Record the final state in the log, and delete the namespace."""

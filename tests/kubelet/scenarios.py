@@ -32,7 +32,7 @@ from tests.kubelet.checks import (
     read_keys,
 )
 from tests.kubelet.isolation import NODE_IP
-from tests.kubelet.namespace import KVORUM_PODS, Namespace
+from tests.kubelet.namespace import Namespace
 from tests.kubelet.node import DNS_CACHE_SECONDS, S3_PORT
 
 ANY_PORT = "http://127.0.0.1:0"
@@ -160,7 +160,7 @@ def test_single_failures(namespace: Namespace) -> None:
         read_keys(namespace.list_pods()[0], password="")
     with Writer(namespace) as writer:
         with writer.during("deleted leader"):
-            namespace.run(f"kubectl delete pod {find_leader(namespace)}")
+            namespace.delete_pods(find_leader(namespace))
         with writer.during("lost volume"):
             namespace.follow("One volume is lost")
     namespace.follow("When something goes wrong")
@@ -198,7 +198,7 @@ def test_lost_majority(namespace: Namespace) -> None:
     namespace.install("auth.enabled=false")
     keys = put_key(namespace, "key")
     with assert_never_empty(namespace):
-        namespace.run(f"kubectl delete pod -l {KVORUM_PODS}")
+        namespace.delete_pods(*(f"kvorum-{n}" for n in range(3)))
         assert_one_cluster(namespace, 3, keys)
         namespace.lose_volumes(1, 2)
         assert_pods_keep_waiting(namespace, 3, "kvorumctl recover")

@@ -3,6 +3,7 @@ enabled."""
 
 from __future__ import annotations
 
+import hashlib
 import os
 import tempfile
 from collections.abc import Iterable, Iterator, Mapping
@@ -15,6 +16,7 @@ from kvorum.client.errors import LeaseLost
 from kvorum.client.internal import send
 from kvorum.client.rpc_methods import LEASE_REVOKE
 from kvorum.common import errors
+from kvorum.common.reserved_names import NO_AUTH_ROLE_PREFIX
 from kvorum.config import make_config
 from kvorum.config.yaml_file import read_config_file
 from kvorum.embed.peer_locator import Locate
@@ -44,6 +46,11 @@ def run_privately(settings: Mapping[str, Any], locate: Locate | None = None) -> 
         config = make_config(**private | {"listen_client_urls": url})
         with run_in_background(Member(config, locate=locate)):
             yield url
+
+
+def get_no_auth_role(token: str) -> str:
+    """Return the role that shows that ``--no-auth`` was applied to the cluster with this token."""
+    return NO_AUTH_ROLE_PREFIX + hashlib.sha256(token.encode()).hexdigest()[:16]
 
 
 def secure_new_cluster(
@@ -77,4 +84,6 @@ def secure_new_cluster(
             retry_request(add_user, errors.UserAlreadyExist.message)
             retry_request(partial(auth.grant_role, name, "root"), "")
         propose_initial_settings(client, initial_settings)
-        retry_request(auth.enable, "")
+        # A majority is enough to finish this, so the others may already have applied --no-auth.
+        if get_no_auth_role(settings["initial_cluster_token"]) not in auth.roles():
+            retry_request(auth.enable, "")

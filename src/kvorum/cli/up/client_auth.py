@@ -3,16 +3,15 @@ instances may do this at once. The functions raise client errors."""
 
 from __future__ import annotations
 
-import hashlib
 from contextlib import suppress
 
 from kvorum.client import Client
 from kvorum.client.errors import AccessDenied, InvalidRequest
 from kvorum.client.internal import send
 from kvorum.client.rpc_methods import AUTH_STATUS
-from kvorum.common.reserved_names import NO_AUTH_ROLE_PREFIX
 from kvorum.embed.app.supervisor import log
 from kvorum.pb import etcdserverpb as pb
+from kvorum.provisioning.bootstrap import get_no_auth_role
 from kvorum.provisioning.errors import SetupError
 from kvorum.provisioning.member_dir import AdminConnectionSettings, MemberDir
 
@@ -23,7 +22,7 @@ def is_auth_enabled(db: Client) -> bool:
 
 def disable_auth_once(db: Client, cluster: str) -> None:
     """If an operator has enabled authentication since, a restart must not let everybody in."""
-    marker = NO_AUTH_ROLE_PREFIX + hashlib.sha256(cluster.encode()).hexdigest()[:16]
+    marker = get_no_auth_role(cluster)
     if marker not in db.auth.roles():
         db.auth.disable()
         log.info("disabled authentication")
