@@ -30,7 +30,7 @@ import pytest
 PORTABLE_MODE: Final = os.environ.get("KVORUM_PORTABLE") == "1"
 
 PORTABLE_NAMES: Final = {
-    "errno": "EEXIST",
+    "errno": "EACCES EEXIST",
     "mmap": "",
     "os": "O_RDONLY O_RDWR PathLike SEEK_SET close environ fspath fstat fsync getpid lseek name"
     " open path pipe read replace sep stat strerror urandom write",

@@ -3,7 +3,6 @@ detects if the member was replaced, and replaces other members while its own is 
 
 from __future__ import annotations
 
-import math
 from contextlib import closing, suppress
 from functools import partial
 from typing import Final, NoReturn
@@ -19,7 +18,6 @@ from kvorum.autocluster.local_node import (
 )
 from kvorum.autocluster.membership_policy import (
     REASON_DOWN_TOO_LONG,
-    SHRINK_TIMEOUT_SECONDS,
     LearnerProgress,
     MemberHealth,
     MembershipChange,
@@ -27,6 +25,7 @@ from kvorum.autocluster.membership_policy import (
     collect_options,
     compute_target_size,
     find_own_member,
+    is_change_pending,
     plan_membership_change,
     to_known_member,
 )
@@ -177,15 +176,8 @@ class MembershipController:
         others = {**node.get_live_standbys(), **polled}
         others[node.address] = node.build_status()
         healths = [assess_member(member, others, node.state.cluster) for member in members]
-        healths = [
-            health._replace(downtime=SHRINK_TIMEOUT_SECONDS) if health.downtime else health
-            for health in healths
-        ]
         preferences = collect_options(members, others, node.state.cluster)
-        if (
-            plan_membership_change(healths, preferences, leader=own.id, replace_after=math.inf)
-            is None
-        ):
+        if not is_change_pending(healths, preferences, own.id):
             return ""
         return describe_resize(
             sum(not health.learner for health in healths), compute_target_size(healths, preferences)

@@ -8,6 +8,7 @@ quorum.
 from __future__ import annotations
 
 from collections.abc import Sequence
+from math import inf
 from typing import Final, Literal, NamedTuple
 
 from kvorum.autocluster.bootstrap_protocol import (
@@ -241,6 +242,19 @@ def plan_membership_change(
         reason = "the cluster needs another member"
         return _plan_replacement(reason, leaving, standbys[0], is_old_running=True)
     return None
+
+
+def is_change_pending(
+    members: Sequence[MemberHealth], nodes: Sequence[NodeJoinOptions], leader: int
+) -> bool:
+    """Whether the leader has a step to take, other than after ``replace_after``."""
+    if len(members) % 2 == 0 and len(members) > compute_target_size(members, nodes):
+        return True  # it may be waiting for the new voter of a handover to serve
+    members = [
+        member._replace(downtime=SHRINK_TIMEOUT_SECONDS) if member.downtime else member
+        for member in members
+    ]
+    return plan_membership_change(members, nodes, leader=leader, replace_after=inf) is not None
 
 
 def _list_removable(members: Sequence[MemberHealth]) -> Sequence[MemberHealth]:

@@ -8,6 +8,7 @@ import socket
 import subprocess
 import sys
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, contextmanager
 from functools import partial
 from http.client import HTTPConnection
@@ -139,10 +140,11 @@ def test_only_own_page_with_secret_is_served(fresh_member: Member) -> None:
 
 def test_port_cannot_be_forced(monkeypatch: pytest.MonkeyPatch) -> None:
     """Another user has all ports that the command tries. It must not take the one that is left."""
-    with socket.create_server((ui.HOST, 0)) as taken:
+    with socket.create_server((ui.HOST, 0)) as taken, ThreadPoolExecutor() as pool:
         monkeypatch.setattr(ui, "_PORTS", [taken.getsockname()[1]])
         with pytest.raises(CommandError, match="Another user"):
-            asyncio.run(ui._listen_on_random_port(Mock()))
+            # The browser's tests leave a running loop in this thread.
+            pool.submit(asyncio.run, ui._listen_on_random_port(Mock())).result()
 
 
 def test_login_is_renewed_and_another_member_takes_over(kvorum_factory: Factory) -> None:

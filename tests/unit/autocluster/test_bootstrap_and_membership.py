@@ -19,6 +19,7 @@ from kvorum.autocluster.identity import choose_address
 from kvorum.autocluster.membership_policy import (
     MemberHealth,
     NodeJoinOptions,
+    is_change_pending,
     plan_membership_change,
 )
 from kvorum.autocluster.node_addresses import NodeAddressList, SystemResolver
@@ -330,3 +331,11 @@ def test_proposal_for_outdated_size_is_aborted() -> None:
         nodes[address] = nodes[address]._replace(members=5)
     simulation.converge()
     assert {node.state.stage for node in nodes.values()} == {NodeLifecycleStage.BOOTSTRAPPING}
+
+
+def test_leaving_member_stays_until_its_new_voter_serves() -> None:
+    old = MemberHealth(1, "a", learner=False, downtime=0, is_leaving=True)
+    new = MemberHealth(2, "b", learner=False, downtime=1)
+    nodes = [NodeJoinOptions(one.address, 1, is_leaving=one.is_leaving) for one in (old, new)]
+    assert plan_membership_change([old, new], nodes, leader=1, replace_after=60) is None
+    assert is_change_pending([old, new], nodes, leader=1)

@@ -164,9 +164,12 @@ def test_output_matches_etcdctl_during_alarm(
         etcd37.etcd, flags=[*FAST_SERVER_FLAGS, "--quota-backend-bytes=2000000"]
     ).start()
     base_args = ["--endpoints", server.endpoint]
-    for _ in range(4):
-        last = run_kvorumctl([*base_args, "put", "a"], b"x" * 1_000_000, {})
-    assert last.error.startswith("Error: etcdserver: mvcc: database space exceeded")
+    # etcd only counts a write toward the quota after its next commit.
+    error = wait_for(
+        lambda: run_kvorumctl([*base_args, "put", "a"], b"x" * 1_000_000, {}).error or None,
+        "the quota",
+    )
+    assert error.startswith("Error: etcdserver: mvcc: database space exceeded")
     for line in (
         *(f"alarm list -w {name}" for name in ("simple", "json", "fields", "protobuf")),
         "endpoint health",
