@@ -126,9 +126,10 @@ def find_restart_blockers(own: NodeStatusMessage, others: PeerStatuses) -> set[s
     serve, and an empty string for those that are down or about to be. ``others`` must have been
     fetched after it has announced the restart, so of two nodes that do this at once, at least one
     sees the other."""
-    blockers = set()
-    for member in own.known_members:
-        if not member.is_learner and member.directory != own.directory:
+    voters = [member for member in own.known_members if not member.is_learner]
+    blockers = {own.process} if len(voters) == 2 else set()  # the third does not serve yet
+    for member in voters:
+        if member.directory != own.directory:
             node = find_node(member, others)
             if node is None or node.restarts or node.leaves:
                 blockers.add("")
