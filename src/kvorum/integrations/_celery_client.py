@@ -51,10 +51,11 @@ def get_ttl_setting(app: Any) -> int:
 def keep_trying(attempt: Callable[[], T], *also: type[Error]) -> T:
     """Wait through outages, and through these errors."""
     backoff = OutageBackoff("a task")
+    errors: tuple[type[Error], ...] = (OutcomeUnknown, Unavailable, *also)
     while True:
         try:
             return attempt()
-        except (OutcomeUnknown, Unavailable, *also) as error:
+        except errors as error:
             time.sleep(backoff.next_delay(error))
 
 
