@@ -145,6 +145,10 @@ class FakeOs:
         """Return pseudorandom bytes from a sequence that is the same in every run."""
         return self._random.randbytes(size)
 
+    def getpid(self) -> int:
+        """Simulated members never fork."""
+        return 1
+
     def __getattr__(self, name: str) -> Any:
         if name.startswith(_PASSTHROUGH_PREFIXES):
             return getattr(os, name)
