@@ -9,6 +9,7 @@ import shutil
 import signal
 import subprocess
 import sys
+import time
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -39,8 +40,10 @@ def wait_for_exit_code(process: subprocess.Popen[bytes] | ForkedProcess, timeout
     """
     if GEVENT_ACTIVE:  # Its event loop reaps the process, so the pid may already be gone.
         return process.wait(timeout)
+    deadline = time.monotonic() + timeout
     wait_for_exit(process, timeout)
-    return process.wait(0)
+    # If another thread is just polling the process, this one has to wait for its result.
+    return process.wait(max(deadline - time.monotonic(), 0))
 
 
 class MemberExitedError(AssertionError):
