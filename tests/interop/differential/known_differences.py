@@ -3,9 +3,6 @@
 Each entry relaxes the comparison only in the stated way. Most entries convert the 3.5 response
 to the exact bytes that 3.7 must return.
 
-Keys-only lease: 3.5 includes leases in a keys_only range. 3.7 omits them unless the range is sorted
-by value, because it serves the range from the key index, which does not store leases.
-
 Hash revision: HashKV responses have had a hash_revision field since 3.6.
 
 Hash at compaction: HashKV at the compact revision fails with "compacted" before 3.5.10. Since
@@ -78,13 +75,6 @@ _TXN_APPLY_ERRORS = {
     "etcdserver: mvcc: required revision has been compacted",
     "etcdserver: mvcc: required revision is a future revision",
 }
-
-
-def drop_keys_only_leases(request: Any, response: Any) -> None:
-    """Convert a 3.5 range response to the 3.7 equivalent. See "Keys-only lease" above."""
-    if request.keys_only and request.sort_target != pb.RangeRequest.VALUE:
-        for kv in response.kvs:
-            kv.lease = 0
 
 
 def add_hash_revision(request: Any, response: Any) -> None:

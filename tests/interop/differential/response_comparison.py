@@ -171,8 +171,6 @@ def _normalize_ttl_response(response: Any) -> None:
 
 
 def _normalize_range_response(request: Any, response: Any, options: _NormalizationOptions) -> None:
-    if options.upgrade:
-        known_differences.drop_keys_only_leases(request, response)
     sort_field = _SORT_FIELDS.get(request.sort_target)
     hidden = sort_field == "value" and request.keys_only
     # Normalization discards information if the result is truncated, or if it is keys-only and

@@ -7,7 +7,6 @@ form must never change.
 This is the layout, with tags in hex::
 
     0a len key | 10 create | 18 mod | 20 version | 2a len value | 30 lease
-    |------ returned to keys-only readers ------|
 
 The record of a delete, called a tombstone, contains only the key.
 """
@@ -107,11 +106,13 @@ def decode_create_rev_and_version(record: bytes) -> tuple[int, int]:
 def strip_value(record: bytes) -> bytes:
     """Return the record without its value, as in a keys-only range.
 
-    As in etcd 3.7, this also omits the lease.
+    This keeps the lease, as etcd 3.6 does. 3.7 omits it by accident (etcd#22209).
     """
     length = record[1] if record else 0
     match = _METADATA_PATTERN.match(record, 2 + length) if length < 0x80 else None
-    return record[: match.end() if match else _find_value_offset(record)]
+    metadata = record[: match.end() if match else _find_value_offset(record)]
+    lease = decode_lease_id(record)
+    return b"%b\x30%b" % (metadata, encode_int64_varint(lease)) if lease else metadata
 
 
 def decode_value(record: bytes) -> bytes:

@@ -42,7 +42,6 @@ def test_record_encoding_matches_protobuf(
     assert kv_codec.decode_lease_id(record) == lease
     assert kv_codec.decode_create_rev_and_version(record) == (create, version)
     expected.ClearField("value")
-    expected.ClearField("lease")
     assert kv_codec.strip_value(record) == expected.SerializeToString()
 
 

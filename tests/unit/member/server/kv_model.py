@@ -118,17 +118,11 @@ def is_ordered_after(left: object, right: object, request: pb.RangeRequest) -> b
 
 
 def apply_keys_only(kv: mvccpb.KeyValue, request: pb.RangeRequest) -> mvccpb.KeyValue:
-    """Return a copy of ``kv`` without the fields that ``keys_only`` omits.
-
-    Unless a keys-only read sorts by value, it is served from the index. The index does not store
-    lease IDs, so the lease is then omitted too.
-    """
+    """Return a copy of ``kv`` without the fields that ``keys_only`` omits."""
     copy = mvccpb.KeyValue()
     copy.CopyFrom(kv)
     if request.keys_only:
         copy.ClearField("value")
-        if request.sort_target != pb.RangeRequest.VALUE:
-            copy.ClearField("lease")
     return copy
 
 

@@ -3,7 +3,8 @@ RangeResponse.
 
 A get of one key has its own short path. Every other range is a generator that reads a snapshot in
 steps. It selects and sorts keys by their index entries, and copies records without decoding them,
-unless they are sorted by value. A list of keys without their values comes from the index alone.
+unless they are sorted by value. A list of keys without their values comes from the index alone,
+except for keys with a lease, whose ID is only in the record.
 """
 
 from __future__ import annotations
@@ -21,6 +22,7 @@ from kvorum.member.mvcc.index.key_index import (
     KeyIndex,
     entry_create_rev,
     entry_version,
+    has_lease,
     live_entries,
     live_revisions,
 )
@@ -29,7 +31,6 @@ from kvorum.member.mvcc.kv_codec import decode_value, encode_key_value, strip_va
 from kvorum.member.mvcc.revision import REV_KEY_LEN, main_revision, rev_lower_bound
 from kvorum.member.mvcc.store_reader import StoreReader, StoreSnapshot, split_by_size
 from kvorum.pb import etcdserverpb as pb
-from kvorum.pb import mvccpb
 from kvorum.pb.varint import encode_varint
 from kvorum.pb.wire_encoding import encode_int64_field
 
@@ -93,16 +94,23 @@ class EvictableChunk:
     def reload(self) -> Generator[CorruptRecordError | None, None, bytes]:
         """Read the records from the store again, in steps, and return them encoded."""
         revs = [self._revs[i : i + REV_KEY_LEN] for i in range(0, len(self._revs), REV_KEY_LEN)]
-        kvs: list[bytes] = []
-        while len(kvs) < len(revs):
-            if kvs:
-                yield None
-            # Values that the formatter drops can be far larger than the chunk.
-            read = partial(self._store.read_records, revs[len(kvs) :])
-            kvs += _format_records((yield from retry_after_repair(read)), self._formatter)
+        kvs: list[bytes] = yield from _read_formatted_records(self._store, revs, self._formatter)
         data = encode_kvs(kvs, self._tag)
         assert len(data) == self._size, (len(data), self._size)
         return data
+
+
+def _read_formatted_records(
+    store: StoreReader, revs: Sequence[bytes], formatter: RecordFormatter
+) -> Generator[CorruptRecordError | None, None, list[bytes]]:
+    kvs: list[bytes] = []
+    while len(kvs) < len(revs):
+        if kvs:
+            yield None
+        # Values that the formatter drops can be far larger than the result.
+        read = partial(store.read_records, revs[len(kvs) :])
+        kvs += _format_records((yield from retry_after_repair(read)), formatter)
+    return kvs
 
 
 def _format_records(records: list[bytes], formatter: RecordFormatter) -> list[bytes]:
@@ -208,7 +216,7 @@ def read_first_kvs(
 
 def _read_keys(
     store: StoreReader, keys: list[bytes], entries: list[KeyIndex], limit: int
-) -> Generator[None, None, list[bytes]]:
+) -> Generator[CorruptRecordError | None, None, list[bytes]]:
     """Return the first ``limit`` live keys of a batch as key-value pairs without values."""
     keys, entries = filter_live_keys(keys, entries)
     entries = entries[:limit]
@@ -218,8 +226,13 @@ def _read_keys(
     unchecked = live_revisions([entry for entry in entries if entry < bound])
     while unchecked := unchecked[store.reader.check_revisions_exist(unchecked) :]:
         yield None
+    leased = live_revisions([entry for entry in entries if has_lease(entry)])
+    leased_kvs: list[bytes] = yield from _read_formatted_records(store, leased, strip_value)
+    leased_kvs.reverse()
     return [
-        encode_key_value(
+        leased_kvs.pop()
+        if has_lease(entry)
+        else encode_key_value(
             keys[i], entry_create_rev(entry), main_revision(entry), entry_version(entry), b"", 0
         )
         for i, entry in enumerate(entries)
@@ -249,7 +262,7 @@ def read_range(snapshot: StoreSnapshot, request: pb.RangeRequest) -> ReadSteps:
             revs.pop()
             yield -KEY_MEMORY_BYTES
     if revs:
-        formatter = _get_formatter(request)
+        formatter = strip_value if request.keys_only else None
         parts = yield from read_records_in_steps(snapshot.store, revs, KVS_TAG, formatter)
     parts.append((MORE_FIELD if has_more else b"") + encode_int64_field(4, count))
     return parts
@@ -383,20 +396,6 @@ def _apply_revision_filters(request: pb.RangeRequest, entries: list[KeyIndex]) -
         if min_mod <= main_revision(entry) <= max_mod
         and min_create <= entry_create_rev(entry) <= max_create
     ]
-
-
-def _get_formatter(request: pb.RangeRequest) -> RecordFormatter:
-    if not request.keys_only:
-        return None
-    # For such a range, etcd reads the whole pairs and removes only the value at the end. So this
-    # response includes the lease, unlike other responses without values.
-    return _strip_value_keep_lease if request.sort_target == _BY_VALUE else strip_value
-
-
-def _strip_value_keep_lease(kv: bytes) -> bytes:
-    message = mvccpb.KeyValue.FromString(kv)
-    message.ClearField("value")
-    return message.SerializeToString()
 
 
 def read_records_in_steps(
