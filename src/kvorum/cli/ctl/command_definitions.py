@@ -230,6 +230,7 @@ _KEY_COMMANDS: Final = (
             "revision or UTC time to return to, such as 10:42:00 or '2026-12-20 10:42:00'",
         ),
         Flag("from", STRING, "backup archive to read from, if the history was compacted"),
+        Flag("leased", BOOL, "include keys with a lease; they are restored without it"),
         Flag("yes", BOOL, "do not ask for confirmation"),
         *ARCHIVE_FLAGS,
         complete=_KEY_COMPLETER,

@@ -234,10 +234,13 @@ def run_undo(invocation: Invocation) -> int:
         old_kvs = _iter_key_values(connection, prefix, revision)
     all_diffs = list(diff_key_values(old_kvs, _iter_key_values(connection, prefix)))
     # A lock that was recreated without its lease would be held forever.
-    diffs = [diff for diff in all_diffs if not diff.is_leased]
-    _print_undo_preview(diffs, len(all_diffs) - len(diffs), revision)
-    if not diffs:
+    diffs = [diff for diff in all_diffs if invocation["leased"] or not diff.is_leased]
+    _print_undo_preview(diffs, [diff for diff in all_diffs if diff.is_leased], invocation["leased"])
+    if not all_diffs:
+        write_stdout(f"Nothing to undo: there are no differences from revision {revision}\n")
         return 0
+    if not diffs:
+        raise CommandError("nothing was changed, because all keys that differ have a lease")
     _confirm_undo(assume_yes=invocation["yes"])
     conflicts = sum(len(_revert_keys(connection, batch)) for batch in _batch_diffs(diffs))
     write_stdout(f"Restored {_format_key_count(len(diffs) - conflicts)} to revision {revision}\n")
@@ -308,15 +311,21 @@ def diff_key_values(
             yield KeyDiff(key, old, new)
 
 
-def _print_undo_preview(diffs: Sequence[KeyDiff], leased: int, revision: int) -> None:
+def _print_undo_preview(
+    diffs: Sequence[KeyDiff], leased: Sequence[KeyDiff], has_leased: bool
+) -> None:
     for diff in diffs[:MAX_PREVIEW_CHANGES]:
         write_stdout(f"{diff}\n")
     if len(diffs) > MAX_PREVIEW_CHANGES:
         write_stdout(f"and {len(diffs) - MAX_PREVIEW_CHANGES:,} more\n")
-    if not diffs:
-        write_stdout(f"Nothing to undo: there are no differences from revision {revision}\n")
-    if leased:
-        write_stdout(f"Skipped {_format_key_count(leased)} with a lease\n")
+    if leased and has_leased:
+        write_stdout("Restored keys have no lease, so they never expire. A lock would stay taken\n")
+    elif leased:
+        names = ", ".join(escape_for_terminal(diff.key) for diff in leased[:MAX_KEYS_PER_LINE])
+        write_stdout(
+            f"Skipped {_format_key_count(len(leased))} with a lease or a TTL: {names}"
+            f"{', ...' * (len(leased) > MAX_KEYS_PER_LINE)}. To include them, add --leased\n"
+        )
 
 
 def _confirm_undo(*, assume_yes: bool) -> None:

@@ -67,7 +67,7 @@ def test_undo_restores_from_history_and_from_archive(
         "revert    /p/a: 9 -> 1",
         "recreate  /p/b: 2",
         "delete    /p/new: 7",
-        "Skipped 1 key with a lease",
+        "Skipped 1 key with a lease or a TTL: /p/held. To include them, add --leased",
     ]
     assert run_ctl(server, "undo", "/p/", "--at=2", "--yes").code == 0
     assert export_keys(server, "/") == before | {"/q": "8", "/p/held": "6"}
@@ -93,6 +93,19 @@ def test_etcd_supports_undo_by_revision_but_not_backups(
     assert run_ctl(server, "history", "--after=1").out == b"revision 2  wrote a\n"
     assert run_ctl(server, "put", "a", "2").code == 0
     assert run_ctl(server, "undo", "a", "--at=2", "--yes").code == 0
+    assert export_keys(server, "a") == {"a": "1"}
+
+
+@pytest.mark.realtime
+def test_undo_fails_if_it_skips_everything(kvorum: Path, members: MemberFactory) -> None:
+    server = members(kvorum, flags=FAST_SERVER_FLAGS).start()
+    lease = run_ctl(server, "lease", "grant", "500").out.split()[1].decode()
+    for args in (("put", f"--lease={lease}", "a", "1"), ("del", "a")):
+        assert run_ctl(server, *args).code == 0
+    skipped = run_ctl(server, "undo", "a", "--at=2", "--yes")
+    assert (skipped.code, export_keys(server, "a")) == (1, {})
+    assert skipped.out.startswith(b"Skipped 1 key with a lease or a TTL: a.")
+    assert b"never expire" in run_ctl(server, "undo", "a", "--at=2", "--yes", "--leased").out
     assert export_keys(server, "a") == {"a": "1"}
 
 
