@@ -28,8 +28,9 @@ class RejectionReason(NamedTuple):
 _VERIFY_ERROR_PREFIX: Final = "tls: failed to verify certificate: x509"
 _NOT_TRUSTED: Final = RejectionReason(
     f"{_VERIFY_ERROR_PREFIX}: certificate signed by unknown authority",
-    "the other side's certificate must be signed by a CA in --{peer}trusted-ca-file. Add its"
-    " CA to this file, or issue a new certificate",
+    "the other side's certificate must be signed by a CA in --{peer}trusted-ca-file. A client"
+    " with several certificates may have sent the wrong one, so give it only one. Otherwise, issue"
+    " a new certificate, or add its CA to this file if you trust all that it signs",
 )
 _EXPIRED: Final = RejectionReason(
     f"{_VERIFY_ERROR_PREFIX}: certificate has expired or is not yet valid",
