@@ -1,6 +1,6 @@
 """Generate the blocking versions of the client and its recipes from the async versions.
 
-Run ``make blocking`` after you change one of the modules listed here. The results are committed, so
+Run ``make generate`` after you change one of the modules listed here. The results are committed, so
 that debuggers, type checkers and readers see ordinary code.
 """
 

@@ -1,7 +1,7 @@
 """Compile ``proto/`` into a descriptor set and type stubs for ``kvorum.pb``.
 
-Run ``make pb`` after changing a .proto file. The results are committed, so that neither users nor
-the tests need protoc.
+Run ``make generate`` after changing a .proto file. The results are committed, so that neither users
+nor the tests need protoc.
 """
 
 from __future__ import annotations

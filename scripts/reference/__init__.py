@@ -1,4 +1,4 @@
-"""``make reference``: generate the lists in docs/reference from the code.
+"""``make generate``: generate the lists in docs/reference from the code.
 
 The introduction of each page is written by hand. Everything below `MARKER` is replaced.
 """
@@ -11,7 +11,7 @@ from scripts.reference import commands, errors, exit_codes, flags, metrics
 from scripts.reference.common import ROOT
 
 PAGES_DIR: Final = ROOT / "docs" / "reference"
-MARKER: Final = "<!-- `make reference` generates the rest of this page from the code. -->"
+MARKER: Final = "<!-- `make generate` generates the rest of this page from the code. -->"
 RENDERERS: Final = {
     "flags.md": flags.render,
     "commands.md": commands.render,

@@ -30,7 +30,7 @@ def find_on_page(page: str, pattern: str) -> list[str]:
 @pytest.mark.parametrize("page", RENDERERS)
 def test_page_is_up_to_date(page: str) -> None:
     lines = (PAGES_DIR / page).read_text().splitlines()
-    assert lines == render_page(page).splitlines(), "run `make reference`"
+    assert lines == render_page(page).splitlines(), "run `make generate`"
 
 
 def test_every_setting_is_listed() -> None:

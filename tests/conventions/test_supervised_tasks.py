@@ -16,7 +16,6 @@ RESULT_IS_READ = {
     "common/thread_pool.py": 2,
     "daemon/member_runner.py": 4,
     "embed/background_member.py": 4,
-    "embed/cluster.py": 1,
     "embed/member.py": 3,
     "member/backend/backend.py": 1,
     "member/backend/disk_thread.py": 1,

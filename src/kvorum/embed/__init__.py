@@ -10,9 +10,6 @@
 
     member = embed.start(data_dir="data")  # without a with block; stop it with member.stop()
 
-    async with embed.Cluster(3) as cluster:
-        ...  # for tests: three members, whose data is deleted at the end
-
     db = embed.local("data")  # all processes with this directory share a store
 
     with embed.join("10.0.0.1, 10.0.0.2, 10.0.0.3", secret=secret, data_dir="data") as db:
@@ -41,7 +38,6 @@ if TYPE_CHECKING:
         local_async,
     )
     from kvorum.embed.background_member import BackgroundMember, run, start
-    from kvorum.embed.cluster import Cluster
     from kvorum.embed.logging_bridge import log_to
     from kvorum.embed.member import Member
 else:
@@ -51,7 +47,6 @@ else:
     _LAZY_EXPORTS = {
         "AsyncInstanceClient": "embed.app.api",
         "BackgroundMember": "embed.background_member",
-        "Cluster": "embed.cluster",
         "InstanceClient": "embed.app.api",
         "Member": "embed.member",
         "ServerConfig": "config",
@@ -84,7 +79,6 @@ else:
 __all__ = [
     "AsyncInstanceClient",
     "BackgroundMember",
-    "Cluster",
     "InstanceClient",
     "Member",
     "ServerConfig",

@@ -58,7 +58,7 @@ def test_manifests_match_kubernetes_schemas(version: str) -> None:
 
 
 def test_static_manifest_is_up_to_date() -> None:
-    assert render(OWN_SECRETS) == parse_manifests(STATIC_MANIFEST.read_text()), "make manifest"
+    assert render(OWN_SECRETS) == parse_manifests(STATIC_MANIFEST.read_text()), "make generate"
 
 
 def test_chart_applies_custom_values() -> None:

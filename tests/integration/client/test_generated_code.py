@@ -13,7 +13,7 @@ GENERATOR_PATH = ROOT / "scripts/gen_blocking_client.py"
 
 @pytest.mark.realtime
 def test_generated_blocking_client_is_up_to_date() -> None:
-    """If this test fails, run `make blocking` to regenerate the blocking client from the async
+    """If this test fails, run `make generate` to regenerate the blocking client from the async
     client."""
     for path, text in runpy.run_path(str(GENERATOR_PATH))["generate_blocking_modules"]().items():
         assert path.read_text() == text, path

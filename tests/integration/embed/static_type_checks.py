@@ -23,6 +23,5 @@ def check_valid_settings(directory: Path) -> list[embed.ServerConfig]:
 def check_invalid_settings() -> None:
     embed.config(data_dri="data")  # type: ignore[call-arg]
     embed.config(quota_backend_bytes="two")  # type: ignore[arg-type]
-    embed.Cluster(3, pre_vote="no")  # type: ignore[arg-type]
     with embed.run(heartbeat_intervall=10):  # type: ignore[call-arg]
         pass

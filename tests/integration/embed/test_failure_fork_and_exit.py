@@ -21,6 +21,7 @@ from kvorum.member.backend.errors import DatabaseLockedError
 from kvorum.member.server.errors import BadDataDirectoryError
 from kvorum.member.wal.errors import WALWriteError
 from tests.harness.async_runner import async_test, poll_until
+from tests.harness.user_project import ROOT
 
 pytestmark = pytest.mark.slow  # most tests start an interpreter
 
@@ -159,6 +160,7 @@ def test_forked_child_inherits_no_files_and_does_not_stop_members(tmp_path: Path
     script = """
 from kvorum import AsyncClient
 from kvorum.common.worker_processes import Worker
+from tests.harness.embedded_cluster import Cluster
 
 def open_fds():
     links = (f"/proc/self/fd/{number}" for number in os.listdir("/proc/self/fd"))
@@ -166,7 +168,7 @@ def open_fds():
 
 async def main():
     before = open_fds()
-    async with embed.Cluster(3, log_level="fatal", heartbeat_interval=20) as cluster:
+    async with Cluster(3, log_level="fatal", heartbeat_interval=20) as cluster:
         first = cluster.members[0]
         first.server.sidecar.keep_running()
         while first.server.sidecar._connection is None:
@@ -194,6 +196,7 @@ async def main():
 
 asyncio.run(main())
 """
+    script = f"import sys\nsys.path.append({str(ROOT)!r})\n{script}"
     assert run_script(SCRIPT_PREAMBLE + script, tmp_path) == "[]\n"
 
 

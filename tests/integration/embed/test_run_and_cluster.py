@@ -1,4 +1,4 @@
-"""Tests for `embed.Cluster`, for using `embed.run` in a synchronous script, and for forwarding a
+"""Tests for `Cluster`, for using `embed.run` in a synchronous script, and for forwarding a
 member's log to Python's logging module."""
 
 from __future__ import annotations
@@ -17,6 +17,7 @@ import pytest
 from kvorum import embed
 from kvorum.common import log
 from kvorum.member.server.errors import StartError
+from tests.harness.embedded_cluster import Cluster
 from tests.harness.embedded_member import MemberClient, async_test
 from tests.harness.free_ports import free_port
 from tests.harness.grpc_client import MEMBER_LIST, RANGE
@@ -89,7 +90,7 @@ except KeyboardInterrupt:
 
 @async_test
 async def test_cluster_survives_member_restart_and_cleans_up(tmp_path: Path) -> None:
-    async with embed.Cluster(3, **FAST_RAFT_SETTINGS) as cluster:
+    async with Cluster(3, **FAST_RAFT_SETTINGS) as cluster:
         assert len(set(cluster.client_urls)) == 3
         first, *others = cluster.members
         client = MemberClient(others[0].config)
@@ -108,13 +109,13 @@ async def test_cluster_survives_member_restart_and_cleans_up(tmp_path: Path) -> 
 
 @async_test
 async def test_cluster_closes_all_sockets_if_one_member_fails_to_start() -> None:
-    cluster = embed.Cluster(3, **FAST_RAFT_SETTINGS)
+    cluster = Cluster(3, **FAST_RAFT_SETTINGS)
     cluster.members[1].config = embed.config(
         listen_client_urls=ANY_PORT_URL, listen_peer_urls="unix:///"
     )
     with pytest.raises(StartError, match="listen unix:///"):
         await cluster.start()
-    cluster = embed.Cluster(2, **FAST_RAFT_SETTINGS, listen_client_urls=ANY_PORT_URL)
+    cluster = Cluster(2, **FAST_RAFT_SETTINGS, listen_client_urls=ANY_PORT_URL)
     cluster.members[1].start = failing_start
     with pytest.raises(StartError, match="broken"):
         await cluster.start()

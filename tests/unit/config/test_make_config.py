@@ -27,7 +27,7 @@ def test_generated_typed_kwargs_are_up_to_date() -> None:
     generator = ROOT / "scripts/gen_settings_types.py"
     assert (
         runpy.run_path(str(generator))["generate_settings_stub"]() == TYPED_KWARGS_PATH.read_text()
-    ), "run make settings"
+    ), "run make generate"
 
 
 def test_every_default_is_a_valid_argument() -> None:

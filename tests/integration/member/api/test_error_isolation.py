@@ -19,9 +19,10 @@ import pytest
 import uvloop
 
 import kvorum
-from kvorum.embed import Cluster, Member
+from kvorum.embed import Member
 from kvorum.http2.core import RpcError
 from kvorum.pb import etcdserverpb as pb
+from tests.harness.embedded_cluster import Cluster
 from tests.harness.embedded_member import MemberClient
 from tests.harness.grpc_client import HASH_KV, LEASE_GRANT, LEASE_REVOKE, PUT, RANGE, TXN
 

@@ -10,9 +10,9 @@ from types import MappingProxyType
 import pytest
 
 import kvorum.member.api.tls
-from kvorum import embed
 from tests.harness.async_runner import poll_until
 from tests.harness.certificates import CertificateAuthority, replace_cert_files, write_atomically
+from tests.harness.embedded_cluster import Cluster
 from tests.harness.embedded_member import MemberClient, async_test
 from tests.harness.etcdctl_cluster_runner import ClusterEtcdctlRunner
 from tests.harness.etcdctl_runner import ctl_command
@@ -110,7 +110,7 @@ def test_member_serves_even_if_peers_reject_its_client_certificate(
     cluster.start("abc")
 
 
-def get_ssl_contexts(cluster: embed.Cluster) -> list[object]:
+def get_ssl_contexts(cluster: Cluster) -> list[object]:
     """Return the SSL contexts that the members currently use."""
     ssl_contexts = []
     for member in cluster.members:
@@ -119,7 +119,7 @@ def get_ssl_contexts(cluster: embed.Cluster) -> list[object]:
     return ssl_contexts
 
 
-async def wait_for_certificate_reload(cluster: embed.Cluster, before: list[object]) -> None:
+async def wait_for_certificate_reload(cluster: Cluster, before: list[object]) -> None:
     await poll_until(lambda: not set(map(id, before)) & set(map(id, get_ssl_contexts(cluster))))
 
 
@@ -136,7 +136,7 @@ async def test_peer_certificates_are_replaced_under_load(
     old_ca, new_ca = CertificateAuthority(tmp_path), CertificateAuthority(tmp_path, "new")
     pair = old_ca.issue("member")
     url = "https://127.0.0.1:0"
-    cluster = embed.Cluster(
+    cluster = Cluster(
         3,
         heartbeat_interval=20,
         election_timeout=200,

@@ -19,7 +19,6 @@ from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-from kvorum.embed import Cluster
 from kvorum.net.tls import same_subject_certs
 from kvorum.net.tls.config import TlsConfig
 from kvorum.net.tls.self_signed import (
@@ -29,6 +28,7 @@ from kvorum.net.tls.self_signed import (
     encode_private_key,
 )
 from kvorum.net.tls_credentials import TlsCredentials
+from tests.harness.embedded_cluster import Cluster
 from tests.harness.embedded_member import MemberClient, async_test
 from tests.harness.tls_handshake import handshake_with_credentials
 

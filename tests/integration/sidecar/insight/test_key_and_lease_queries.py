@@ -10,7 +10,6 @@ import pytest
 
 from kvorum.common import errors
 from kvorum.common.types import MemberID
-from kvorum.embed import Cluster
 from kvorum.http2.server.http_messages import HttpRequest, HttpResponse
 from kvorum.member.ipc.peer_sidecar_requests import INSIGHT_PATH_PREFIX
 from kvorum.member.membership import ClusterMember
@@ -19,6 +18,7 @@ from kvorum.pb import etcdserverpb as pb
 from kvorum.sidecar.insight.handlers.permissions import UserLastSeenHandler
 from kvorum.sidecar.insight.peer_client import PeerResult
 from tests.harness.auth_enabled_member import FULL_ACCESS, auth_rpc, run_member_with_auth
+from tests.harness.embedded_cluster import Cluster
 from tests.harness.embedded_member import (
     MemberClient,
     async_test,

@@ -14,7 +14,7 @@ import pytest
 
 from kvorum.common.types import MemberID
 from kvorum.config import parse_urls
-from kvorum.embed import Cluster, Member
+from kvorum.embed import Member
 from kvorum.member.membership import ClusterMember
 from kvorum.member.peer.http_client import HttpClient
 from kvorum.member.server.sidecar.ipc_handlers import SidecarIpcHandlers
@@ -24,6 +24,7 @@ from kvorum.net.tls_credentials import TlsCredentials
 from kvorum.pb import insightpb as pb
 from kvorum.sidecar.insight.peer_client import PeerClient
 from tests.harness.certificates import CertificateAuthority
+from tests.harness.embedded_cluster import Cluster
 from tests.harness.embedded_member import async_test, make_member_config, run_embedded_member
 from tests.harness.free_ports import free_port
 from tests.harness.inprocess_sidecar_accessor import get_sidecar_insight

@@ -7,10 +7,10 @@ from typing import Any
 
 import pytest
 
-from kvorum.embed import Cluster
 from kvorum.member.api.method_table import METHODS
 from kvorum.pb import insightpb
 from kvorum.sidecar.insight.space_tracker import SECONDS_PER_DAY, DbSizeSample
+from tests.harness.embedded_cluster import Cluster
 from tests.harness.embedded_member import MemberClient, async_test, run_embedded_member
 from tests.harness.grpc_client import DELETE_RANGE, RpcMethod
 from tests.harness.inprocess_sidecar_accessor import get_sidecar_insight

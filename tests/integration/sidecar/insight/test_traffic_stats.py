@@ -14,7 +14,7 @@ import pytest
 
 from kvorum.common import errors
 from kvorum.common.types import Principal
-from kvorum.embed import Cluster, Member
+from kvorum.embed import Member
 from kvorum.member.api.method_table import METHODS
 from kvorum.member.server.sidecar import sampling
 from kvorum.pb import etcdserverpb as pb
@@ -22,6 +22,7 @@ from kvorum.pb import insightpb
 from kvorum.sidecar.insight.handlers.traffic import KEYED_METHODS
 from kvorum.sidecar.insight.traffic_history import INTERVAL_SECONDS, TrafficHistory
 from tests.harness.auth_enabled_member import run_member_with_auth
+from tests.harness.embedded_cluster import Cluster
 from tests.harness.embedded_member import (
     MemberClient,
     async_test,
