@@ -312,14 +312,17 @@ def diff_key_values(
 
 
 def _print_undo_preview(
-    diffs: Sequence[KeyDiff], leased: Sequence[KeyDiff], has_leased: bool
+    diffs: Sequence[KeyDiff], leased: Sequence[KeyDiff], includes_leased: bool
 ) -> None:
     for diff in diffs[:MAX_PREVIEW_CHANGES]:
         write_stdout(f"{diff}\n")
     if len(diffs) > MAX_PREVIEW_CHANGES:
         write_stdout(f"and {len(diffs) - MAX_PREVIEW_CHANGES:,} more\n")
-    if leased and has_leased:
-        write_stdout("Restored keys have no lease, so they never expire. A lock would stay taken\n")
+    if leased and includes_leased:
+        write_stdout(
+            "Restored keys have no lease, so they never expire. A restored lock stays taken, and"
+            " a deleted one is taken away from its holder\n"
+        )
     elif leased:
         names = ", ".join(escape_for_terminal(diff.key) for diff in leased[:MAX_KEYS_PER_LINE])
         write_stdout(
