@@ -35,7 +35,6 @@ nav:
       - guide/gevent.md
       - guide/errors.md
       - guide/embedding.md
-      - guide/examples.md
   - Integrations:
       - integrations/python-etcd3.md
       - integrations/celery.md
@@ -147,6 +146,6 @@ markdown_extensions:
   - pymdownx.superfences:
       # With the class "mermaid", the theme would load Mermaid from another host.
       custom_fences: [{ name: mermaid, class: diagram }]
-  - scripts.architecture_links:ArchitectureLinkExtension
+  - scripts.repository_links:RepositoryLinkExtension
   - tables
   - toc: { permalink: true }

@@ -5,6 +5,8 @@ See tests/harness/doc_example_runner.py for how examples are run.
 
 from __future__ import annotations
 
+import inspect
+import pkgutil
 import re
 from pathlib import Path
 from typing import Final
@@ -52,10 +54,31 @@ def test_navigation_lists_every_page() -> None:
     assert pages <= set(entries)
 
 
-def test_docs_include_every_example_script() -> None:
-    pages = "".join(page.read_text() for page in DOC_PAGES)
-    scripts = [f"examples/{path.name}" for path in ROOT.glob("examples/*.py")]
-    assert [name for name in scripts if f'--8<-- "{name}"' not in pages] == []
+def test_index_of_examples_lists_them_all() -> None:
+    index = ROOT / "examples" / "README.md"
+    listed = re.findall(r"\[`([^`/]+)/?`\]\(\1", index.read_text())
+    examples = {path.name for path in index.parent.glob("[a-z]*")}
+    assert set(listed) == examples
+
+
+def find_source_file(name: str) -> str:
+    """Return the file that defines an object, relative to the repository's root."""
+    path = inspect.getfile(inspect.unwrap(pkgutil.resolve_name(name)))
+    return "src/kvorum/" + path.rpartition("/kvorum/")[2]
+
+
+@pytest.mark.parametrize("page", DOC_PAGES[1:], ids=lambda page: page.name)
+def test_page_can_be_read_in_a_clone(page: Path) -> None:
+    """Only the site expands includes and API references, and it drops links to other files."""
+    text = page.read_text()
+    expected = [
+        included or find_source_file(name)
+        for included, name in re.findall(r'^(?:--8<-- "(.+)"|::: (.+))$', text, re.MULTILINE)
+    ]
+    sources = re.findall(r"^Source: \[.+\]\(\.\./\.\./(.+)\)$", text, re.MULTILINE)
+    assert sources == expected
+    links = re.findall(r"\]\(\.\./\.\./([^)#]+)", text)
+    assert [link for link in links if not (ROOT / link).exists()] == []
 
 
 # `make torch` tests the PyTorch page, and tests/interop/heavy_clients the load balancers.
