@@ -226,17 +226,25 @@ def _read_keys(
     unchecked = live_revisions([entry for entry in entries if entry < bound])
     while unchecked := unchecked[store.reader.check_revisions_exist(unchecked) :]:
         yield None
-    leased = live_revisions([entry for entry in entries if has_lease(entry)])
-    leased_kvs: list[bytes] = yield from _read_formatted_records(store, leased, strip_value)
-    leased_kvs.reverse()
-    return [
-        leased_kvs.pop()
-        if has_lease(entry)
-        else encode_key_value(
-            keys[i], entry_create_rev(entry), main_revision(entry), entry_version(entry), b"", 0
-        )
-        for i, entry in enumerate(entries)
-    ]
+    kvs, leased = _encode_keys(keys, entries)
+    if leased:  # only a record has the ID of its lease
+        revs = live_revisions([entries[i] for i in leased])
+        records: list[bytes] = yield from _read_formatted_records(store, revs, strip_value)
+        for i, record in zip(leased, records, strict=True):
+            kvs[i] = record
+    return kvs
+
+
+def _encode_keys(keys: list[bytes], entries: list[KeyIndex]) -> tuple[list[bytes], list[int]]:
+    """Return key-value pairs without values or leases, and the positions of those with a lease."""
+    kvs: list[bytes] = []
+    leased: list[int] = []
+    for i, entry in enumerate(entries):
+        if has_lease(entry):
+            leased.append(i)
+        create_rev, version = entry_create_rev(entry), entry_version(entry)
+        kvs.append(encode_key_value(keys[i], create_rev, main_revision(entry), version, b"", 0))
+    return kvs, leased
 
 
 def count_keys(snapshot: StoreSnapshot, request: pb.RangeRequest) -> Generator[ReadStep, None, int]:
