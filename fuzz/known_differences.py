@@ -1,5 +1,9 @@
 """Intentional differences between the responses of Kvorum and etcd 3.7.
 
+Those that a client could notice are also in docs/evaluate/differences.md.
+
+Keys-only leases: etcd omits them since 3.7. The differential test checks them against 3.6.
+
 Invalid HTTP: etcd often drops the connection. Kvorum returns 400 or another 4xx status.
 
 Text of 400 responses: each server words its error for invalid HTTP differently.
@@ -110,6 +114,7 @@ _HEALTH_CHECK: Final = re.compile(rb"GET /(health|livez|readyz|metrics)([/?][!-~
 _MAX_REQUEST_LINE_BYTES: Final = 4096
 _INSIGHT_PREFIX: Final = b"/v3/insight/"
 _COMPACT_REVISION: Final = re.compile(r"compact_revision\W+(\d+)")
+_LEASE_WITHOUT_VALUE: Final = re.compile(r"(version\W+\d+)\W+lease\W+\d+")
 _TOO_MANY_DIGITS_ERROR: Final = "number has too many digits"
 _NO_URLS_ERROR: Final = "given member URLs are invalid"
 _SORT_ORDER_ERROR: Final = "RangeStream does not support custom sort orders"
@@ -130,6 +135,8 @@ def grpc_outcomes_match(request: bytes, etcd: Outcome, kvorum: Outcome) -> bool:
     if etcd == kvorum or _NO_URLS_ERROR in kvorum[1] or _SORT_ORDER_ERROR in kvorum[1]:
         return True
     if etcd[1] == "unknown service insightpb.Insight":
+        return True
+    if etcd[0] == kvorum[0] == "OK" and _only_lacks_keys_only_leases(etcd[2], kvorum[2]):
         return True
     if _is_hash_cached_by_one_server(str(etcd), str(kvorum)):
         return True
@@ -153,6 +160,11 @@ def grpc_outcomes_match(request: bytes, etcd: Outcome, kvorum: Outcome) -> bool:
             return len(request) >= _TOO_MANY_OPS_MIN_BYTES
         return etcd[0] == kvorum[0] and any(text in kvorum[1] for text in _PARSE_ERRORS)
     return _is_timeout(etcd) and _is_timeout(kvorum)
+
+
+def _only_lacks_keys_only_leases(etcd: str, kvorum: str) -> bool:
+    without_leases, count = _LEASE_WITHOUT_VALUE.subn(r"\1", kvorum)
+    return count > 0 and _LEASE_WITHOUT_VALUE.sub(r"\1", etcd) == without_leases
 
 
 def _is_hash_cached_by_one_server(etcd: str, kvorum: str) -> bool:
@@ -199,6 +211,8 @@ def http_responses_match(request: bytes, etcd: Any, kvorum: Any) -> bool:
     if _NO_URLS_ERROR in str(kvorum.body) or (
         etcd.status == 400 and _TOO_MANY_DIGITS_ERROR in str(kvorum.body)
     ):
+        return True
+    if _only_lacks_keys_only_leases(str(etcd.body), str(kvorum.body)):
         return True
     if _is_hash_cached_by_one_server(str(etcd.body), str(kvorum.body)):
         return True

@@ -13,9 +13,7 @@ from tests.harness.grpc_client import (
     RANGE,
     TXN,
     WATCH_PATH,
-    RpcResult,
 )
-from tests.interop.differential import known_differences
 from tests.interop.differential.steps import RequestStep, StepKind
 from tests.interop.differential.store_model import StoreModel
 
@@ -75,16 +73,9 @@ def _make_noncanonical_protobuf_step(model: StoreModel) -> RequestStep:
 
 
 def _make_wrong_wire_type_step(model: StoreModel) -> RequestStep:
-    """Return a request whose key is wrongly encoded as a varint. Newer servers skip the field as
-    unknown, and then report that the key is missing."""
+    """Return a request whose key is wrongly encoded as a varint."""
     rpc = model.rng.choice([RANGE, PUT, DELETE_RANGE])
-    return RequestStep(
-        StepKind.CALL,
-        rpc.path,
-        b"\x08\x05",
-        new_only="wrong wire type",
-        expected=known_differences.EMPTY_KEY_ERROR,
-    )
+    return RequestStep(StepKind.CALL, rpc.path, b"\x08\x05")
 
 
 def _make_invalid_sort_step(model: StoreModel) -> RequestStep:
@@ -93,15 +84,9 @@ def _make_invalid_sort_step(model: StoreModel) -> RequestStep:
         request = pb.RangeRequest(
             key=key, range_end=b"\0", sort_order=model.rng.choice([3, 99, -1])
         )
-        return RequestStep(StepKind.CALL, RANGE.path, request.SerializeToString())
-    request = pb.RangeRequest(key=key, sort_target=model.rng.choice([5, 1000, -4]))
-    return RequestStep(
-        StepKind.CALL,
-        RANGE.path,
-        request.SerializeToString(),
-        new_only="sort option",
-        expected=known_differences.INVALID_SORT_ERROR,
-    )
+    else:
+        request = pb.RangeRequest(key=key, sort_target=model.rng.choice([5, 1000, -4]))
+    return RequestStep(StepKind.CALL, RANGE.path, request.SerializeToString())
 
 
 def _make_unknown_method_step(model: StoreModel) -> RequestStep:
@@ -129,19 +114,11 @@ def make_oversized_step(model: StoreModel) -> RequestStep:
 
 def make_negative_revision_watch_step(model: StoreModel, stream: int) -> RequestStep:
     create = pb.WatchCreateRequest(key=model.pick_key(), start_revision=-model.rng.randint(1, 5))
-    rejection = pb.WatchResponse(
-        watch_id=-1,
-        created=True,
-        canceled=True,
-        cancel_reason=known_differences.COMPACTED_ERROR.details,
-    )
     return RequestStep(
         StepKind.WATCH_CREATE,
         WATCH_PATH,
         pb.WatchRequest(create_request=create).SerializeToString(),
         stream=stream,
-        new_only="negative watch start",
-        expected=RpcResult(rejection.SerializeToString()),
     )
 
 

@@ -136,7 +136,7 @@ def _make_txn_at_op_limit(model: StoreModel) -> Any:
             return pb.TxnRequest(success=ops)
         case 1:
             comparison = make_txn_compare(model)
-            comparison.ClearField("range_end")  # see "Many keys compared" in known_differences.py
+            comparison.ClearField("range_end")  # Kvorum limits how much a transaction compares
             return pb.TxnRequest(compare=[comparison] * count, failure=ops[:1])
         case _:
             inner = pb.RequestOp(request_txn=pb.TxnRequest(success=ops[:40]))

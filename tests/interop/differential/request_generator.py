@@ -125,7 +125,8 @@ class RequestGenerator:
             _make_call_step(RANGE, count),
             _make_call_step(HASH_KV, pb.HashKVRequest(revision=revision)),
         ]
-        compaction = pb.CompactionRequest(revision=revision, physical=model.percent_chance(50))
+        # Until a compaction has finished, the responses of HashKV depend on timing.
+        compaction = pb.CompactionRequest(revision=revision, physical=True)
         steps += [
             _make_call_step(COMPACT, compaction),
             _make_call_step(HASH_KV, pb.HashKVRequest()),
@@ -312,7 +313,7 @@ class RequestGenerator:
 
     def update_model(self, steps: Sequence[RequestStep], replies: Sequence[RpcResult]) -> None:
         for step, reply in zip(steps, replies, strict=True):
-            if reply.ok and not step.new_only:
+            if reply.ok:
                 self._update_model_from_reply(step, reply)
 
     def _update_model_from_reply(self, step: RequestStep, reply: RpcResult) -> None:

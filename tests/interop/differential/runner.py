@@ -13,7 +13,6 @@ from tests.harness.grpc_client import (
     HASH_KV,
     LEASE_GRANT,
     LEASE_LEASES,
-    LEASE_REVOKE,
     RANGE,
     RpcResult,
 )
@@ -25,7 +24,6 @@ from tests.interop.differential.response_comparison import (
 )
 from tests.interop.differential.server_driver import ServerStepRunner
 from tests.interop.differential.steps import RequestStep, StepKind, truncate_quoted_strings
-from tests.interop.differential.store_model import LEASE_IDS, UNKNOWN_LEASE_IDS
 
 STEPS_PER_CHUNK = 50
 CHECKPOINT_CHUNKS = 20
@@ -51,12 +49,17 @@ class DifferentialRunner:
     """Runs two servers in lockstep, one chunk of steps at a time."""
 
     def __init__(
-        self, old: ServerStepRunner, new: ServerStepRunner, *, keep_going: bool = False
+        self,
+        old: ServerStepRunner,
+        new: ServerStepRunner,
+        *,
+        reference: tuple[int, int] | None = None,
+        keep_going: bool = False,
     ) -> None:
         self._keep_going = keep_going
         self.old = old
         self.new = new
-        self.comparator = ResponseComparator(newer=new.newer)
+        self.comparator = ResponseComparator(reference)
         self.executed_steps: list[RequestStep] = []
         self.outcomes: Counter[str] = Counter()
         self.mismatches: dict[str, ResponseMismatchError] = {}
@@ -116,8 +119,7 @@ class DifferentialRunner:
         report."""
         name = step.path.rsplit("/", 1)[-1] if step.kind is StepKind.CALL else step.kind.value
         text = reply.details.split(" (", 1)[0] if reply.code != "INTERNAL" else "unparsable"
-        outcome = "not sent to the reference" if step.new_only else text or reply.code
-        self.outcomes[f"{name}: {outcome}"] += 1
+        self.outcomes[f"{name}: {text or reply.code}"] += 1
 
     def compare_watches(self) -> None:
         """Wait for all pending watch events, and check that both servers sent the same events."""
@@ -162,17 +164,6 @@ class DifferentialRunner:
         )
 
     def restart_servers(self) -> None:
-        """Revoke leases with negative IDs, then restart both servers.
-
-        etcd 3.5 loses such leases when it restarts (see "Negative lease" in
-        ``known_differences.py``).
-        """
-        revokes = [
-            pb.LeaseRevokeRequest(ID=lease_id) for lease_id in (*LEASE_IDS, *UNKNOWN_LEASE_IDS)
-        ]
-        self.run_steps(
-            [_make_call_step(LEASE_REVOKE, request) for request in revokes if request.ID < 0]
-        )
         list(self._pool.map(ServerStepRunner.restart, (self.old, self.new)))
 
     def close(self) -> None:

@@ -59,19 +59,16 @@ class KeepAliveStream:
 class ServerStepRunner:
     """Runs steps on one server in order, and keeps track of that server's watch sessions.
 
-    Set ``newer`` if the server behaves like etcd 3.7. Tests can inject faults by passing ``calls``,
-    which replaces the function that sends unary requests.
+    Tests can inject faults with ``calls``, which replaces the function that sends unary requests.
     """
 
     def __init__(
         self,
         member: MemberProcess,
         *,
-        newer: bool = False,
         calls: Callable[[GrpcClient, RequestStep], RpcResult] | None = None,
     ) -> None:
         self.member = member
-        self.newer = newer
         self.revision = 1
         self.compacted = 0
         self.fault: RpcResult | None = None
@@ -102,22 +99,10 @@ class ServerStepRunner:
         """
         if self.fault is None:
             try:
-                if step.new_only and not self.newer:
-                    return self._skip_step(step)
                 return self._STEP_HANDLERS[step.kind](self, step)
             except (WatchViolationError, queue.Empty, RpcFailedError) as error:
                 self.fault = RpcResult(b"", "FAULT", f"{type(error).__name__} {error}")
         return self.fault
-
-    def _skip_step(self, step: RequestStep) -> RpcResult:
-        """Skip a step that this server must not receive.
-
-        The watch stream is still opened, because the two servers' sessions are paired in creation
-        order.
-        """
-        if step.kind is StepKind.WATCH_CREATE:
-            self.get_watch_session(step.stream)
-        return RpcResult(b"")
 
     def _run_unary_call(self, step: RequestStep) -> RpcResult:
         if step.path == COMPACT.path:
@@ -145,7 +130,7 @@ class ServerStepRunner:
         return session
 
     def open_watch_session(self) -> WatchSession:
-        return WatchSession(self.client, trust_progress=self.newer)
+        return WatchSession(self.client)
 
     def _close_watch_session(self, stream_id: int) -> None:
         session = self.sessions.pop(stream_id, None)

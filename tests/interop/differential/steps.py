@@ -8,7 +8,7 @@ from enum import Enum
 from typing import Any
 
 from kvorum.pb import etcdserverpb as pb
-from tests.harness.grpc_client import KEEP_ALIVE_PATH, METHODS_BY_PATH, WATCH_PATH, RpcResult
+from tests.harness.grpc_client import KEEP_ALIVE_PATH, METHODS_BY_PATH, WATCH_PATH
 
 
 class StepKind(Enum):
@@ -28,20 +28,13 @@ class StepKind(Enum):
 
 @dataclass(frozen=True, slots=True)
 class RequestStep:
-    """A request, along with the method to call and the stream to use.
-
-    If ``new_only`` is set, the step is not sent to etcd 3.5, which would crash or respond
-    differently. In that case, ``new_only`` is the name of an entry in ``known_differences.py``, and
-    ``expected`` is the reply that newer releases must return.
-    """
+    """A request, along with the method to call and the stream to use."""
 
     kind: StepKind
     path: str = ""
     request: bytes = b""
     stream: int = 0
     watch_id: int = 0
-    new_only: str = ""
-    expected: RpcResult | None = None
 
     def describe(self) -> str:
         text = f"{self.kind.value} {self.path} stream={self.stream} watch_id={self.watch_id}"

@@ -10,16 +10,19 @@ from typing import Any
 import pytest
 
 from kvorum.pb import etcdserverpb as pb
+from tests.harness.go_build import build_go_binary
 from tests.harness.grpc_client import RANGE
 from tests.harness.member_process import MemberFactory
 from tests.harness.process_cluster import start_members
-from tests.harness.server_binaries import EtcdBinaries, get_etcd_major_minor
+from tests.harness.server_binaries import get_etcd_major_minor
 from tests.interop.differential import random_kv_requests
 from tests.interop.differential.request_generator import RequestGenerator
 from tests.interop.differential.runner import DifferentialRunner, ResponseMismatchError
 from tests.interop.differential.server_driver import ServerStepRunner
 from tests.interop.differential.shrink import shrink_failing_sequence
 from tests.interop.differential.steps import RequestStep
+
+pytestmark = pytest.mark.etcd
 
 DEFAULT_STEP_COUNT = 2_000
 """The default can be small, because each run generates different steps, and 1,001 steps are enough
@@ -39,17 +42,27 @@ def make_runner(
 ) -> DifferentialRunner:
     pair = [members(binary, flags=SERVER_FLAGS) for binary in (reference, tested)]
     start_members(pair)
-    newer = get_etcd_major_minor(tested) > get_etcd_major_minor(reference)
-    targets = ServerStepRunner(pair[0]), ServerStepRunner(pair[1], newer=newer)
-    return DifferentialRunner(*targets, keep_going=keep_going)
+    return DifferentialRunner(
+        *map(ServerStepRunner, pair),
+        reference=get_etcd_major_minor(reference),
+        keep_going=keep_going,
+    )
+
+
+@pytest.fixture(params=[pytest.param("etcd36", marks=pytest.mark.long), "etcd37"])
+def reference(request: pytest.FixtureRequest) -> Path:
+    """The server to compare with. The first run builds etcd 3.6, which takes minutes."""
+    if request.param == "etcd37":
+        return Path(request.getfixturevalue("etcd37_binary"))
+    return build_go_binary(Path(__file__).parents[1] / request.param, "etcd")
 
 
 @pytest.fixture
 def runner(
-    members: MemberFactory, etcd35: EtcdBinaries, kvorum: Path, pytestconfig: pytest.Config
+    members: MemberFactory, reference: Path, kvorum: Path, pytestconfig: pytest.Config
 ) -> Iterator[DifferentialRunner]:
     keep_going = pytestconfig.getoption("diff_keep_going")
-    instance = make_runner(members, etcd35.etcd, kvorum, keep_going=keep_going)
+    instance = make_runner(members, reference, kvorum, keep_going=keep_going)
     yield instance
     instance.close()
 
@@ -82,8 +95,7 @@ def run_scenario(runner: DifferentialRunner, generator: RequestGenerator, step_c
     runner.run_generated_steps(generator, step_count * 9 // 10)
     runner.run_lease_expiry_steps()
     runner.compare_state()
-    if runner.new.newer:
-        check_range_stream(runner.new, generator)
+    check_range_stream(runner.new, generator)
     runner.compact_all()
     runner.compare_state()
     runner.restart_servers()
@@ -93,8 +105,7 @@ def run_scenario(runner: DifferentialRunner, generator: RequestGenerator, step_c
 
 
 def check_range_stream(target: ServerStepRunner, generator: RequestGenerator) -> None:
-    """Check that RangeStream returns the same results as Range. It cannot be compared with etcd
-    3.5, which has no such method."""
+    """Check that RangeStream returns the same results as Range."""
     compared = 0
     for _ in range(200):
         request = random_kv_requests.make_range_request(generator.model)

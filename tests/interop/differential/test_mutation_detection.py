@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -22,7 +23,6 @@ from tests.harness.grpc_client import (
 )
 from tests.harness.member_process import MemberFactory
 from tests.harness.process_cluster import start_members
-from tests.harness.server_binaries import EtcdBinaries
 from tests.interop.differential import watch_checker
 from tests.interop.differential.request_generator import RequestGenerator
 from tests.interop.differential.runner import DifferentialRunner, ResponseMismatchError
@@ -148,14 +148,14 @@ RESPONSE_MUTATIONS = [
 
 @pytest.fixture(scope="module")
 def runner_factory(
-    module_members: MemberFactory, etcd35: EtcdBinaries
+    module_members: MemberFactory, etcd37_binary: Path
 ) -> Callable[[], DifferentialRunner]:
     """A factory for runners that compare two fresh etcd servers."""
 
     def make_runner(
         configure: Callable[[ServerStepRunner], None] = lambda target: None, **options: Any
     ) -> DifferentialRunner:
-        members = [module_members(etcd35.etcd, flags=SERVER_FLAGS) for _ in range(2)]
+        members = [module_members(etcd37_binary, flags=SERVER_FLAGS) for _ in range(2)]
         start_members(members)
         tested = ServerStepRunner(members[1], **options)
         configure(tested)

@@ -63,10 +63,6 @@ class WatchState:
         watch."""
         return 0 < self.request.start_revision < self.compacted_at
 
-    @property
-    def starts_at_compaction(self) -> bool:
-        return self.request.start_revision == self.compacted_at
-
     def expects_event(self, event: HistoryEvent) -> bool:
         filters = self.request.filters
         excluding_filter = (
@@ -75,18 +71,8 @@ class WatchState:
         return (
             event.revision >= self.start_revision
             and excluding_filter not in filters
-            and not self.is_ignored_tombstone(event.revision, event.deleted)
             and is_key_in_range(event.key, self.request.key or b"\0", self.request.range_end)
         )
-
-    def is_ignored_tombstone(self, revision: int, deleted: bool) -> bool:
-        """Return whether an event is a delete at the compact revision, and this watch starts at
-        that revision.
-
-        Only some etcd releases send such an event (see "Tombstone at the compact revision" in
-        ``known_differences.py``).
-        """
-        return deleted and self.starts_at_compaction and revision == self.compacted_at
 
     def record_response(self, response: Any) -> None:
         if response.compact_revision or response.canceled:
@@ -98,8 +84,6 @@ class WatchState:
 
     def _record_event(self, event: Any) -> None:
         revision = event.kv.mod_revision
-        if self.is_ignored_tombstone(revision, event.type == mvccpb.Event.DELETE):
-            return
         if revision < self.last_revision:
             raise WatchViolationError(
                 f"event at revision {revision} after {self.last_revision}: {event}"
@@ -157,9 +141,8 @@ def is_key_in_range(key: bytes, start: bytes, end: bytes) -> bool:
 class WatchSession:
     """A watch stream, with a list of its watches in the order in which they were created."""
 
-    def __init__(self, client: GrpcClient, *, trust_progress: bool = False) -> None:
+    def __init__(self, client: GrpcClient) -> None:
         self.changed = threading.Condition()
-        self._trust_progress = trust_progress
         self.records: list[WatchState] = []
         self.by_id: dict[int, WatchState] = {}
         self.replies: list[Any] = []  # responses to create and cancel requests, in order
@@ -201,7 +184,7 @@ class WatchSession:
 
     def _on_progress(self, response: Any) -> None:
         self.progress.append((response.watch_id, response.header.revision))
-        if self._trust_progress and response.watch_id == -1:
+        if response.watch_id == -1:
             for record in self.by_id.values():
                 record.progress_revision = response.header.revision
 
