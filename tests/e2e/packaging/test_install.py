@@ -46,42 +46,106 @@ class Installation:
         self.run(sys.executable, "-m", "venv", venv)
         if installer == "newest pip":
             self.run("pip", "install", "--upgrade", "pip")
-        self._pip = (find_uv_bin(), "pip") if installer == "uv" else ("pip",)
+        self.pip = (find_uv_bin(), "pip") if installer == "uv" else ("pip",)
 
     def run(self, *command: str | Path, **env: str) -> str:
+        """Return the output and the errors."""
         result = subprocess.run(
-            command, cwd=self.clone, env=self.env | env, capture_output=True, text=True, check=False
+            command,
+            cwd=self.clone,
+            env=self.env | env,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            text=True,
+            check=False,
         )
-        assert result.returncode == 0, result.stdout + result.stderr
+        assert result.returncode == 0, result.stdout
         return result.stdout
+
+    def change(self, module: str) -> None:
+        with open(self.clone / f"src/kvorum/{module.replace('.', '/')}.py", "a") as file:
+            file.write("UPGRADED = True\n")
 
     def install(self, **env: str) -> str:
         """Return the output of ``kvorum --version`` afterwards."""
-        self.run(*self._pip, "install", ".[server]", **env)
+        self.run(*self.pip, "install", ".[server]", **env)
         return self.run("kvorum", "--version")
 
     def uninstall(self) -> None:
-        self.run(*self._pip, "uninstall", "kvorum", "kvorum-server", PIP_YES="1")
+        self.run(*self.pip, "uninstall", "kvorum", "kvorum-server", PIP_YES="1")
 
 
-@pytest.mark.parametrize("installer", ["bundled pip", "newest pip", "uv"])
-def test_each_installation_builds_current_sources(tmp_path: Path, installer: str) -> None:
+@pytest.fixture
+def compiler() -> None:
     require_prerequisite(which("cc") is not None, "there is no C compiler")
     require_prerequisite(
         Path(get_path("include"), "Python.h").exists(), "the Python headers are missing"
     )
+
+
+@pytest.mark.usefixtures("compiler")
+@pytest.mark.parametrize("installer", ["bundled pip", "newest pip", "uv"])
+def test_each_installation_builds_current_sources(tmp_path: Path, installer: str) -> None:
     installation = Installation(tmp_path, installer)
     assert "Compiled: no" in installation.install(KVORUM_COMPILE="0")
     assert installation.install().endswith("Compiled: yes\n")
 
     modules = ("client.errors", "cli.server.main", "common.fair_queue")
     for module in modules:
-        with open(installation.clone / f"src/kvorum/{module.replace('.', '/')}.py", "a") as file:
-            file.write("UPGRADED = True\n")
+        installation.change(module)
     installation.uninstall()
     assert "Compiled: yes" in installation.install()
     for module in modules:
         installation.run("python", "-c", f"from kvorum.{module} import UPGRADED")
+
+
+@pytest.mark.parametrize("installer", ["bundled pip", "uv"])
+def test_client_alone_follows_clone(tmp_path: Path, installer: str) -> None:
+    installation = Installation(tmp_path, installer)
+    installation.run(*installation.pip, "install", ".")
+    installation.change("client.errors")
+    installation.run(*installation.pip, "install", ".")
+    installation.run("python", "-c", "from kvorum.client.errors import UPGRADED")
+
+
+@pytest.mark.usefixtures("compiler")
+@pytest.mark.parametrize(
+    ("extras", "env", "module"),
+    [
+        ("", {}, "client.errors"),
+        ("[server]", {"KVORUM_COMPILE": "0"}, "cli.server.main"),
+        ("[server]", {}, "common.fair_queue"),
+    ],
+    ids=["client", "sources", "compiled"],
+)
+def test_uv_project_rebuilds_only_after_change(
+    tmp_path: Path, extras: str, env: dict[str, str], module: str
+) -> None:
+    installation = Installation(tmp_path, "uv")
+    del installation.env["VIRTUAL_ENV"]
+    installation.env |= env | {"UV_PYTHON": sys.executable}
+    project = tmp_path / "app"
+    installation.run(find_uv_bin(), "init", "--bare", project)
+    uv = (find_uv_bin(), "--directory", project)
+    installation.run(*uv, "add", f"../{installation.clone.name}{extras}")
+    assert installation.run(*uv, "run", "python", "-c", f"import kvorum.{module}") == ""
+    if extras:
+        version = installation.run(*uv, "run", "kvorum", "--version")
+        assert f"Compiled: {'no' if env else 'yes'}" in version
+
+    installation.change(module)
+    check = (*uv, "run", "python", "-c", f"from kvorum.{module} import UPGRADED")
+    assert "Building kvorum" in installation.run(*check)
+    assert installation.run(*check) == ""
+
+
+@pytest.mark.usefixtures("compiler")
+def test_wheels_install_without_compiler(tmp_path: Path) -> None:
+    installation = Installation(tmp_path, "bundled pip")
+    installation.run("pip", "wheel", "--wheel-dir", "wheels", ".[server]", KVORUM_COMPILE="1")
+    command = "pip install --no-index --force-reinstall wheels/*.whl"
+    installation.run("sh", "-c", command, CC="missing-cc")
+    assert "Compiled: yes" in installation.run("kvorum", "--version")
 
 
 def test_server_without_compiler_says_how_to_compile(tmp_path: Path) -> None:
