@@ -67,7 +67,7 @@ test-portable: $(VENV)/.ready ## Test the client with Linux and the server's pac
 test-gevent: $(VENV)/.ready ## Test the client under gevent (GEVENT_TESTS=, and TLS= to disable TLS)
 	KVORUM_TLS=$(TLS) $(BIN)/python -m gevent.monkey --module pytest -n 0 -m "not etcd" $(GEVENT_TESTS)
 test-gevent: TLS = 1
-races: setup ## Repeat the tests that use real time, also beside busy loops, and list the failures (ARGS=--help)
+races: setup etcd37 ## Repeat a push's tests in real time, also beside busy loops, and list the failures (ARGS=--help)
 	$(BIN)/python -m scripts.find_races $(ARGS)
 test-versions: $(VENV)/.ready ## Test with the oldest and newest Python and dependencies (ONLY=oldest or newest, ARGS=)
 	$(BIN)/python -m scripts.test_versions $(if $(ONLY),--only=$(ONLY)) -- $(ARGS)

@@ -1,7 +1,8 @@
-"""Repeat the tests that use real time, on an idle and on a busy machine, and list those that fail.
+"""Repeat a push's tests in real time, on an idle and on a busy machine, and list those that fail.
 
 Some races need a fast machine and others a slow one, so the rounds also alternate between the
-sources and the compiled modules. Each round has a new seed, and its output is in build/races/.
+compiled modules and the sources. Each round has a new seed, and therefore a new sample of the slow
+tests. Its output is in build/races/.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ import pytest
 
 ROOT: Final = Path(__file__).resolve().parents[1]
 LOG_DIR: Final = ROOT / "build" / "races"
-DEFAULT_SELECTION: Final = ["-m", "medium or smoke"]
+DEFAULT_SELECTION: Final = ["tests", "-m", "(smoke or not quick) and not scheduled"]
 BUSY_LOOP: Final = "import os, sys\nwhile os.getppid() == int(sys.argv[1]): pass"
 """It ends by itself if this script is killed."""
 FAILURE_LINE: Final = re.compile(
@@ -33,12 +34,12 @@ FAILURE_LINE: Final = re.compile(
 def parse_arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser("python -m scripts.find_races", description=__doc__)
     add = parser.add_argument
-    add("--idle", type=int, default=3, metavar="N", help="rounds on the idle machine")
-    add("--busy", type=int, default=2, metavar="N", help="rounds beside a busy loop per core")
+    add("--idle", type=int, default=1, metavar="N", help="rounds on the idle machine")
+    add("--busy", type=int, default=1, metavar="N", help="rounds beside a busy loop per core")
     add(
         "selection",
         nargs="*",
-        help="after --, pytest's arguments (default: medium and smoke tests)",
+        help="after --, pytest's arguments (default: what a push runs in real time)",
     )
     options = parser.parse_args()
     if min(options.idle, options.busy) < 0 or not options.idle + options.busy:
@@ -83,7 +84,7 @@ def main() -> int:
     for load, rounds, loops in (("idle", options.idle, 0), ("busy", options.busy, os.cpu_count())):
         with run_busy_loops(loops or 0):
             for number in range(1, rounds + 1):
-                compiled = number % 2 == 0
+                compiled = number % 2 == 1
                 name = f"{load}-{number}-{'compiled' if compiled else 'sources'}"
                 selection = options.selection or DEFAULT_SELECTION
                 for test in run_round(selection, LOG_DIR / f"{name}.log", compiled=compiled):

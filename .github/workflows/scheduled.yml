@@ -15,9 +15,22 @@ permissions:
 
 jobs:
   all:
-    name: All tests, including those in tests/scheduled.txt
+    name: ${{ matrix.name }}
     runs-on: ubuntu-24.04
-    timeout-minutes: 60
+    timeout-minutes: 120
+    strategy:
+      fail-fast: false
+      matrix:
+        include:
+          - name: all-tests # including those in tests/scheduled.txt
+            command: .ci/run --all
+          # `.ci/run` installs the programs that the tests need.
+          - name: races-idle
+            command: .ci/run && make races ARGS="--idle 6 --busy 0"
+          - name: races-busy
+            command: .ci/run && make races ARGS="--idle 0 --busy 3"
+    env:
+      PYTHON: python3
     # The tests need Debian's packages, and root to create namespaces.
     container:
       image: python:3.11-trixie
@@ -31,7 +44,13 @@ jobs:
           go-version-file: tests/interop/etcd37/go.mod
           cache-dependency-path: tests/interop/etcd37/go.sum
       - run: git config --global --add safe.directory "$PWD" # it belongs to the runner's user
-      - run: PYTHON=python3 .ci/run --all
+      - run: ${{ matrix.command }}
+      - uses: actions/upload-artifact@v6
+        if: failure()
+        with:
+          name: ${{ matrix.name }}
+          if-no-files-found: ignore
+          path: build/races
 
   test:
     name: ${{ matrix.name }}
@@ -70,10 +89,6 @@ jobs:
           - name: fast-failover
             needs-root: true
             command: sudo -E env "PATH=$PATH" make etcd37 test ARGS="--long tests/e2e/chaos/test_fast_failover.py"
-          - name: races-idle
-            command: make races ARGS="--idle 20 --busy 0"
-          - name: races-busy
-            command: make races ARGS="--idle 0 --busy 20"
           - name: sim
             command: make sim
           - name: sim-bugs
@@ -91,8 +106,8 @@ jobs:
           - name: power-cuts
             needs-root: true
             command: sudo -E env "PATH=$PATH" make power-cuts
-          - name: auth-histories
-            command: make etcd37 test ARGS="--long tests/interop/differential/test_auth_histories.py"
+          - name: differential
+            command: make etcd37 test ARGS="--long tests/interop/differential"
           - name: archive
             command: make test ARGS="--long tests/integration/backup/test_random_archive.py"
           - name: chaos
@@ -155,7 +170,6 @@ jobs:
             build/celery
             build/conformance-*/*/*.log
             build/kubernetes/**/*.log
-            build/races
 
   kubelet:
     if: vars.KUBELET_RUNNER != ''
