@@ -79,7 +79,7 @@ def explain_missing_majority(
         steps.append(
             f"Only if the missing data is lost for good, run `kvorumctl recover` on {survivors[0]}"
         )
-    else:
+    elif not groups[Presence.REFUSING] or local in groups[Presence.REFUSING]:
         steps.append(
             "Only if no data can be saved, stop all instances, move their directories away, and"
             " start them again. That restores the backups in restore_from, or creates an empty"
