@@ -32,6 +32,7 @@ from kvorum.member.server.repair.startup.file_checks import (
 )
 from kvorum.member.server.snapshots.bolt_import import BOLT_FILE_NAME
 from kvorum.member.snap.snapshotter import SnapshotFiles
+from kvorum.member.wal.encoder import SEGMENT_SIZE
 from kvorum.member.wal.log import WAL
 from kvorum.member.wal.snapshot_record import SnapshotRecord
 from kvorum.pb import etcdserverpb as pb
@@ -56,6 +57,7 @@ class RestoreTarget(NamedTuple):
     to_etcd: bool
     revision_bump: int
     origin: Origin | None = None
+    wal_segment_bytes: int = SEGMENT_SIZE
 
 
 def restore_data_dir(
@@ -84,9 +86,8 @@ def restore_data_dir(
         )
         # Check this now, because the checksum was computed while the database was copied.
         verify()
-        write_initial_wal(
-            target.wal_dir or temp_dir / "wal", snap_dir, target.cluster, initial_members
-        )
+        wal_dir, segment_size = target.wal_dir or temp_dir / "wal", target.wal_segment_bytes
+        write_initial_wal(wal_dir, snap_dir, target.cluster, initial_members, segment_size)
         if target.origin is not None:
             save_origin(temp_dir, target.origin)
         durable_rename(temp_dir, target.data_dir / "member")
@@ -137,12 +138,16 @@ def _write_restored_database(
 
 
 def write_initial_wal(
-    wal_dir: Path, snap_dir: Path, cluster: InitialCluster, initial_members: list[ClusterMember]
+    wal_dir: Path,
+    snap_dir: Path,
+    cluster: InitialCluster,
+    initial_members: list[ClusterMember],
+    segment_size: int = SEGMENT_SIZE,
 ) -> None:
     """Write a log that starts with the same entries on all members of the new cluster. It ends with
     a Raft snapshot, because the database already contains the results of these entries."""
     metadata = pb.Metadata(NodeID=cluster.local_id, ClusterID=cluster.cluster_id)
-    wal = WAL.create(wal_dir, metadata.SerializeToString())
+    wal = WAL.create(wal_dir, metadata.SerializeToString(), segment_size=segment_size)
     try:
         write_initial_entries(wal, initial_members)
         voters = ConfState(tuple(member.id for member in initial_members))

@@ -52,6 +52,7 @@ def test_snapshot_is_restored_as_the_guide_says(machine: Machine) -> None:
         with embed.local(machine.data_dir) as db:
             assert db.get("key").text == "saved"
             tokens.append(take_token(db))
+        assert sum(log.stat().st_size for log in machine.data_dir.rglob("*.wal")) < 5e6
     assert tokens == sorted(set(tokens))
 
 

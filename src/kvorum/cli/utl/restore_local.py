@@ -25,6 +25,7 @@ from kvorum.cli.utl.data_dir_files import resolve_database_path, translate_file_
 from kvorum.cli.utl.snapshot_digest import DigestVerifier
 from kvorum.common import log
 from kvorum.common.fsync import durable_rename
+from kvorum.local_store.directory import WAL_SEGMENT_BYTES
 from kvorum.member.bootstrap.initial_cluster import build_initial_cluster
 from kvorum.member.mvcc.offline_reader import read_last_revision
 from kvorum.provisioning.database_io import SourceDatabase, open_database_readonly
@@ -112,7 +113,8 @@ def _create_store(
     cluster = build_initial_cluster(f"{name}=http://localhost:2380", name, store_id)
     os.makedirs(directory.path, mode=0o700, exist_ok=True)
     shutil.rmtree(staging, ignore_errors=True)
-    create_local_copy(source, RestoreTarget(staging, None, cluster, False, bump), verify)
+    target = RestoreTarget(staging, None, cluster, False, bump, wal_segment_bytes=WAL_SEGMENT_BYTES)
+    create_local_copy(source, target, verify)
     _check_unused(directory)  # an application may have been faster
     durable_rename(staging, directory.data_dir)
     write_private_file(directory.local_id_file, f"{store_id}\n")
