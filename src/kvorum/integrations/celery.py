@@ -394,7 +394,8 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
         while not self._closed.is_set() and current_thread() is self._thread:
             started_at = time.monotonic()
             try:
-                log.info("beat: Standing by behind %s", election.contenders() or "nobody")
+                ahead = election.contenders()
+                log.info("beat: Standing by%s", f" behind {ahead}" if ahead else "")
                 with (
                     election as self._leader_lock,
                     self._db.mirror(on_change=lambda change: changes.put(change.key)) as mirror,

@@ -28,6 +28,7 @@ TESTED_ELSEWHERE: Final = {
     "README.md": "only `make run` and build commands",
     "compose.md": "tests/e2e/local/test_compose_example.py runs its programs",
     "helm.md": "covered by tests/kubelet",
+    "install.md": "covered by tests/e2e/packaging",
     "instances.md": "the commands for Kubernetes are covered by tests/kubelet",
     "kvorumctl.md": "tests/integration/cli/ctl covers it",
     "members.md": "covered by tests/e2e/docs/test_operating_guide.py",

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import os
+import re
 import subprocess
 import sys
 from itertools import takewhile
 from pathlib import Path
-from shutil import which
+from shutil import copytree, ignore_patterns, rmtree, which
 from sysconfig import get_path
 
 import pytest
@@ -17,6 +18,7 @@ from scripts.release import EXCLUDED_ENV_VARS, copy_sources
 from tests.harness.compiled_module_list import replace_compiled_module_list
 from tests.harness.free_ports import find_free_port_pair
 from tests.harness.prerequisites import require_prerequisite
+from tests.harness.user_project import ROOT
 
 MODULES_TO_COMPILE = {"common": "fair_queue key_ranges"}
 """Compiling all modules takes minutes. The rest are covered by `make setup`, which uses the same
@@ -71,6 +73,16 @@ class Installation:
         self.run(*self.pip, "install", ".[server]", **env)
         return self.run("kvorum", "--version")
 
+    def create_uv_project(self, extras: str) -> Path:
+        """Return a new project next to the clone, which it depends on."""
+        del self.env["VIRTUAL_ENV"]
+        self.env["UV_PYTHON"] = sys.executable
+        self.env["PATH"] += f":{Path(find_uv_bin()).parent}"
+        project = self.clone.with_name("app")
+        self.run("uv", "init", "--bare", project)
+        self.run("uv", "--directory", project, "add", f"../{self.clone.name}{extras}")
+        return project
+
     def uninstall(self) -> None:
         self.run(*self.pip, "uninstall", "kvorum", "kvorum-server", PIP_YES="1")
 
@@ -122,12 +134,8 @@ def test_uv_project_rebuilds_only_after_change(
     tmp_path: Path, extras: str, env: dict[str, str], module: str
 ) -> None:
     installation = Installation(tmp_path, "uv")
-    del installation.env["VIRTUAL_ENV"]
-    installation.env |= env | {"UV_PYTHON": sys.executable}
-    project = tmp_path / "app"
-    installation.run(find_uv_bin(), "init", "--bare", project)
-    uv = (find_uv_bin(), "--directory", project)
-    installation.run(*uv, "add", f"../{installation.clone.name}{extras}")
+    installation.env |= env
+    uv = ("uv", "--directory", installation.create_uv_project(extras))
     assert installation.run(*uv, "run", "python", "-c", f"import kvorum.{module}") == ""
     if extras:
         version = installation.run(*uv, "run", "kvorum", "--version")
@@ -137,6 +145,28 @@ def test_uv_project_rebuilds_only_after_change(
     check = (*uv, "run", "python", "-c", f"from kvorum.{module} import UPGRADED")
     assert "Building kvorum" in installation.run(*check)
     assert installation.run(*check) == ""
+
+
+@pytest.mark.usefixtures("compiler")
+def test_uv_project_is_deployed_without_clone(tmp_path: Path) -> None:
+    installation = Installation(tmp_path, "uv")
+    project = installation.create_uv_project("[server,celery]")
+    settings = project / "pyproject.toml"
+    settings.write_text(re.sub(r'">=(3\.\d+)"', r'"==\1.*"', settings.read_text()))
+    commands = re.findall("^    (uv .*)", (ROOT / "docs/start/install.md").read_text(), re.M)
+    script = " && ".join((f"cd {project}", "rm -rf wheels", *commands))
+    script = script.replace("../kvorum", f"../{installation.clone.name}")
+    installation.run("sh", "-c", script)
+    installation.change("common.fair_queue")
+    installation.run("sh", "-c", script)
+
+    release = copytree(project, tmp_path / "releases/1", ignore=ignore_patterns(".venv"))
+    rmtree(project)
+    installation.clone = installation.clone.rename(tmp_path / "elsewhere")
+    run = ("uv", "--directory", release, "run", "--locked")
+    assert "Compiled: yes" in installation.run(*run, "kvorum", "--version", CC="missing-cc")
+    check = "import celery; from kvorum.common.fair_queue import UPGRADED"
+    installation.run(*run, "python", "-c", check)
 
 
 @pytest.mark.usefixtures("compiler")
