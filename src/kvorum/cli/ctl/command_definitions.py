@@ -230,7 +230,11 @@ _KEY_COMMANDS: Final = (
             "revision or UTC time to return to, such as 10:42:00 or '2026-12-20 10:42:00'",
         ),
         Flag("from", STRING, "backup archive to read from, if the history was compacted"),
-        Flag("leased", BOOL, "include keys with a lease; they are restored without it"),
+        Flag(
+            "leased",
+            BOOL,
+            "include keys with a lease: restore old ones without it, delete new ones",
+        ),
         Flag("yes", BOOL, "do not ask for confirmation"),
         *ARCHIVE_FLAGS,
         complete=_KEY_COMPLETER,

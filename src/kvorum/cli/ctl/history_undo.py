@@ -307,7 +307,8 @@ def diff_key_values(
     for key, grouped in groupby(merge(old_diffs, new_diffs, key=by_key), key=by_key):
         first, *second = grouped  # if a key is in both, the old one comes first
         old, new = first.old, second[0].current if second else first.current
-        if old is None or new is None or (old.value, old.lease) != (new.value, new.lease):
+        # An old lease is never restored, so only a key that would now expire differs by its lease.
+        if old is None or new is None or old.value != new.value or (new.lease and not old.lease):
             yield KeyDiff(key, old, new)
 
 

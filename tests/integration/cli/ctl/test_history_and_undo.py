@@ -107,6 +107,14 @@ def test_undo_fails_if_it_skips_everything(kvorum: Path, members: MemberFactory)
     assert skipped.out.startswith(b"Skipped 1 key with a lease or a TTL: a.")
     assert b"never expire" in run_ctl(server, "undo", "a", "--at=2", "--yes", "--leased").out
     assert export_keys(server, "a") == {"a": "1"}
+    assert run_ctl(server, "undo", "a", "--at=2").out.startswith(b"Nothing to undo")
+
+
+@pytest.mark.parametrize(("old", "new", "differs"), [(7, 9, False), (7, 0, False), (0, 9, True)])
+def test_lease_is_a_difference_only_if_key_had_none(old: int, new: int, differs: bool) -> None:
+    """A service that has restarted must keep its lease."""
+    pairs = ([mvccpb.KeyValue(key=b"service", lease=lease)] for lease in (old, new))
+    assert bool(list(diff_key_values(*pairs))) == differs
 
 
 def test_history_groups_related_changes() -> None:
