@@ -136,6 +136,7 @@ def test_uv_project_rebuilds_only_after_change(
     installation = Installation(tmp_path, "uv")
     installation.env |= env
     uv = ("uv", "--directory", installation.create_uv_project(extras))
+    installation.run(sys.executable, "-m", "compileall", "src/kvorum/common")  # as `make run` does
     assert installation.run(*uv, "run", "python", "-c", f"import kvorum.{module}") == ""
     if extras:
         version = installation.run(*uv, "run", "kvorum", "--version")
