@@ -1,8 +1,8 @@
 """Repeat a push's tests in real time, on an idle and on a busy machine, and list those that fail.
 
-Some races need a fast machine and others a slow one, so the rounds also alternate between the
-compiled modules and the sources. Each round has a new seed, and therefore a new sample of the slow
-tests. Its output is in build/races/.
+Some races need a fast machine and others a slow one. Like a push, each round runs some tests with
+the sources, and the others with the compiled modules. It has a new seed, and therefore a new sample
+of the slow tests. The output is in build/races/.
 """
 
 from __future__ import annotations
@@ -16,6 +16,7 @@ import sys
 from collections import defaultdict
 from collections.abc import Iterator
 from contextlib import contextmanager
+from itertools import product
 from pathlib import Path
 from typing import Final
 
@@ -23,7 +24,10 @@ import pytest
 
 ROOT: Final = Path(__file__).resolve().parents[1]
 LOG_DIR: Final = ROOT / "build" / "races"
-DEFAULT_SELECTION: Final = ["tests", "-m", "(smoke or not quick) and not scheduled"]
+DEFAULT_MARKERS: Final = {
+    "sources": "(smoke or (interpreted_only and not quick)) and not scheduled",
+    "compiled": "not quick and not scheduled",
+}
 BUSY_LOOP: Final = "import os, sys\nwhile os.getppid() == int(sys.argv[1]): pass"
 """It ends by itself if this script is killed."""
 FAILURE_LINE: Final = re.compile(
@@ -83,10 +87,9 @@ def main() -> int:
     rounds_by_test: defaultdict[str, list[str]] = defaultdict(list)
     for load, rounds, loops in (("idle", options.idle, 0), ("busy", options.busy, os.cpu_count())):
         with run_busy_loops(loops or 0):
-            for number in range(1, rounds + 1):
-                compiled = number % 2 == 1
-                name = f"{load}-{number}-{'compiled' if compiled else 'sources'}"
-                selection = options.selection or DEFAULT_SELECTION
+            for number, build in product(range(1, rounds + 1), DEFAULT_MARKERS):
+                name, compiled = f"{load}-{number}-{build}", build == "compiled"
+                selection = options.selection or ["tests", "-m", DEFAULT_MARKERS[build]]
                 for test in run_round(selection, LOG_DIR / f"{name}.log", compiled=compiled):
                     rounds_by_test[test].append(name)
     for test, names in sorted(rounds_by_test.items()):
