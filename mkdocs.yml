@@ -148,4 +148,6 @@ markdown_extensions:
       custom_fences: [{ name: mermaid, class: diagram }]
   - scripts.repository_links:RepositoryLinkExtension
   - tables
-  - toc: { permalink: true }
+  - toc:
+      permalink: true
+      slugify: !!python/object/apply:pymdownx.slugs.slugify { kwds: { case: lower } } # as on GitHub

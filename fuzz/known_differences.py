@@ -56,9 +56,9 @@ etcd cannot store, and rejects them before it authenticates the caller.
 
 Long numbers: if a number has thousands of digits, etcd includes all of them in its error message.
 
-Oversized varints: Python's protobuf library accepts varints longer than 64 bits, but etcd's does
-not. Such varints would make two standalone servers diverge, so only the replication target sends
-them. It checks that Kvorum never passes one on to etcd.
+Oversized varints: Python's protobuf library accepts varints of ten bytes that exceed 64 bits, but
+etcd's does not. Such varints would make two standalone servers diverge, so only the replication
+target sends them. It checks that Kvorum never passes one on to etcd.
 
 RangeStream order: results are always sorted by key. If a request has a different sort target but no
 sort order, etcd accepts the request and ignores the sort target.
@@ -163,8 +163,7 @@ def grpc_outcomes_match(request: bytes, etcd: Outcome, kvorum: Outcome) -> bool:
 
 
 def _only_lacks_keys_only_leases(etcd: str, kvorum: str) -> bool:
-    without_leases, count = _LEASE_WITHOUT_VALUE.subn(r"\1", kvorum)
-    return count > 0 and _LEASE_WITHOUT_VALUE.sub(r"\1", etcd) == without_leases
+    return etcd != kvorum and etcd == _LEASE_WITHOUT_VALUE.sub(r"\1", kvorum)
 
 
 def _is_hash_cached_by_one_server(etcd: str, kvorum: str) -> bool:
@@ -213,7 +212,7 @@ def http_responses_match(request: bytes, etcd: Any, kvorum: Any) -> bool:
     ):
         return True
     if _only_lacks_keys_only_leases(str(etcd.body), str(kvorum.body)):
-        return True
+        return bool(etcd.status == kvorum.status)
     if _is_hash_cached_by_one_server(str(etcd.body), str(kvorum.body)):
         return True
     if "'hash_revision':" in str(kvorum.body) and (

@@ -51,8 +51,7 @@ def _render_setting(setting: SettingSpec) -> Iterator[str]:
 
 def _link_flag(match: re.Match[str]) -> str:
     name = match[0].strip("`-")
-    # The site and GitHub derive different anchors from a leading "--". These are the site's.
-    return f"[`--{name}`](#-{name})" if name in get_settings_by_flag() else match[0]
+    return f"[`--{name}`](#--{name})" if name in get_settings_by_flag() else match[0]
 
 
 def _list_properties(setting: SettingSpec) -> Iterator[str]:

@@ -65,7 +65,8 @@ def is_intentional_difference(
         return "no password user" in expected[1] and actual[1] == errors.AuthFailed.message
     # Kvorum keeps anonymous requests out of the Raft log.
     if method == "Txn" and case.caller == "nobody":
-        return (expected[0], actual[1]) == ("OK", errors.UserEmpty.message)
+        has_operations = "response_" in expected[2].replace("response_txn", "")
+        return (expected[0], actual[1]) == ("OK", errors.UserEmpty.message) and not has_operations
     if method == "RangeStream" and actual[1] == errors.AuthOldRevision.message:
         return expected[0] == "OK"  # etcd returns the same error, but only after sending all data
     return False

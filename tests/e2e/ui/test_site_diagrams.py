@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import shutil
 import subprocess
 import sys
@@ -38,7 +39,8 @@ def site(tmp_path: Path) -> Path:
         copy_mermaid(docs)
     except NpmInstallError as error:
         require_prerequisite(False, f"Mermaid is unavailable: {error}")
-    config = yaml.safe_load((ROOT / "mkdocs.yml").read_text())
+    # Anchors do not matter here, and their setting is not plain YAML.
+    config = yaml.safe_load(re.sub(".*slugify.*", "", (ROOT / "mkdocs.yml").read_text()))
     config_path = tmp_path / "mkdocs.yml"
     config_path.write_text(yaml.safe_dump(config | {"nav": [], "strict": False}))
     command = [sys.executable, "-m", "zensical", "build", "--config-file", config_path]

@@ -13,8 +13,8 @@ These differences are listed in docs/evaluate/differences.md:
   sorted by key before the comparison. If a limit cuts the last group, the servers may return
   different items from it, so only their sort values are compared.
 - etcd 3.7 omits the leases from keys-only ranges. The comparison with 3.6 checks them.
-- etcd 3.6 rejects a field with the wrong wire type, which 3.7 skips.
-- If several operations of a transaction fail, 3.6 and 3.7 may report different ones.
+- etcd 3.6 has two other errors than 3.7: it cannot parse a field with the wrong wire type, and in a
+  transaction, it checks a put's key before its lease.
 """
 
 from __future__ import annotations
@@ -45,10 +45,6 @@ _PARSE_ERROR_PREFIXES = (
     "grpc: error unmarshalling request: ",  # of unary methods
     "grpc: failed to unmarshal the received message: ",  # of streams
 )
-_TXN_OPERATION_ERRORS = {
-    error.message
-    for error in (errors.KeyNotFound, errors.LeaseNotFound, errors.Compacted, errors.FutureRev)
-}
 _SORT_FIELDS = {
     pb.RangeRequest.VERSION: "version",
     pb.RangeRequest.CREATE: "create_revision",
@@ -113,8 +109,8 @@ class ResponseComparator:
 
 def _is_error_of_3_6(step: RequestStep, old: RpcResult, new: RpcResult) -> bool:
     """Return whether both servers rejected a request for which 3.7 has another error than 3.6."""
-    if step.path == TXN.path and {old.details, new.details} <= _TXN_OPERATION_ERRORS:
-        return True
+    if step.path == TXN.path and old.details == errors.KeyNotFound.message:
+        return new.details == errors.LeaseNotFound.message
     return "wrong wireType" in old.details and new.details == errors.EmptyKey.message
 
 
