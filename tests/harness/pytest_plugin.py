@@ -318,6 +318,9 @@ os.environ.setdefault("KVORUM_NO_EXTENSIONS", "1")
 # while a channel was open, grpcio would restart its threads in the child, and then abort when the
 # child closed the file descriptors that those threads use.
 os.environ["GRPC_ENABLE_FORK_SUPPORT"] = "0"
+# A child must not collect the garbage of earlier tests either: closing their channels can abort it.
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(after_in_child=gc.freeze)
 pytest.register_assert_rewrite("tests.harness.doc_example_runner")
 if hide_nonportable_apis.PORTABLE_MODE:
     # Import the plugin before hiding the Linux-specific APIs, because its fixtures need them to
