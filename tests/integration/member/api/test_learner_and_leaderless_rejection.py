@@ -55,7 +55,9 @@ def set_learner(member: Member, learner: bool) -> None:
 
 
 def set_leader(member: Member, leader: int) -> None:
-    member.server.consensus.raft.leader = MemberID(leader)
+    raft = member.server.consensus.raft
+    raft._stopped = not leader  # or its next step would set the leader again
+    raft.leader = MemberID(leader)
     notify_interceptors(member)
 
 

@@ -80,6 +80,7 @@ async def test_status_reports_alarms_and_missing_leader(
         await client.call(ALARM, action=ACTIVATE, memberID=5, alarm=pb.NOSPACE)
         await client.call(ALARM, action=ACTIVATE, memberID=6, alarm=pb.CORRUPT)
         member.server.state.alarms.activate(7, 9)
+        member.server.consensus.raft.stop()  # or its next step would set the leader again
         monkeypatch.setattr(member.server.consensus.raft, "leader", 0)
         assert list((await client.call(STATUS)).errors) == [
             "etcdserver: no leader",
