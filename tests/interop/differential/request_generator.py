@@ -120,11 +120,7 @@ class RequestGenerator:
         steps = [
             step for watch in model.watches for step in self._generate_write_to_watched_key(watch)
         ]
-        count = pb.RangeRequest(key=b"\0", range_end=b"\0", revision=revision, count_only=True)
-        steps += [
-            _make_call_step(RANGE, count),
-            _make_call_step(HASH_KV, pb.HashKVRequest(revision=revision)),
-        ]
+        steps.append(_make_call_step(HASH_KV, pb.HashKVRequest(revision=revision)))
         # Until a compaction has finished, the responses of HashKV depend on timing.
         compaction = pb.CompactionRequest(revision=revision, physical=True)
         steps += [

@@ -13,7 +13,7 @@ These differences are listed in docs/evaluate/differences.md:
   sorted by key before the comparison. If a limit cuts the last group, the servers may return
   different items from it, so only their sort values are compared.
 - etcd 3.7 omits the leases from keys-only ranges. The comparison with 3.6 checks them.
-- etcd 3.6 has two other errors than 3.7: it cannot parse a field with the wrong wire type, and in a
+- Two errors of 3.6 differ from 3.7's: it cannot parse a field with the wrong wire type, and in a
   transaction, it checks a put's key before its lease.
 """
 
