@@ -109,6 +109,12 @@ class RetryState:
                     break
             if pinned is None:
                 session.fail_over(endpoint)
+                # Other calls move on, too, so this one might never get to a verified server.
+                if self.remaining <= 0:
+                    session.on_endpoint_timeout(endpoint)
+                    error = RpcError(Code.DEADLINE_EXCEEDED, "no response in time")
+                    self._failure = self._failure or (error, endpoint)
+                    raise self._make_final_error()
             elif not (yield from self._wait_for_pinned_lookup()):
                 raise Unavailable(f"no cluster member is responding at {pinned}")
         return endpoint

@@ -1,4 +1,4 @@
-"""Tests that a later failure does not hide an earlier attempt with an unknown outcome."""
+"""Tests how a call ends after failed attempts: in time, and without hiding an unknown outcome."""
 
 from __future__ import annotations
 
@@ -6,7 +6,8 @@ import math
 
 import pytest
 
-from kvorum.client import Client, OutcomeUnknown
+from kvorum.client import Client, OutcomeUnknown, Unavailable
+from kvorum.client.plan import Endpoint
 from kvorum.client.retries import RetryState
 from kvorum.client.rpc_methods import RETRYABLE_PUT
 from kvorum.common.errors import Code
@@ -28,3 +29,16 @@ def test_rejection_after_lost_response_leaves_outcome_unknown(rejected: RpcError
         list(state.fail_over(RpcError(Code.UNAVAILABLE, "connection lost"), session.endpoint))
         with pytest.raises(OutcomeUnknown):
             list(state.fail_over(rejected, session.endpoint))
+
+
+def test_overdue_call_stops_verifying_advertised_addresses() -> None:
+    """All calls share the current server, so the others may always leave an unverified one."""
+    with Client("127.0.0.1:1") as db:
+        session = db._view.session
+        advertised = [Endpoint(session.endpoint.url, is_configured=False) for _ in range(2)]
+        session.endpoints += advertised
+        session.endpoint = advertised[0]
+        plan = RetryState(session, RETRYABLE_PUT, 0.0).prepare_attempt(leaderless=False)
+        next(plan)
+        with pytest.raises(Unavailable, match=":1: no response in time"):
+            plan.throw(RpcError(Code.DEADLINE_EXCEEDED, "context deadline exceeded"))
