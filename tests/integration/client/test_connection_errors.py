@@ -13,12 +13,16 @@ import subprocess
 import threading
 import time
 from collections.abc import Iterator
+from contextlib import nullcontext
 from functools import partial
+from typing import Any
 from unittest.mock import patch
 
 import pytest
 
 from kvorum import AsyncClient, Client, LeaseLost, Unavailable
+from kvorum.client.aio.leased_resources import LeaseBackedResource
+from kvorum.client.aio.transport import Transport
 from kvorum.client.lease import Lease
 from kvorum.testing import Factory
 from tests.harness.gevent_support import GEVENT_ACTIVE
@@ -136,3 +140,36 @@ def test_lock_that_expired_during_suspend_raises_on_exit(
 
     with kvorum_factory.member() as member, pytest.raises(LeaseLost):
         asyncio.run(hold_lock_past_expiry(member.endpoint))
+
+
+@pytest.mark.anyio
+@pytest.mark.parametrize("is_noticed", [True, False])
+async def test_late_renewal_only_ends_lock_if_application_has_noticed(
+    shared_server_kvorum: MemberProcess, monkeypatch: pytest.MonkeyPatch, is_noticed: bool
+) -> None:
+    """A block that has stopped early because of ``held`` must not look as if it had finished."""
+    now, run, renewed = [0.0], Transport.run, asyncio.Event()
+    seen: list[bool] = []
+    monkeypatch.setattr("kvorum.client.session.Lease", partial(Lease, clock=lambda: now[0]))
+
+    async def delay_renewal(self: Transport, plan: Any, *, is_renewal: bool = False) -> Any:
+        is_late = is_renewal and now[0] == 20
+        response = await run(self, plan, is_renewal=is_renewal)
+        if is_late:
+            now[0] = 61
+            if is_noticed:
+                seen.append(lock.held)
+            renewed.set()
+        return response
+
+    monkeypatch.setattr(Transport, "run", delay_renewal)
+    monkeypatch.setattr(LeaseBackedResource, "_get_renewal_delay", lambda _: 0.01)
+    async with AsyncClient(shared_server_kvorum.endpoint) as db:
+        mutex = db.lock("late-renewal", ttl=60)
+        lock = await mutex.acquire()
+        now[0] = 20
+        await renewed.wait()
+        assert [*seen, lock.held] == ([False, False] if is_noticed else [True])
+        with pytest.raises(LeaseLost) if is_noticed else nullcontext():
+            await mutex.release()
+        assert not await db.count(prefix="late-renewal")

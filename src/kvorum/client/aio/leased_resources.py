@@ -222,6 +222,10 @@ class LeaseBackedResource(Resource[T]):
                 self.mark_lost("it expired or was revoked")
                 return
             self._expires_at = sent_at + response.TTL
+            # An application that has seen `held` become false may have stopped its work halfway.
+            if self.lease._has_reported_loss and not self.lease.held:
+                self.mark_lost("it could not be renewed in time")
+                return
             self.lease.set_expiry(self._expires_at)
             delay = self._get_renewal_delay()
 
