@@ -90,9 +90,14 @@ def test_empty_name_is_rejected(kind: str) -> None:
 # --- outages ------------------------------------------------------------------------------------
 
 
+def raises_unavailable(address: str, timeout: float) -> AbstractContextManager[object]:
+    """A process that stalls may use up a timeout before it tries a server. 0 always tries one."""
+    return pytest.raises(Unavailable, match=address + ("|^no response in time$" if timeout else ""))
+
+
 @pytest.mark.parametrize("kind", RECIPE_CALLS)
 def test_wrong_address_raises_unavailable(kind: str) -> None:
-    with Client("127.0.0.1:1", timeout=0.1) as db, pytest.raises(Unavailable, match=":1:"):
+    with Client("127.0.0.1:1", timeout=0.1) as db, raises_unavailable(":1:", 0.1):
         RECIPE_CALLS[kind](db, "a")
 
 
@@ -104,7 +109,7 @@ def test_timeout_applies_during_outage(member: Member) -> None:
         for call in calls:
             for timeout in (0, 0.1):
                 started_at = monotonic()
-                with pytest.raises(Unavailable, match=member.endpoint):
+                with raises_unavailable(member.endpoint, timeout):
                     call(db, "a", timeout=timeout)
                 assert monotonic() - started_at < HANG_SECONDS
 
