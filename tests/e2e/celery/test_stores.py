@@ -64,10 +64,13 @@ def test_tls_and_a_user_with_one_prefix(
 
 
 def test_lost_responses_neither_lose_nor_repeat_tasks(
-    make_site: SiteFactory, shared_server_kvorum: MemberProcess
+    make_site: SiteFactory, shared_server_factory: MemberFactory, kvorum: Path
 ) -> None:
-    port = int(shared_server_kvorum.endpoint.rpartition(":")[2])
-    with FlakyProxy(port, make_rng().getrandbits(32)) as proxy:
+    member = shared_server_factory(kvorum)
+    with FlakyProxy(member.client_port, make_rng().getrandbits(32)) as proxy:
+        # Otherwise, clients would bypass the proxy after their first failure.
+        member.flags.append(f"--advertise-client-urls=http://127.0.0.1:{proxy.port}")
+        member.start()
         site = make_site(f"etcd://127.0.0.1:{proxy.port}/flaky/", kvorum_ttl=LONG_TTL)
         site.start_worker()
         proxy.disconnect_rate = 0.1

@@ -260,7 +260,7 @@ class RecipeCallContext:
             )
         except Error:
             raise unknown from None
-        return puts[0].value in written
+        return get_view(self.db).encode_value(puts[0].value) in written
 
     def _get_halfway_time(self) -> float | None:
         ends_at = get_view(self.db).ends_at
