@@ -193,13 +193,14 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
         part = self._put_chord_key(group_id, f"parts/{request.id}", value)
         keys = [prefix + name for name in ("done", "size", "extra")]
         reads = tuple(map(Get, keys))
+        rereads = (*reads, Get(part.key))
         try:
             counts = self._commit(
                 part,
                 self._put_chord_key(group_id, "done"),
                 *reads,
                 when=Key(part.key).missing,
-                otherwise=(part, *reads) if state == states.SUCCESS else reads,
+                otherwise=(part, *rereads) if state == states.SUCCESS else rereads,
                 is_work=True,
             ).found
         except InvalidRequest as error:
@@ -209,6 +210,8 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
         done, size, extra = map(counts.get, keys)
         if not (done and size) or done.version != int(size.raw) + (extra.version if extra else 0):
             return None
+        if part.key in counts and counts[part.key].create_revision < done.mod_revision:
+            return None  # this is a repetition, and the last part sends the callback
         callback, outcome = maybe_signature(request.chord, app=self.app), None
         try:
             if (results := self._collect_parts(group_id, done.version)) is not None:

@@ -6,6 +6,7 @@ from collections import Counter
 from contextlib import closing
 from pathlib import Path
 from types import SimpleNamespace
+from unittest.mock import patch
 
 import pytest
 from celery import Celery, chord
@@ -92,6 +93,26 @@ def test_part_of_a_chord_that_runs_twice_counts_once(make_site: SiteFactory) -> 
         return site.db.count(prefix="bodies/")
 
     assert [finish(index) for index in (0, 0, 1, 1)] == [0, 0, 1, 1]
+
+
+@pytest.mark.parametrize(("repeated", "callbacks"), [(0, 0), (1, 1)])
+def test_only_the_last_part_of_a_chord_sends_the_callback_again(
+    make_site: SiteFactory, repeated: int, callbacks: int
+) -> None:
+    """An interrupted last part looks the same as one that is about to send the callback."""
+    site = make_site()
+    backend, callback = site.app.backend, site.app.signature("tasks.work", ("sum",))
+    backend.set_chord_size("chord", 2)
+
+    def finish(index: int) -> None:
+        part = SimpleNamespace(id=str(index), group="chord", group_index=index, chord=callback)
+        backend.on_chord_part_return(part, "SUCCESS", index)
+
+    finish(0)
+    with patch.object(backend, "_collect_parts", side_effect=SystemExit), pytest.raises(SystemExit):
+        finish(1)
+    finish(repeated)
+    assert site.db.count(prefix="bodies/") == callbacks
 
 
 def test_success_replaces_the_failure_of_a_part(make_site: SiteFactory) -> None:
