@@ -87,8 +87,7 @@ def leader_change(run: Run) -> None:
     run.history.write_some(follower, 2)
     follower.disk.send_signal(signal.SIGSTOP)
     start = now()
-    leader.process.terminate()  # it hands over to the successor, which has more entries
-    run.history.write_some(successor, 1)
+    run.history.write_some(successor, 1)  # before the stop, which leaves no majority
     leader.stop()
     start_all(leader)
     run.history.write_some(successor, 4, (9000,))
