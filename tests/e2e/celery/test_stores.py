@@ -6,12 +6,13 @@ from collections import Counter
 from contextlib import closing
 from pathlib import Path
 from types import SimpleNamespace
+from typing import Any
 from unittest.mock import patch
 
 import pytest
 from celery import Celery, chord
 
-from kvorum import Client
+from kvorum import Client, OutcomeUnknown, Put
 from kvorum.integrations._celery_client import get_shared_client
 from kvorum.integrations.celery import configure
 from kvorum.testing import Factory
@@ -80,6 +81,26 @@ def test_lost_responses_neither_lose_nor_repeat_tasks(
         site.wait_until_drained()
     starts = Counter(name for name, *_ in site.read_journal("started"))
     assert (len(starts), starts.total()) == (61, 61)
+
+
+@pytest.mark.parametrize("arrives", [True, False])
+def test_message_is_written_once_if_its_response_is_lost(
+    make_site: SiteFactory, arrives: bool
+) -> None:
+    """A second write would run the task again if a worker had taken it in the meantime."""
+    site, commit, failures = make_site(), Client.commit, [OutcomeUnknown("no response")]
+
+    def lose_response(db: Client, *ops: Any, **options: Any) -> object:
+        if failures and isinstance(ops[0], Put) and str(ops[0].key).startswith("queues/"):
+            if arrives:
+                commit(db, *ops, **options)
+            raise failures.pop()
+        return commit(db, *ops, **options)
+
+    with patch.object(Client, "commit", lose_response):
+        site.app.send_task("tasks.work", (0, "once"))
+    assert not failures
+    assert [entry.version for entry in site.db.range(prefix="bodies/")] == [1]
 
 
 def test_part_of_a_chord_that_runs_twice_counts_once(make_site: SiteFactory) -> None:
