@@ -87,8 +87,8 @@ def leader_change(run: Run) -> None:
     run.history.write_some(follower, 2)
     follower.disk.send_signal(signal.SIGSTOP)
     start = now()
-    run.history.write_some(successor, 1)  # before the stop, which leaves no majority
-    leader.stop()
+    run.history.write_some(successor, 1)
+    leader.stop()  # with the follower's disk frozen, no write commits until the leader is back
     start_all(leader)
     run.history.write_some(successor, 4, (9000,))
     follower.disk.send_signal(signal.SIGCONT)

@@ -32,7 +32,7 @@ def test_rejection_after_lost_response_leaves_outcome_unknown(rejected: RpcError
 
 
 def test_overdue_call_stops_verifying_advertised_addresses() -> None:
-    """All calls share the current server, so the others may always leave an unverified one."""
+    """Concurrent calls also change the current server, so a call may never reach a verified one."""
     with Client("127.0.0.1:1") as db:
         session = db._view.session
         advertised = [Endpoint(session.endpoint.url, is_configured=False) for _ in range(2)]
