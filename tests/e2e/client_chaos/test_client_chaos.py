@@ -38,6 +38,16 @@ SAMPLE: Final = Setup(
 )
 
 
+def run_and_check_log(
+    chaos: ChaosRound, binary: Path, directory: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    """The exceptions of tasks that nobody waits for only show in asyncio's log."""
+    caplog.clear()
+    chaos.run(binary, directory)
+    errors = {record.getMessage() for record in caplog.records if record.exc_info}
+    assert all("has set aside the job" in error for error in errors), str(errors)
+
+
 def test_sample(kvorum: Path, tmp_path: Path, seed: int) -> None:
     """A restore and an outage would take too long together, so the seed picks one."""
     # Beside other tests, requests are so slow that four streams cannot carry the workload.
@@ -59,14 +69,10 @@ def test_random_rounds(
     ends_at = time.monotonic() + request.config.getoption("fault_seconds")
     totals: Counter[str] = Counter()
     while not totals or time.monotonic() < ends_at:
-        caplog.clear()
         setup = generate_setup(random.Random(seed))
         print(f"--seed {seed}: {setup}")
         chaos = ChaosRound(setup, seed)
-        chaos.run(request.getfixturevalue(server), tmp_path / str(seed))
-        # asyncio logs the exceptions of tasks that nobody waits for.
-        errors = {record.getMessage() for record in caplog.records if record.exc_info}
-        assert all("has set aside the job" in error for error in errors), str(errors)
+        run_and_check_log(chaos, request.getfixturevalue(server), tmp_path / str(seed), caplog)
         totals += chaos.totals + Counter(rounds=1)
         print(f"recovered within {chaos.recovery_seconds:.1f} s; so far: {dict(totals)}")
         seed += 1
@@ -150,9 +156,10 @@ def test_planted_bug_is_found(
     tmp_path: Path,
     seed: int,
     monkeypatch: pytest.MonkeyPatch,
+    caplog: pytest.LogCaptureFixture,
     plant: Callable[[pytest.MonkeyPatch], None],
     symptom: str,
 ) -> None:
     plant(monkeypatch)
     with pytest.raises(AssertionError, match=symptom):
-        ChaosRound(SAMPLE, seed).run(kvorum, tmp_path)
+        run_and_check_log(ChaosRound(SAMPLE, seed), kvorum, tmp_path, caplog)
