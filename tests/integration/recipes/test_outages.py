@@ -157,11 +157,11 @@ def test_waiters_survive_lease_expiry(member: Member, caplog: pytest.LogCaptureF
     }
 
     async def acquire_semaphore() -> None:
-        async with (
-            AsyncClient(member.endpoint, timeout=0.3) as other,
-            AsyncSemaphore(other, "line", 1).take(**options),
-        ):
-            pass
+        async with AsyncClient(member.endpoint, timeout=0.3) as other:
+            # A client only waits for a server that it has reached before.
+            await other.with_options(timeout=HANG_SECONDS).revision()
+            async with AsyncSemaphore(other, "line", 1).take(**options):
+                pass
 
     with Client(member.endpoint, timeout=30) as db, ThreadPoolExecutor(4) as pool:
         short_timeout_db = db.with_options(timeout=0.5)

@@ -89,10 +89,11 @@ def test_slow_disk_appears_in_sync_latency(kvorum_cluster: Cluster) -> None:
 
 
 def test_stalled_disk_is_reported_before_sync_finishes(kvorum_factory: Factory) -> None:
-    with kvorum_factory.member() as member:
+    with kvorum_factory.member() as member, Client(member.endpoint, timeout=60) as db:
+        db.revision()  # connecting may take longer than the write's timeout
         member.slow_disk(3000)
         with pytest.raises(OutcomeUnknown):
-            Client(member.endpoint, timeout=0.5).put("a", "b")
+            db.with_options(timeout=0.5).put("a", "b")
 
         def poll_stalled_report() -> pb.MemberReport | None:
             [report] = fetch_member_reports(member).values()
