@@ -113,7 +113,8 @@ def _prepare_managed_member(config: ServerConfig) -> ServerConfig:
     it is started, and complete its settings."""
     if (member_dir := find_member_dir_by_data_dir(config.data_dir)) is None:
         return config
-    from kvorum.provisioning.backup_setup import add_signing_key, export_backup_credentials
+    from kvorum.provisioning.backup_credentials import export_backup_credentials
+    from kvorum.provisioning.backup_setup import add_signing_key
     from kvorum.provisioning.maintenance import start_maintenance_threads
 
     export_backup_credentials(member_dir)

@@ -10,20 +10,22 @@ from __future__ import annotations
 import json
 import os
 import re
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
 from typing import Any, Final, NamedTuple
 
 from kvorum.config import ServerConfig
+from kvorum.provisioning.backup_credentials import (
+    choose_credentials,
+    describe_credentials,
+    load_credentials,
+    save_credentials,
+    use_credentials,
+)
 from kvorum.provisioning.errors import SetupError
 from kvorum.provisioning.member_certificate import load_ca
-from kvorum.provisioning.member_dir import (
-    MemberDir,
-    read_env_file_or_empty,
-    read_text_or_empty,
-    write_private_file,
-)
+from kvorum.provisioning.member_dir import MemberDir, read_text_or_empty, write_private_file
 
 BACKUPS_OFF: Final = "off"
 """The value of ``--backup-to`` that disables backups."""
@@ -31,20 +33,6 @@ _URL_SETTING: Final = "backup-to"
 _INHERITED_SETTINGS: Final = (_URL_SETTING, "backup-full", "backup-keep", "backup-recipient")
 """The settings that new members inherit. The signing key is excluded because it is a file on one
 machine: see `add_signing_key`."""
-_ENV_PREFIXES_BY_SCHEME: Final = {
-    "s3": ("AWS_",),
-    "gs": ("GOOGLE_",),
-    "az": ("AZURE_",),
-    "file": (),
-}
-"""The prefixes of the environment variables for each kind of archive."""
-_ALL_ENV_PREFIXES: Final = ("AWS_", "AZURE_", "GOOGLE_")
-_SESSION_CREDENTIAL_VARIABLES: Final = (
-    "AWS_ACCESS_KEY_ID",
-    "AWS_SECRET_ACCESS_KEY",
-    "AWS_SESSION_TOKEN",
-)
-"""Credentials with a session token expire within hours, so saving them would break the backups."""
 _ARCHIVE_TIMEOUT_SECONDS: Final = 20.0
 """Seconds to wait for the archive's first response."""
 
@@ -74,20 +62,15 @@ def load_backup_config(member_dir: MemberDir) -> BackupSetup:
     if not isinstance(values, dict) or not values.get(_URL_SETTING):
         return BackupSetup({}, {})
     settings = {name: values[name] for name in _INHERITED_SETTINGS if name in values}
-    return BackupSetup(settings, _load_backup_env(member_dir))
+    return BackupSetup(settings, load_credentials(member_dir))
 
 
 def stage_backup_config(member_dir: MemberDir, config: BackupSetup) -> None:
     """Store the cluster's backup configuration until `save_backup_config` writes it to the
     configuration file."""
     if config.url:
-        _save_backup_env(member_dir, config.variables)
+        save_credentials(member_dir, config.variables)
         write_private_file(member_dir.staged_backup_file, json.dumps(config.settings))
-
-
-def export_backup_credentials(member_dir: MemberDir) -> None:
-    """Add the archive's saved variables to the environment, which the sidecar inherits."""
-    os.environ.update(_load_backup_env(member_dir))
 
 
 def add_signing_key(member_dir: MemberDir, config: ServerConfig) -> ServerConfig:
@@ -106,13 +89,6 @@ def add_signing_key(member_dir: MemberDir, config: ServerConfig) -> ServerConfig
     return replace(config, backup_signing_key=member_dir.signing_key_file)
 
 
-def _load_backup_env(member_dir: MemberDir) -> dict[str, str]:
-    # The service's user can edit the file, and root may be running this command. So the file must
-    # not be able to set variables such as PATH.
-    variables = read_env_file_or_empty(member_dir.backup_env_file)
-    return {name: value for name, value in variables.items() if name.startswith(_ALL_ENV_PREFIXES)}
-
-
 def resolve_backup_config(member_dir: MemberDir, url: str) -> BackupSetup:
     """Return the configuration for ``url``, the value of ``--backup-to`` (empty if omitted).
     Nothing is written. Raises SetupError if the member could not start with it, or if a new archive
@@ -122,25 +98,12 @@ def resolve_backup_config(member_dir: MemberDir, url: str) -> BackupSetup:
         return BackupSetup({}, {})
     config = previous
     if url:
-        from_env = _read_credentials_from_env(url)
-        # A shell that has only AWS_REGION must not delete the keys for the same archive.
-        retained = previous.variables if url == previous.url or not from_env else {}
-        config = BackupSetup(previous.settings | {_URL_SETTING: url}, retained | from_env)
+        variables = choose_credentials(url, previous.variables, is_same_archive=url == previous.url)
+        config = BackupSetup(previous.settings | {_URL_SETTING: url}, variables)
     if config.url:
         # An archive that is down must not prevent a restart, or the replacement of a member.
         _validate_backup_config(config, connect=config.url != previous.url)
     return config
-
-
-def _read_credentials_from_env(url: str) -> dict[str, str]:
-    prefixes = _ENV_PREFIXES_BY_SCHEME.get(url.partition("://")[0], _ALL_ENV_PREFIXES)
-    excluded = _SESSION_CREDENTIAL_VARIABLES if "AWS_SESSION_TOKEN" in os.environ else ()
-    return {
-        # Only JSON keys have several lines, and they do not need the line breaks.
-        name: value.replace("\n", " ")
-        for name, value in sorted(os.environ.items())
-        if name.startswith(prefixes) and name not in excluded
-    }
 
 
 def _validate_backup_config(config: BackupSetup, *, connect: bool) -> None:
@@ -151,7 +114,7 @@ def _validate_backup_config(config: BackupSetup, *, connect: bool) -> None:
     from kvorum.backup.errors import BackupError
     from kvorum.common.redact import redact_text
 
-    os.environ.update(config.variables)
+    use_credentials(config.variables)
     try:
         recipient = str(config.settings.get("backup-recipient") or "")
         archive = Archive(config.url, recipient=recipient, create=True)
@@ -172,7 +135,7 @@ def save_backup_config(
     comments."""
     import yaml
 
-    _save_backup_env(member_dir, config.variables)
+    save_credentials(member_dir, config.variables)
     text = read_text_or_empty(member_dir.config_file)
     current = yaml.safe_load(text)
     changed = {name: value for name, value in config.settings.items() if current.get(name) != value}
@@ -196,20 +159,6 @@ def _describe_backup_config(member_dir: MemberDir, config: BackupSetup) -> str:
     text = f"Backups go to {redact_text(config.url)}."
     if config.url.startswith("file://"):
         text += " All members need access to this directory, for example on a network share."
-    if config.variables:
-        text += (
-            f" Saved {', '.join(config.variables)} in {member_dir.backup_env_file}. Machines that"
-            " join the cluster receive a copy."
-        )
+    if note := describe_credentials(member_dir, config.url, config.variables):
+        text += f" {note}"
     return f"{text} To check the backups, run: kvorumctl backup list"
-
-
-def _save_backup_env(member_dir: MemberDir, variables: Mapping[str, str]) -> None:
-    if not variables:
-        with suppress(FileNotFoundError):
-            os.unlink(member_dir.backup_env_file)
-    elif variables != read_env_file_or_empty(member_dir.backup_env_file):
-        write_private_file(
-            member_dir.backup_env_file,
-            "".join(f"{name}={text}\n" for name, text in variables.items()),
-        )

@@ -29,7 +29,7 @@ from kvorum.cli.framework.backup_archives import (
 )
 from kvorum.cli.framework.errors import EXIT_BAD_ARGS, CommandError
 from kvorum.common.member_env_file import DIR_ENV_VAR
-from kvorum.provisioning.backup_setup import export_backup_credentials
+from kvorum.provisioning.backup_credentials import export_backup_credentials
 from kvorum.provisioning.member_dir import MemberDir, find_local_member_dir
 
 
