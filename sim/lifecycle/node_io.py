@@ -16,9 +16,9 @@ from kvorum.member.bootstrap.initial_cluster import InitialCluster, build_initia
 from kvorum.member.membership import ClusterMember
 from kvorum.member.server.errors import MemberRemovedError
 from kvorum.net.urls import URL
+from kvorum.provisioning.admin_access import AdminConnectionSettings
 from kvorum.provisioning.archive_restore import RestorePlan
 from kvorum.provisioning.errors import SetupError
-from kvorum.provisioning.member_dir import AdminConnectionSettings
 from sim.lifecycle.archive import Archive
 from sim.lifecycle.checker import Checker
 from sim.lifecycle.members import TICK_SECONDS, Client, Members, RunningMember

@@ -14,10 +14,11 @@ from typing import TYPE_CHECKING, Final
 from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric import ec, ed25519
 
+from kvorum.common.private_files import write_private_file
 from kvorum.provisioning.ca import create_ca
 from kvorum.provisioning.errors import SetupError
 from kvorum.provisioning.member_certificate import load_ca
-from kvorum.provisioning.member_dir import MemberDir, write_private_file
+from kvorum.provisioning.member_dir import MemberDir
 
 if TYPE_CHECKING:
     from kvorum.backup.signing import SigningKey

@@ -11,8 +11,8 @@ from kvorum.autocluster.node_io import MemberIDs
 from kvorum.client import Client
 from kvorum.client.internal import get_view
 from kvorum.client.results import Member
+from kvorum.provisioning.admin_access import AdminConnectionSettings
 from kvorum.provisioning.cluster_settings import prepare_for_new_member
-from kvorum.provisioning.member_dir import AdminConnectionSettings
 from kvorum.provisioning.member_replacement import send_step
 
 _REQUEST_TIMEOUT_SECONDS: Final = 2.0

@@ -35,9 +35,9 @@ from kvorum.common.reserved_names import ADMIN_USER
 from kvorum.daemon.attached_app_processes import AttachedAppProcesses, DataLostError
 from kvorum.embed.app import reports
 from kvorum.embed.app.ipc import JoinOptions
+from kvorum.provisioning.admin_access import AdminConnectionSettings
 from kvorum.provisioning.default_settings import build_member_settings
 from kvorum.provisioning.errors import SetupError
-from kvorum.provisioning.member_dir import AdminConnectionSettings
 
 if TYPE_CHECKING:
     from kvorum.common.types import MemberID

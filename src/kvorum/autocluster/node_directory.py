@@ -16,6 +16,7 @@ from kvorum.autocluster.identity import KnownCluster
 from kvorum.autocluster.node_state import state_from_json, state_to_json
 from kvorum.common.fsync import fsync_directory
 from kvorum.common.member_env_file import INSTANCE_STATE_FILE, DirectoryMode
+from kvorum.common.private_files import read_text_or_empty, write_private_file
 from kvorum.daemon.attached_app_processes import AttachedAppProcesses
 from kvorum.daemon.run_dir_lock import RunDirLock, check_empty, check_not_plain_restore
 from kvorum.embed.app.ipc import JoinOptions
@@ -23,14 +24,10 @@ from kvorum.member.server.repair import datadir_manifest
 from kvorum.member.wal.errors import WALError
 from kvorum.member.wal.segment_names import wal_exists
 from kvorum.provisioning import default_settings
+from kvorum.provisioning.admin_access import AdminConnectionSettings
 from kvorum.provisioning.errors import SetupError
 from kvorum.provisioning.member_certificate import load_member_config, write_member_certificate
-from kvorum.provisioning.member_dir import (
-    AdminConnectionSettings,
-    MemberDir,
-    read_text_or_empty,
-    write_private_file,
-)
+from kvorum.provisioning.member_dir import MemberDir
 from kvorum.provisioning.recovery_files import RecoveryFiles
 
 _CLUSTER_FILE: Final = "cluster.json"

@@ -13,7 +13,7 @@ from kvorum.autocluster.node_addresses import Resolver
 from kvorum.autocluster.node_directory import NodeDirectory
 from kvorum.client.results import Member
 from kvorum.net.urls import URL
-from kvorum.provisioning.member_dir import AdminConnectionSettings
+from kvorum.provisioning.admin_access import AdminConnectionSettings
 
 if TYPE_CHECKING:
     from kvorum.embed.app.ipc import JoinOptions

@@ -29,6 +29,7 @@ from kvorum.autocluster.node_addresses import (
     client_url_for,
 )
 from kvorum.autocluster.node_state import state_from_json, state_to_json
+from kvorum.common.private_files import write_private_file
 from kvorum.common.supervision import exit_process, start_thread
 from kvorum.net.acceptor_interface import LISTEN_BACKLOG, has_enough_free_fds
 from kvorum.net.lookup import Address, is_resolving, resolve_host
@@ -39,7 +40,7 @@ from kvorum.net.urls import URL
 from kvorum.provisioning.ca import issue_member_certificate
 from kvorum.provisioning.errors import SetupError
 from kvorum.provisioning.member_certificate import load_ca
-from kvorum.provisioning.member_dir import MemberDir, write_private_file
+from kvorum.provisioning.member_dir import MemberDir
 
 _STEP_TIMEOUT_SECONDS: Final = 1.0
 """How long each step of an exchange may take."""

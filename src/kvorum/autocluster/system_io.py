@@ -24,10 +24,10 @@ from kvorum.common.supervision import start_thread_with_restarts
 from kvorum.daemon.startup import start_from_args
 from kvorum.local_store.deadline_file import list_ended_leases
 from kvorum.net.urls import URL
+from kvorum.provisioning.admin_access import AdminConnectionSettings
 from kvorum.provisioning.bootstrap import secure_new_cluster
 from kvorum.provisioning.cluster_settings import choose_initial_settings
 from kvorum.provisioning.member_certificate import load_member_config
-from kvorum.provisioning.member_dir import AdminConnectionSettings
 
 if TYPE_CHECKING:
     from kvorum.config import ServerConfig

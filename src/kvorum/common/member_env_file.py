@@ -53,6 +53,14 @@ def read_env_file(path: str) -> dict[str, str]:
         return dict(line.rstrip("\n").partition("=")[::2] for line in file)
 
 
+def read_env_file_or_empty(path: str) -> dict[str, str]:
+    """Like `read_env_file`, but return no variables if the file cannot be opened."""
+    try:
+        return read_env_file(path)
+    except OSError:
+        return {}
+
+
 def read_member_client_env(directory: str) -> dict[str, str]:
     """Return etcdctl's variables for the member in the directory that `DIR_ENV_VAR` names. Raises
     ValueError unless they name a server, because a default could belong to another cluster."""

@@ -18,6 +18,7 @@ from kvorum.common.member_env_file import (
     DirectoryMode,
     format_socket_url,
 )
+from kvorum.common.private_files import read_text_or_empty, write_private_file
 from kvorum.common.run_dir import CLIENT_SOCKET, HOLDERS_DIR, RUN_DIR
 from kvorum.config import ServerConfig, cluster_settings, make_config
 from kvorum.daemon.attached_app_processes import AttachedAppProcesses, DataLostError
@@ -26,7 +27,7 @@ from kvorum.embed.app.ipc import LocalOptions
 from kvorum.member.wal.segment_names import wal_exists
 from kvorum.net.urls import URL, parse_url
 from kvorum.provisioning.errors import ModeError
-from kvorum.provisioning.member_dir import MemberDir, read_text_or_empty, write_private_file
+from kvorum.provisioning.member_dir import MemberDir
 
 WAL_SEGMENT_BYTES: Final = 2 << 20
 """The log reserves two segments in advance. etcd's have 64 MB."""

@@ -11,7 +11,9 @@ from collections.abc import Mapping
 from contextlib import suppress
 from typing import Final
 
-from kvorum.provisioning.member_dir import MemberDir, read_env_file_or_empty, write_private_file
+from kvorum.common.member_env_file import read_env_file_or_empty
+from kvorum.common.private_files import write_private_file
+from kvorum.provisioning.member_dir import MemberDir
 
 _ENV_PREFIXES_BY_SCHEME: Final = {
     "s3": ("AWS_",),

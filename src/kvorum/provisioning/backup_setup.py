@@ -15,6 +15,7 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import Any, Final, NamedTuple
 
+from kvorum.common.private_files import read_text_or_empty, write_private_file
 from kvorum.config import ServerConfig
 from kvorum.provisioning.backup_credentials import (
     choose_credentials,
@@ -25,7 +26,7 @@ from kvorum.provisioning.backup_credentials import (
 )
 from kvorum.provisioning.errors import SetupError
 from kvorum.provisioning.member_certificate import load_ca
-from kvorum.provisioning.member_dir import MemberDir, read_text_or_empty, write_private_file
+from kvorum.provisioning.member_dir import MemberDir
 
 BACKUPS_OFF: Final = "off"
 """The value of ``--backup-to`` that disables backups."""

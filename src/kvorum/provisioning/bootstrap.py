@@ -21,9 +21,9 @@ from kvorum.config import make_config
 from kvorum.config.yaml_file import read_config_file
 from kvorum.embed.peer_locator import Locate
 from kvorum.pb import etcdserverpb as pb
+from kvorum.provisioning.admin_access import AdminConnectionSettings
 from kvorum.provisioning.cluster_settings import propose_initial_settings
 from kvorum.provisioning.default_settings import BCRYPT_COST
-from kvorum.provisioning.member_dir import AdminConnectionSettings
 from kvorum.provisioning.member_replacement import retry_request
 
 

@@ -14,11 +14,12 @@ from contextlib import suppress
 from ipaddress import ip_address
 from typing import Final
 
+from kvorum.common.private_files import read_text_or_empty, write_private_file
 from kvorum.config import ServerConfig
 from kvorum.net.urls import URL, WILDCARD_TO_LOOPBACK
 from kvorum.provisioning import default_settings
 from kvorum.provisioning.errors import SetupError
-from kvorum.provisioning.member_dir import MemberDir, read_text_or_empty, write_private_file
+from kvorum.provisioning.member_dir import MemberDir
 
 _DEFAULT_ROUTE_MARKER: Final = "default route"
 """Follows the address in `MemberDir.address_file` if the machine's default route used that

@@ -6,6 +6,7 @@ from datetime import datetime
 from typing import Final
 
 from kvorum.common.log import get_logger
+from kvorum.common.private_files import read_text_or_empty, write_private_file
 from kvorum.config import ConfigError, ResolvedConfig, ServerConfig, load_config
 from kvorum.provisioning.ca import (
     CertificateAuthority,
@@ -13,7 +14,7 @@ from kvorum.provisioning.ca import (
     issue_member_certificate,
 )
 from kvorum.provisioning.errors import SetupError
-from kvorum.provisioning.member_dir import MemberDir, read_text_or_empty, write_private_file
+from kvorum.provisioning.member_dir import MemberDir
 
 _LOOPBACK_HOSTS: Final = ("localhost", "127.0.0.1", "::1")
 """The hosts at which local clients can reach a member that listens on all addresses."""

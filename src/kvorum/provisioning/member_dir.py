@@ -1,16 +1,11 @@
-"""The directory of a member that ``kvorum up`` created: which files it has, and how to write
-them."""
+"""The directory of a member that ``kvorum up`` created: where it is, and which files it has."""
 
 from __future__ import annotations
 
 import os
-import threading
 from collections.abc import Mapping
-from contextlib import suppress
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import Final
 
-from kvorum.common import member_env_file
-from kvorum.common.fsync import durable_rename
 from kvorum.common.member_env_file import (
     CLIENT_ENV_FILE,
     DIR_ENV_VAR,
@@ -18,53 +13,16 @@ from kvorum.common.member_env_file import (
     DirectoryMode,
     find_directory_mode,
 )
+from kvorum.common.private_files import read_text_or_empty
 from kvorum.common.run_dir import RUN_DIR
+from kvorum.provisioning.admin_access import (
+    AdminConnectionSettings,
+    read_access_file,
+    update_access_file,
+)
 from kvorum.provisioning.errors import ModeError
 
-# Every start of a member imports this module, but does not need a client. So only the functions
-# that need one import it.
-if TYPE_CHECKING:
-    from kvorum.client import Client
-
-MEMBERS_VARIABLE: Final = "KVORUM_MEMBERS"
-"""The variable in ``kvorumctl.env`` that lists the other members for ``kvorumctl doctor``. They are
-not among the endpoints, because commands such as ``defrag`` would then run on all of them."""
 SYSTEM_DIR: Final = "/var/lib/kvorum"
-_ACCESS_FILE_LOCK: Final = threading.Lock()
-
-
-class AdminConnectionSettings(NamedTuple):
-    """The endpoints and credentials of a cluster's administrator. They are stored as etcdctl's
-    variables, so that a shell, systemd or ``docker --env-file`` can read them for etcdctl."""
-
-    endpoints: str
-    """Comma-separated URLs of this member, or of other members while this one is a learner."""
-    user: str
-    password: str
-    cacert: str = ""
-    """The path of the CA's certificate; empty without TLS."""
-    members: str = ""
-    """The client URLs of the other members, separated by commas."""
-
-    def format_env_file(self) -> str:
-        return "".join(f"{_get_env_name(name)}={value}\n" for name, value in self._asdict().items())
-
-    def create_client(self) -> Client:
-        from kvorum.client import Client
-
-        return Client(
-            self.endpoints, user=self.user, password=self.password, cacert=self.cacert or None
-        )
-
-    def create_anonymous_client(self, urls: list[str]) -> Client:
-        """Return a client for these servers that does not authenticate."""
-        from kvorum.client import Client
-
-        return Client(urls, cacert=self.cacert or None)
-
-
-def _get_env_name(field: str) -> str:
-    return MEMBERS_VARIABLE if field == "members" else f"ETCDCTL_{field.upper()}"
 
 
 class MemberDir:
@@ -132,51 +90,11 @@ class MemberDir:
     def load_access(self) -> AdminConnectionSettings | None:
         """Return the cluster's credentials; None if they are missing or this user cannot read
         them."""
-        variables = {MEMBERS_VARIABLE: "", **read_env_file_or_empty(self.access_file)}
-        try:
-            return AdminConnectionSettings(
-                *(variables[_get_env_name(name)] for name in AdminConnectionSettings._fields)
-            )
-        except KeyError:
-            return None
+        return read_access_file(self.access_file)
 
     def update_access(self, **changes: str) -> None:
-        """Change fields of `AdminConnectionSettings` in its file, and keep all other lines. Raises
-        OSError."""
-        updates = {_get_env_name(name): value for name, value in changes.items()}
-        with _ACCESS_FILE_LOCK:
-            variables = read_env_file_or_empty(self.access_file)
-            if variables and variables | updates != variables:
-                lines = read_text_or_empty(self.access_file).splitlines()
-                lines = [line for line in lines if line.partition("=")[0] not in updates]
-                lines += [f"{name}={value}" for name, value in updates.items()]
-                write_private_file(self.access_file, "".join(f"{line}\n" for line in lines))
-
-
-def write_private_file(path: str, content: str) -> None:
-    """Write a file atomically, even if the machine fails. Only its owner can read it."""
-    directory = os.path.dirname(path)
-    os.makedirs(directory, mode=0o700, exist_ok=True)
-    temp_path = f"{path}.part"
-    # The directory's owner may have put a link there, which root must not write through.
-    with suppress(FileNotFoundError):
-        os.unlink(temp_path)
-    with open(os.open(temp_path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as file:
-        # If root edits the files of a service, the service's user must still be able to read them.
-        owner = os.stat(directory)
-        if os.geteuid() == 0 and owner.st_uid != 0:
-            os.fchown(file.fileno(), owner.st_uid, owner.st_gid)
-        file.write(content.encode())
-    durable_rename(temp_path, path)
-
-
-def read_text_or_empty(path: str) -> str:
-    """Return the contents of a file; empty if it does not exist."""
-    try:
-        with open(path, encoding="utf-8") as file:
-            return file.read()
-    except FileNotFoundError:
-        return ""
+        """Change fields of the cluster's credentials. Raises OSError."""
+        update_access_file(self.access_file, changes)
 
 
 def get_default_member_path(environ: Mapping[str, str]) -> str:
@@ -205,11 +123,3 @@ def find_member_dir_by_data_dir(data_dir: str) -> MemberDir | None:
     member_dir = MemberDir(os.path.dirname(os.path.abspath(data_dir)))
     is_managed = member_dir.mode in (DirectoryMode.UP, DirectoryMode.JOIN)
     return member_dir if is_managed and member_dir.data_dir == os.path.abspath(data_dir) else None
-
-
-def read_env_file_or_empty(path: str) -> dict[str, str]:
-    """Return the variables in a file with lines of ``NAME=value``; empty if it cannot be read."""
-    try:
-        return member_env_file.read_env_file(path)
-    except OSError:
-        return {}

@@ -19,6 +19,7 @@ from kvorum.bolt.errors import BoltError
 from kvorum.common.fsync import durable_rename
 from kvorum.common.gocompat.text_format import format_byte_size
 from kvorum.common.member_env_file import DirectoryMode
+from kvorum.common.private_files import write_private_file
 from kvorum.config import ConfigError, ServerConfig
 from kvorum.member.backend import DB_FILE_NAME, BackendError, DatabaseLockedError
 from kvorum.member.bootstrap.initial_cluster import InitialCluster
@@ -29,7 +30,7 @@ from kvorum.member.wal.errors import WALError
 from kvorum.provisioning.bootstrap import run_privately
 from kvorum.provisioning.database_io import open_database_readonly, retry_while_locked
 from kvorum.provisioning.errors import SetupError
-from kvorum.provisioning.member_dir import MemberDir, write_private_file
+from kvorum.provisioning.member_dir import MemberDir
 from kvorum.provisioning.recovery_files import TOKEN_FILE, RecoveryFiles
 from kvorum.provisioning.restore import RestoreTarget
 from kvorum.provisioning.successor import create_successor, hash_password

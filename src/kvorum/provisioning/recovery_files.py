@@ -17,7 +17,8 @@ from pathlib import Path
 from typing import Final
 
 from kvorum.common.fsync import durable_rename
-from kvorum.provisioning.member_dir import MemberDir, read_text_or_empty
+from kvorum.common.private_files import read_text_or_empty
+from kvorum.provisioning.member_dir import MemberDir
 
 TOKEN_FILE: Final = "recovered-as"
 """In the directory ``member``: the token of the cluster that a recovery has created."""

@@ -14,7 +14,8 @@ from enum import Enum
 from typing import Final
 
 from kvorum.common.member_env_file import DIR_ENV_VAR
-from kvorum.provisioning.member_dir import MemberDir, read_text_or_empty, write_private_file
+from kvorum.common.private_files import read_text_or_empty, write_private_file
+from kvorum.provisioning.member_dir import MemberDir
 
 MAX_REASON_AGE_SECONDS: Final = 30.0
 """A process saves its reason every few seconds, so an older one is from a process that is gone."""

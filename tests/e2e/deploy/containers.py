@@ -14,7 +14,8 @@ from typing import Any, Final
 import grpc
 
 from kvorum.client import Client, OutcomeUnknown, Unavailable
-from kvorum.provisioning.member_dir import AdminConnectionSettings, MemberDir
+from kvorum.provisioning.admin_access import AdminConnectionSettings
+from kvorum.provisioning.member_dir import MemberDir
 from tests.e2e.deploy.container_images import run_podman
 from tests.harness.free_ports import find_free_port_pair
 from tests.harness.grpc_client import AUTHENTICATE, GrpcClient

@@ -15,10 +15,11 @@ from urllib.request import ProxyHandler, Request, build_opener
 
 from kvorum.client import rpc_methods
 from kvorum.client.errors import Error
+from kvorum.common.private_files import write_private_file
 from kvorum.pb import etcdserverpb as pb
 from kvorum.provisioning import ca
 from kvorum.provisioning.member_certificate import load_ca
-from kvorum.provisioning.member_dir import MemberDir, write_private_file
+from kvorum.provisioning.member_dir import MemberDir
 from tests.e2e.doctor.availability_oracle import PeriodicClientThread
 from tests.e2e.doctor.clusters import (
     MEMBER_DIR,

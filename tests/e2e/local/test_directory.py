@@ -16,7 +16,8 @@ from pathlib import Path
 import pytest
 
 from kvorum import Client, Error, InvalidRequest, embed
-from kvorum.provisioning.member_dir import MemberDir, read_env_file_or_empty
+from kvorum.common.member_env_file import read_env_file_or_empty
+from kvorum.provisioning.member_dir import MemberDir
 from tests.e2e.local.stores import OPEN, Machine, can_create_containers, kill, read_line
 from tests.e2e.up.bad_year import run_ctl
 from tests.e2e.up.writer_processes import CLUSTER_SECRET, allocate_addresses, send_signal

@@ -8,14 +8,11 @@ from pathlib import Path
 import pytest
 
 from kvorum.cli.server import systemd_install
+from kvorum.common.member_env_file import read_env_file_or_empty
+from kvorum.common.private_files import read_text_or_empty, write_private_file
 from kvorum.provisioning import backup_setup
 from kvorum.provisioning.errors import SetupError
-from kvorum.provisioning.member_dir import (
-    MemberDir,
-    read_env_file_or_empty,
-    read_text_or_empty,
-    write_private_file,
-)
+from kvorum.provisioning.member_dir import MemberDir
 from tests.harness.free_ports import free_port
 from tests.harness.polling import wait_for
 from tests.harness.simulated_hosts import BASE_ENV, TIMEOUT_SECONDS, SimulatedHostFactory

@@ -9,6 +9,7 @@ from datetime import UTC, datetime, timedelta
 import pytest
 from cryptography import x509
 
+from kvorum.common.private_files import read_text_or_empty, write_private_file
 from kvorum.provisioning.ca import (
     MEMBER_CERT_VALIDITY,
     CertificateAuthority,
@@ -18,7 +19,6 @@ from kvorum.provisioning.ca import (
 )
 from kvorum.provisioning.maintenance import run_maintenance
 from kvorum.provisioning.member_certificate import load_member_config
-from kvorum.provisioning.member_dir import read_text_or_empty, write_private_file
 from tests.harness.polling import wait_for
 from tests.harness.simulated_hosts import SimulatedHostFactory
 

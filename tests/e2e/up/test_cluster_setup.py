@@ -17,9 +17,9 @@ import pytest
 
 from kvorum.client import AccessDenied, Client, Unavailable
 from kvorum.common.exit_codes import EXIT_LOG_LOST
+from kvorum.common.private_files import read_text_or_empty
 from kvorum.provisioning.ca import create_ca, issue_member_certificate
 from kvorum.provisioning.join_token import generate_join_token, parse_join_token
-from kvorum.provisioning.member_dir import read_text_or_empty
 from tests.harness.forkserver import get_fork_server
 from tests.harness.member_process import KVORUM_BINARY
 from tests.harness.polling import wait_for

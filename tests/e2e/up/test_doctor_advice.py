@@ -17,9 +17,10 @@ import pytest
 
 from kvorum.client import Error
 from kvorum.client.rpc_methods import ALARM
+from kvorum.common.private_files import read_text_or_empty, write_private_file
 from kvorum.pb import etcdserverpb as pb
 from kvorum.provisioning import change_address, default_settings
-from kvorum.provisioning.member_dir import MemberDir, read_text_or_empty, write_private_file
+from kvorum.provisioning.member_dir import MemberDir
 from tests.harness.forkserver import run_cli_tool
 from tests.harness.free_ports import find_free_port_pair
 from tests.harness.polling import wait_for

@@ -16,13 +16,10 @@ import pytest
 from kvorum.cli.up.bootstrap import discard_incomplete_bootstrap
 from kvorum.cli.up.main import build_parser, prepare_member_dir
 from kvorum.client.blocking.transport import Transport
+from kvorum.common.private_files import read_text_or_empty, write_private_file
+from kvorum.provisioning.admin_access import AdminConnectionSettings
 from kvorum.provisioning.join_approval import issue_join_token
-from kvorum.provisioning.member_dir import (
-    AdminConnectionSettings,
-    MemberDir,
-    read_text_or_empty,
-    write_private_file,
-)
+from kvorum.provisioning.member_dir import MemberDir
 from tests.harness.simulated_hosts import BASE_ENV, SimulatedHostFactory
 
 

@@ -22,7 +22,8 @@ from typing import Any
 import pytest
 
 from kvorum import AccessDenied, Unavailable, embed
-from kvorum.provisioning.member_dir import AdminConnectionSettings, MemberDir
+from kvorum.provisioning.admin_access import AdminConnectionSettings
+from kvorum.provisioning.member_dir import MemberDir
 from tests.e2e.up.bad_year import (
     TIMEOUT_SECONDS,
     Traffic,

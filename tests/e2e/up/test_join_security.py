@@ -18,6 +18,7 @@ from typing import Any, cast
 import pytest
 
 from kvorum.client import AccessDenied, Client, Entry, Unavailable, WatchEvent
+from kvorum.common.private_files import write_private_file
 from kvorum.provisioning import join_approval
 from kvorum.provisioning.ca import CertificateAuthority, compute_ca_hash, create_ca
 from kvorum.provisioning.join_approval import (
@@ -37,7 +38,7 @@ from kvorum.provisioning.join_crypto import (
 )
 from kvorum.provisioning.join_token import JoinToken, generate_join_token, parse_join_token
 from kvorum.provisioning.maintenance import watch_join_requests
-from kvorum.provisioning.member_dir import MemberDir, write_private_file
+from kvorum.provisioning.member_dir import MemberDir
 from kvorum.provisioning.member_replacement import (
     finish_replacement,
     get_replacement_id,

@@ -5,6 +5,7 @@ from __future__ import annotations
 import ssl
 from pathlib import Path
 
+from kvorum.common.private_files import read_text_or_empty
 from kvorum.net.tls.self_signed import (
     ensure_self_signed_certificate,
 )
@@ -12,7 +13,6 @@ from kvorum.provisioning.ca import (
     create_ca,
     issue_member_certificate,
 )
-from kvorum.provisioning.member_dir import read_text_or_empty
 from tests.harness.tls_handshake import do_tls_handshake
 
 

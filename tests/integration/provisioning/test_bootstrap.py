@@ -8,8 +8,8 @@ import pytest
 
 from kvorum import Client
 from kvorum.cli.up.client_auth import disable_auth_once, is_auth_enabled
+from kvorum.provisioning.admin_access import AdminConnectionSettings
 from kvorum.provisioning.bootstrap import run_privately, secure_new_cluster
-from kvorum.provisioning.member_dir import AdminConnectionSettings
 from tests.harness.free_ports import free_port
 
 

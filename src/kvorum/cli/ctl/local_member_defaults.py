@@ -13,16 +13,13 @@ from kvorum.common.member_env_file import (
     DIR_ENV_VAR,
     DirectoryMode,
     find_directory_mode,
+    read_env_file_or_empty,
     read_member_client_env,
 )
 from kvorum.common.run_dir import CLIENT_SOCKET, RUN_DIR, check_run_dir
 from kvorum.net.unix_sockets import shorten_socket_path
-from kvorum.provisioning.member_dir import (
-    MEMBERS_VARIABLE,
-    MemberDir,
-    find_local_member_dir,
-    read_env_file_or_empty,
-)
+from kvorum.provisioning.admin_access import MEMBERS_VARIABLE
+from kvorum.provisioning.member_dir import MemberDir, find_local_member_dir
 from kvorum.provisioning.wait_reasons import load_wait_reason
 
 _ENDPOINT_FLAGS: Final = frozenset(("discovery-srv", "endpoints"))

@@ -10,9 +10,11 @@ from contextlib import suppress
 from typing import Any, Final
 
 from kvorum.common.fsync import durable_rename
+from kvorum.common.private_files import write_private_file
 from kvorum.common.reserved_names import ADMIN_USER
 from kvorum.config import ConfigError
 from kvorum.member.server.errors import StartError
+from kvorum.provisioning.admin_access import AdminConnectionSettings
 from kvorum.provisioning.bootstrap import secure_new_cluster
 from kvorum.provisioning.ca import create_ca
 from kvorum.provisioning.cluster_settings import choose_initial_settings
@@ -23,7 +25,7 @@ from kvorum.provisioning.default_settings import (
 )
 from kvorum.provisioning.errors import SetupError
 from kvorum.provisioning.member_certificate import load_member_config, write_member_certificate
-from kvorum.provisioning.member_dir import AdminConnectionSettings, MemberDir, write_private_file
+from kvorum.provisioning.member_dir import MemberDir
 from kvorum.provisioning.member_replacement import LinePrinter
 
 _FAST_START_SETTINGS: Final = {"heartbeat_interval": 10, "election_timeout": 100}

@@ -11,9 +11,10 @@ from kvorum.client.internal import send
 from kvorum.client.rpc_methods import AUTH_STATUS
 from kvorum.embed.app.supervisor import log
 from kvorum.pb import etcdserverpb as pb
+from kvorum.provisioning.admin_access import AdminConnectionSettings
 from kvorum.provisioning.bootstrap import get_no_auth_role
 from kvorum.provisioning.errors import SetupError
-from kvorum.provisioning.member_dir import AdminConnectionSettings, MemberDir
+from kvorum.provisioning.member_dir import MemberDir
 
 
 def is_auth_enabled(db: Client) -> bool:

@@ -13,6 +13,7 @@ from kvorum.cli.framework.progress_bar import show_progress
 from kvorum.client.errors import Error, OutcomeUnknown, Unavailable
 from kvorum.client.results import Member
 from kvorum.config import ServerConfig
+from kvorum.provisioning.admin_access import AdminConnectionSettings
 from kvorum.provisioning.errors import SetupError
 from kvorum.provisioning.join_approval import (
     issue_join_token,
@@ -21,7 +22,7 @@ from kvorum.provisioning.maintenance import get_local_client_url, join_url_lists
 from kvorum.provisioning.member_certificate import (
     load_member_config,
 )
-from kvorum.provisioning.member_dir import AdminConnectionSettings, MemberDir
+from kvorum.provisioning.member_dir import MemberDir
 from kvorum.provisioning.member_replacement import (
     RETRY_INTERVAL_SECONDS,
     LinePrinter,

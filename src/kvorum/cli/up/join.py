@@ -17,9 +17,11 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from kvorum.client.errors import Error
 from kvorum.client.results import Member
 from kvorum.common import errors
+from kvorum.common.private_files import read_text_or_empty, write_private_file
 from kvorum.net.tls.ssl_contexts import UnpatchedSslContext, set_go_compatible_verify_flags
 from kvorum.net.urls import is_ip
 from kvorum.provisioning import backup_setup, join_approval
+from kvorum.provisioning.admin_access import AdminConnectionSettings
 from kvorum.provisioning.ca import compute_ca_hash
 from kvorum.provisioning.cluster_settings import prepare_for_new_member
 from kvorum.provisioning.default_settings import (
@@ -30,12 +32,7 @@ from kvorum.provisioning.errors import SetupError
 from kvorum.provisioning.join_crypto import generate_private_key
 from kvorum.provisioning.join_token import JoinToken
 from kvorum.provisioning.member_certificate import load_ca
-from kvorum.provisioning.member_dir import (
-    AdminConnectionSettings,
-    MemberDir,
-    read_text_or_empty,
-    write_private_file,
-)
+from kvorum.provisioning.member_dir import MemberDir
 from kvorum.provisioning.member_replacement import (
     RETRY_INTERVAL_SECONDS,
     RETRY_TIMEOUT_SECONDS,

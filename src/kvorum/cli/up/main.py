@@ -24,6 +24,7 @@ from kvorum.cli.up.bootstrap import (
 from kvorum.cli.up.finish_setup import finish_setup_with_retries
 from kvorum.client.errors import Error, OutcomeUnknown, Unavailable
 from kvorum.common.member_env_file import DIR_ENV_VAR, DirectoryMode
+from kvorum.common.private_files import write_private_file
 from kvorum.common.stdio import escape_lines_for_terminal
 from kvorum.common.supervision import start_thread_with_restarts
 from kvorum.compiled_modules import format_compile_advice, is_build_missing
@@ -36,12 +37,7 @@ from kvorum.provisioning import backup_setup, change_address, default_settings
 from kvorum.provisioning.errors import SetupError
 from kvorum.provisioning.join_token import parse_join_token
 from kvorum.provisioning.member_certificate import load_member_config, write_member_certificate
-from kvorum.provisioning.member_dir import (
-    SYSTEM_DIR,
-    MemberDir,
-    get_default_member_path,
-    write_private_file,
-)
+from kvorum.provisioning.member_dir import SYSTEM_DIR, MemberDir, get_default_member_path
 
 _DEFAULT_LISTEN_ADDRESS: Final = "0.0.0.0:2379"
 _LOG_TAIL_BYTES: Final = 1 << 16

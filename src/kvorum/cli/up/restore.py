@@ -13,11 +13,12 @@ from kvorum.cli.framework.progress_bar import show_progress
 from kvorum.cli.up.bootstrap import DataCreator
 from kvorum.common import log
 from kvorum.member.bootstrap.initial_cluster import InitialCluster
+from kvorum.provisioning.admin_access import AdminConnectionSettings
 from kvorum.provisioning.archive_restore import RestoreSource, plan_restore, restore
 from kvorum.provisioning.cluster_settings import choose_initial_settings
 from kvorum.provisioning.errors import SetupError
 from kvorum.provisioning.member_certificate import load_member_config
-from kvorum.provisioning.member_dir import AdminConnectionSettings, MemberDir
+from kvorum.provisioning.member_dir import MemberDir
 from kvorum.provisioning.member_replacement import LinePrinter
 from kvorum.provisioning.successor import hash_password
 

@@ -25,11 +25,12 @@ from kvorum.cli.utl.data_dir_files import resolve_database_path, translate_file_
 from kvorum.cli.utl.snapshot_digest import DigestVerifier
 from kvorum.common import log
 from kvorum.common.fsync import durable_rename
+from kvorum.common.private_files import write_private_file
 from kvorum.local_store.directory import WAL_SEGMENT_BYTES
 from kvorum.member.bootstrap.initial_cluster import build_initial_cluster
 from kvorum.member.mvcc.offline_reader import read_last_revision
 from kvorum.provisioning.database_io import SourceDatabase, open_database_readonly
-from kvorum.provisioning.member_dir import MemberDir, write_private_file
+from kvorum.provisioning.member_dir import MemberDir
 from kvorum.provisioning.restore import RestoreTarget
 from kvorum.provisioning.successor import create_local_copy
 

@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from kvorum import Client
-from kvorum.provisioning.member_dir import AdminConnectionSettings
+from kvorum.provisioning.admin_access import AdminConnectionSettings
 from kvorum.sidecar.insight.cached_result import CACHE_TTL_SECONDS
 from kvorum.testing import Cluster
 from tests.harness.free_ports import free_port

@@ -6,6 +6,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Final
 
+from kvorum.common.private_files import read_text_or_empty
 from kvorum.member.ipc.exit_report import (
     LastKnownMemberIdentity,
     has_run_since_exit,
@@ -14,7 +15,7 @@ from kvorum.member.ipc.exit_report import (
 )
 from kvorum.pb import insightpb as pb
 from kvorum.provisioning.change_address import has_lost_address, uses_default_route
-from kvorum.provisioning.member_dir import MemberDir, find_local_member_dir, read_text_or_empty
+from kvorum.provisioning.member_dir import MemberDir, find_local_member_dir
 from kvorum.sidecar.insight.exit_reports import exit_report_to_proto
 from kvorum.sidecar.insight.rules.formatting import format_as_sentence
 from kvorum.sidecar.insight.rules.member_exit_reasons import (
