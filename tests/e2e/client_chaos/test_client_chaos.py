@@ -16,7 +16,7 @@ from typing import Any, Final
 import pytest
 
 from kvorum.client import session
-from kvorum.client.aio.leased_resources import LockResource
+from kvorum.client.aio.lock_resource import LockResource
 from kvorum.client.aio.transport import Transport
 from kvorum.client.login import Authenticator
 from kvorum.client.operations.watch import WatchPositionTracker

@@ -21,7 +21,7 @@ from unittest.mock import patch
 import pytest
 
 from kvorum import AsyncClient, Client, LeaseLost, Unavailable
-from kvorum.client.aio.leased_resources import LeaseBackedResource
+from kvorum.client.aio.lease_resource import LeaseBackedResource
 from kvorum.client.aio.transport import Transport
 from kvorum.client.lease import Lease
 from kvorum.testing import Factory

@@ -18,7 +18,7 @@ from kvorum.cli.ctl.connection import encode_arg, require_args
 from kvorum.cli.ctl.printer import check_output_format, format_key_values, print_response
 from kvorum.cli.framework.argparser import Invocation
 from kvorum.cli.framework.errors import EXIT_BAD_ARGS, CommandError
-from kvorum.client.aio.leased_resources import LockResource, LockSpec
+from kvorum.client.aio.lock_resource import LockResource, LockSpec
 from kvorum.client.aio.managed_resource import AsyncManagedResource, identity
 from kvorum.client.aio.retry_tasks import run_plan_with_retries
 from kvorum.client.aio.watch_stream import WatchStream

@@ -541,7 +541,7 @@ class AsyncClient(Generic[V]):
         again. If the application dies, the key is deleted after `ttl` seconds. To change the value,
         call `update` on the announcement, because `put` raises InvalidRequest for this key.
         """
-        from kvorum.client.aio.leased_resources import EphemeralKeyResource
+        from kvorum.client.aio.ephemeral_key_resource import EphemeralKeyResource
         from kvorum.client.aio.managed_resource import AsyncManagedResource
         from kvorum.client.aio.resource_views import AsyncEphemeralKey
 
@@ -557,7 +557,7 @@ class AsyncClient(Generic[V]):
 
         `on_lost` is called if the lease is lost before the end.
         """
-        from kvorum.client.aio.leased_resources import LeaseResource
+        from kvorum.client.aio.lease_resource import LeaseResource
         from kvorum.client.aio.managed_resource import AsyncManagedResource, identity
 
         factory = partial(LeaseResource, view=self._view, ttl=ttl)
@@ -589,7 +589,7 @@ class AsyncClient(Generic[V]):
         `etcdctl lock` uses the same keys and respects these locks. Do not create other keys that
         start with the lock's name and a slash.
         """
-        from kvorum.client.aio.leased_resources import get_host_and_pid
+        from kvorum.client.aio.lock_resource import get_host_and_pid
 
         return self.lead(name, value=get_host_and_pid(), ttl=ttl, timeout=timeout, on_lost=on_lost)
 
@@ -608,7 +608,7 @@ class AsyncClient(Generic[V]):
         The other arguments, and the risk of late writes, are the same as for `lock`. `etcdctl
         elect` uses the same keys.
         """
-        from kvorum.client.aio.leased_resources import LockSpec
+        from kvorum.client.aio.lock_resource import LockSpec
         from kvorum.client.aio.managed_resource import AsyncMutex
 
         return AsyncMutex(self._transport, LockSpec(self._view, name, value, ttl, timeout), on_lost)
@@ -639,7 +639,7 @@ class AsyncClient(Generic[V]):
         process ID. The other arguments, and the risk of late writes, are the same as for `lead`.
         """
         from kvorum.client.aio.leader_job import AsyncLeaderJob
-        from kvorum.client.aio.leased_resources import LockSpec, get_host_and_pid
+        from kvorum.client.aio.lock_resource import LockSpec, get_host_and_pid
 
         value = get_host_and_pid() if value is None else value
         spec = LockSpec(self._view, name, value, ttl)

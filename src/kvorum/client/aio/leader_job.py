@@ -18,7 +18,7 @@ from kvorum.client.aio.leader_primitives import (
     start_function,
     wait_for_stop,
 )
-from kvorum.client.aio.leased_resources import LockResource, LockSpec
+from kvorum.client.aio.lock_resource import LockResource, LockSpec
 from kvorum.client.aio.resource_lifecycle import RELEASE_TIMEOUT_SECONDS, current_task_or_thread
 from kvorum.client.aio.retry_tasks import log
 from kvorum.client.aio.stream_primitives import Flag, wait_for_flag

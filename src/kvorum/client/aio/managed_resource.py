@@ -11,7 +11,7 @@ from types import TracebackType
 from typing import Any, Literal, NamedTuple, TypeVar, overload
 
 from kvorum.client.aio.background_runner import BackgroundRunner, LeaseLossScope
-from kvorum.client.aio.leased_resources import LockResource, LockSpec
+from kvorum.client.aio.lock_resource import LockResource, LockSpec
 from kvorum.client.aio.resource_lifecycle import Resource, ResourceHandle, current_task_or_thread
 from kvorum.client.aio.retry_tasks import log
 from kvorum.client.aio.transport import Transport

@@ -14,7 +14,7 @@ from kvorum.common.clocks import boottime
 
 if TYPE_CHECKING:
     from kvorum.client.aio.background_runner import BackgroundRunner
-    from kvorum.client.aio.leased_resources import EphemeralKeyResource
+    from kvorum.client.aio.ephemeral_key_resource import EphemeralKeyResource
     from kvorum.client.aio.range_cache_updater import MirrorUpdater
 
 

@@ -537,7 +537,7 @@ class Client(Generic[V]):
         again. If the application dies, the key is deleted after `ttl` seconds. To change the value,
         call `update` on the announcement, because `put` raises InvalidRequest for this key.
         """
-        from kvorum.client.aio.leased_resources import EphemeralKeyResource
+        from kvorum.client.aio.ephemeral_key_resource import EphemeralKeyResource
         from kvorum.client.blocking.managed_resource import ManagedResource
         from kvorum.client.blocking.resource_views import EphemeralKey
 
@@ -553,7 +553,7 @@ class Client(Generic[V]):
 
         `on_lost` is called if the lease is lost before the end.
         """
-        from kvorum.client.aio.leased_resources import LeaseResource
+        from kvorum.client.aio.lease_resource import LeaseResource
         from kvorum.client.blocking.managed_resource import ManagedResource, identity
 
         factory = partial(LeaseResource, view=self._view, ttl=ttl)
@@ -585,7 +585,7 @@ class Client(Generic[V]):
         `etcdctl lock` uses the same keys and respects these locks. Do not create other keys that
         start with the lock's name and a slash.
         """
-        from kvorum.client.aio.leased_resources import get_host_and_pid
+        from kvorum.client.aio.lock_resource import get_host_and_pid
 
         return self.lead(name, value=get_host_and_pid(), ttl=ttl, timeout=timeout, on_lost=on_lost)
 
@@ -604,7 +604,7 @@ class Client(Generic[V]):
         The other arguments, and the risk of late writes, are the same as for `lock`. `etcdctl
         elect` uses the same keys.
         """
-        from kvorum.client.aio.leased_resources import LockSpec
+        from kvorum.client.aio.lock_resource import LockSpec
         from kvorum.client.blocking.managed_resource import Mutex
 
         return Mutex(self._transport, LockSpec(self._view, name, value, ttl, timeout), on_lost)
@@ -634,7 +634,7 @@ class Client(Generic[V]):
         A forked process neither leads nor campaigns. By default, `value` is the host's name and the
         process ID. The other arguments, and the risk of late writes, are the same as for `lead`.
         """
-        from kvorum.client.aio.leased_resources import LockSpec, get_host_and_pid
+        from kvorum.client.aio.lock_resource import LockSpec, get_host_and_pid
         from kvorum.client.blocking.leader_job import LeaderJob
 
         value = get_host_and_pid() if value is None else value

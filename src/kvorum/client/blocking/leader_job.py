@@ -13,7 +13,7 @@ from functools import partial
 from typing import Final
 
 from kvorum.client.aio.campaign import Campaign, FunctionCall
-from kvorum.client.aio.leased_resources import LockResource, LockSpec
+from kvorum.client.aio.lock_resource import LockResource, LockSpec
 from kvorum.client.aio.resource_lifecycle import RELEASE_TIMEOUT_SECONDS, current_task_or_thread
 from kvorum.client.aio.retry_tasks import log
 from kvorum.client.blocking.leader_primitives import (

@@ -12,7 +12,7 @@ from functools import partial
 from types import TracebackType
 from typing import Any, Literal, NamedTuple, TypeVar, overload
 
-from kvorum.client.aio.leased_resources import LockResource, LockSpec
+from kvorum.client.aio.lock_resource import LockResource, LockSpec
 from kvorum.client.aio.resource_lifecycle import Resource, ResourceHandle, current_task_or_thread
 from kvorum.client.aio.retry_tasks import log
 from kvorum.client.blocking.background_runner import BackgroundRunner, LeaseLossScope

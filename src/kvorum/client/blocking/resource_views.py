@@ -15,7 +15,7 @@ from kvorum.client.validation import check_int, check_seconds
 from kvorum.common.clocks import boottime
 
 if TYPE_CHECKING:
-    from kvorum.client.aio.leased_resources import EphemeralKeyResource
+    from kvorum.client.aio.ephemeral_key_resource import EphemeralKeyResource
     from kvorum.client.aio.range_cache_updater import MirrorUpdater
     from kvorum.client.blocking.background_runner import BackgroundRunner
 

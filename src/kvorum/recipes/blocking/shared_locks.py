@@ -11,7 +11,7 @@ from math import inf
 from typing import Any, Final
 
 from kvorum.client import Client, CommitResult, Compacted, Get, Key, Lease, LeaseLost, Put
-from kvorum.client.aio.leased_resources import warn_about_foreign_key
+from kvorum.client.aio.lock_resource import warn_about_foreign_key
 from kvorum.client.txn_ops import Scan
 from kvorum.client.validation import check_int, check_nonempty_str
 from kvorum.recipes.blocking.call_context import RecipeCallContext, check_client_type

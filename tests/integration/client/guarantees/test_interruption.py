@@ -276,7 +276,9 @@ def use_client_in_child(db: Client) -> None:
 RESOURCE_LIFECYCLE_FILES: Final = (
     "background_runner.py",
     "managed_resource.py",
-    "leased_resources.py",
+    "lease_resource.py",
+    "lock_resource.py",
+    "ephemeral_key_resource.py",
     "resource_lifecycle.py",
 )
 
