@@ -14,6 +14,12 @@ def format_command(*words: str | os.PathLike[str]) -> str:
     return " ".join(_quote(os.fspath(word)) for word in words)
 
 
+def format_replace_command(*member_names: str) -> str:
+    """Return the command that replaces a member, optionally with a second one."""
+    end_of_flags = ["--"] if any(name.startswith("-") for name in member_names) else []
+    return format_command("kvorumctl", "member", "replace", *end_of_flags, *member_names)
+
+
 def _quote(word: str) -> str:
     if word.isprintable():
         return shlex.quote(word)

@@ -16,6 +16,7 @@ from kvorum.common.member_env_file import (
     find_directory_mode,
 )
 from kvorum.common.run_dir import RUN_DIR, check_owner, check_run_dir
+from kvorum.common.shell_commands import format_command
 from kvorum.daemon.attached_app_processes import AlreadyRunningError, AttachedAppProcesses
 from kvorum.embed.app.ipc import STOP_TIMEOUT_SECONDS, connect_to_member_process
 from kvorum.member.server.repair import datadir_manifest
@@ -127,8 +128,8 @@ def check_not_plain_restore(member_dir: MemberDir, *own_ids: str) -> None:
 
 
 def _make_restore_error(directory: str) -> SetupError:
+    command = format_command("kvorumutl", "restore-local", "BACKUP", "--data-dir", directory)
     return SetupError(
         f"{directory} has data that embed.local and embed.join have not created, such as that of a"
-        " plain or unfinished restore. Move it away, and run `kvorumutl restore-local BACKUP"
-        f" --data-dir {directory}`"
+        f" plain or unfinished restore. Move it away, and run `{command}`"
     )

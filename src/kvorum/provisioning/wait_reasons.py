@@ -6,7 +6,6 @@ A member that waits for a majority does not serve clients yet, so ``doctor`` can
 from __future__ import annotations
 
 import os
-import shlex
 import time
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
@@ -15,6 +14,7 @@ from typing import Final
 
 from kvorum.common.member_env_file import DIR_ENV_VAR
 from kvorum.common.private_files import read_text_or_empty, write_private_file
+from kvorum.common.shell_commands import format_command
 from kvorum.provisioning.member_dir import MemberDir
 
 MAX_REASON_AGE_SECONDS: Final = 30.0
@@ -74,7 +74,7 @@ def explain_missing_majority(
             f"If that cluster has replaced this one, move {member_dir.path} away, and restart"
         )
     elif local in survivors:
-        command = f"{DIR_ENV_VAR}={shlex.quote(member_dir.path)} kvorumctl recover"
+        command = f"{DIR_ENV_VAR}={format_command(member_dir.path)} kvorumctl recover"
         steps.append(f"Only if the missing data is lost for good, run `{command}`")
     elif survivors:
         steps.append(

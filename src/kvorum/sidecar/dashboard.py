@@ -10,7 +10,6 @@ from __future__ import annotations
 import gzip
 import os
 import re
-import shlex
 from base64 import b64encode
 from hashlib import sha256
 from html import escape
@@ -19,6 +18,7 @@ from string import Template
 from typing import Final, NamedTuple
 
 from kvorum.common.member_env_file import DirectoryMode, find_directory_mode
+from kvorum.common.shell_commands import format_command
 from kvorum.config import ServerConfig
 from kvorum.http2.server.http_messages import (
     NO_SNIFF,
@@ -83,7 +83,7 @@ class Dashboard:
         }
         if manager is DirectoryMode.LOCAL:
             path = os.fsencode(directory).decode(errors="replace")
-            variables |= {"cluster": Path(path).name, "directory": shlex.quote(path)}
+            variables |= {"cluster": Path(path).name, "directory": format_command(directory)}
         self._files = _load_static_files(UI_DIRECTORY, variables)
 
     def serve_file(

@@ -17,6 +17,7 @@ from kvorum.cli.framework.errors import EXIT_BAD_ARGS, CommandError
 from kvorum.cli.framework.progress_bar import show_progress
 from kvorum.client.errors import InvalidRequest
 from kvorum.common.gocompat.text_format import format_byte_size
+from kvorum.common.shell_commands import format_command
 from kvorum.common.stdio import escape_for_terminal
 from kvorum.pb import insightpb as pb
 
@@ -189,9 +190,10 @@ def run_backup_test(invocation: Invocation) -> int:
         return _test_archive_locally(invocation)
     report = _fetch_active_backup_report(Connection(invocation))
     if report.encrypted:
+        command = format_command("kvorumctl", "backup", "test", report.archive)
         raise CommandError(
             "members cannot test encrypted backups. On a machine that has the key, run:"
-            f" kvorumctl backup test {report.archive} --identity FILE"
+            f" {command} --identity FILE"
         )
     with show_progress(f"Waiting for {escape_for_terminal(report.name)} to test the backup"):
         _request_backup_action(

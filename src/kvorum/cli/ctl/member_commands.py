@@ -24,6 +24,7 @@ from kvorum.client.rpc_methods import (
     MEMBER_REMOVE,
     MEMBER_UPDATE,
 )
+from kvorum.common.shell_commands import format_command
 from kvorum.net.urls import parse_url
 from kvorum.pb import etcdserverpb as pb
 
@@ -71,11 +72,17 @@ def run_member_add(invocation: Invocation) -> int:
         response,
         # As in etcdctl, IDs are padded to 16 characters.
         f"Member {new_id:16x} {kind} to cluster {response.header.cluster_id:16x}\n\n"
-        f'ETCD_NAME="{name}"\n'
-        f'ETCD_INITIAL_CLUSTER="{cluster}"\n'
-        f'ETCD_INITIAL_ADVERTISE_PEER_URLS="{",".join(urls)}"\n'
+        f"ETCD_NAME={_quote_variable(name)}\n"
+        f"ETCD_INITIAL_CLUSTER={_quote_variable(cluster)}\n"
+        f"ETCD_INITIAL_ADVERTISE_PEER_URLS={_quote_variable(','.join(urls))}\n"
         'ETCD_INITIAL_CLUSTER_STATE="existing"\n',
     )
+
+
+def _quote_variable(value: str) -> str:
+    """Use double quotes like etcdctl, unless a shell would interpret something between them."""
+    is_plain = value.isprintable() and set(value).isdisjoint('"$`\\!')
+    return f'"{value}"' if is_plain else format_command(value)
 
 
 def _parse_peer_urls(invocation: Invocation) -> list[str]:

@@ -20,6 +20,8 @@ from kvorum.client import Client
 from kvorum.client.internal import get_view
 from kvorum.client.results import Member
 from kvorum.client.settings import ClientSettings
+from kvorum.common.shell_commands import format_command, format_replace_command
+from kvorum.common.stdio import escape_for_terminal
 from kvorum.provisioning.errors import ModeError, SetupError
 from kvorum.provisioning.join_approval import issue_join_token
 from kvorum.provisioning.member_dir import find_local_member_dir
@@ -34,8 +36,9 @@ _MANUAL_JOIN_STEPS: Final = """\
 Add the new member with this command, using its own name and address:
     kvorumctl member add NAME --learner --peer-urls {scheme}://HOST:2380
 Start it with an empty data directory and the variables that the command prints. Then run:
-    kvorumctl {last}
+    {last}
 """
+_PROMOTE_COMMAND: Final = "kvorumctl member promote ID"
 _RUN_ON_MEMBER_HINT: Final = """\
 If `kvorum up` created this cluster, run this command on a member's machine instead, as the user who
 started the member. It then prints a single command for the new machine.
@@ -51,7 +54,7 @@ def run_member_token(invocation: Invocation) -> int:
         except ModeError as error:
             raise CommandError(str(error)) from None
         except SetupError as error:
-            steps = _format_manual_join_steps(client.cluster.members()[0], "member promote ID")
+            steps = _format_manual_join_steps(client.cluster.members()[0], _PROMOTE_COMMAND)
             raise CommandError(f"{error} Other clusters have no tokens. {steps.rstrip()}") from None
     if sys.stderr.isatty():
         sys.stderr.write(
@@ -134,7 +137,7 @@ def run_member_replace(invocation: Invocation) -> int:
             return 0
         replace_member(client, old, new, _print_line, is_old_running=is_running)
         if new is None and not _print_join_command(client):
-            write_stdout(_format_manual_join_steps(old, "member promote ID"))
+            write_stdout(_format_manual_join_steps(old, _PROMOTE_COMMAND))
     return 0
 
 
@@ -162,19 +165,22 @@ def choose_replacement(
         names = [member.name or f"{member.id:x}" for member in learners]
         raise CommandError(
             f"cannot decide which member replaces {old.name}, because {' and '.join(names)} are"
-            f" learners. Choose one, such as: kvorumctl member replace {old.name} {names[0]}"
+            f" learners. Choose one, such as: {format_replace_command(old.name, names[0])}"
         )
     return learners[0] if learners else None
 
 
 def _explain_adding_replacement(client: Client, old: Member) -> None:
-    write_stdout(f"{old.name} stays in the cluster until its replacement can vote. ")
+    write_stdout(
+        f"{escape_for_terminal(old.name)} stays in the cluster until its replacement can vote. "
+    )
     if token := _try_create_join_token(client):
-        write_stdout(f"On the new machine, run:\nkvorum up --join {token} --replace {old.name}\n")
+        command = format_command("kvorum", "up", "--join", token, "--replace", old.name)
+        write_stdout(f"On the new machine, run:\n{command}\n")
     else:
-        steps = _format_manual_join_steps(old, f"member replace {old.name}")
+        steps = _format_manual_join_steps(old, format_replace_command(old.name))
         write_stdout(steps + _RUN_ON_MEMBER_HINT)
 
 
 def _print_line(text: str) -> None:
-    write_stdout(f"{text}\n")
+    write_stdout(f"{escape_for_terminal(text)}\n")

@@ -23,6 +23,7 @@ from kvorum.client.namespace import RequestRange
 from kvorum.client.plan import Endpoint
 from kvorum.client.rpc_methods import COMPACT, DEFRAGMENT, DELETE, PUT, RANGE
 from kvorum.common.key_ranges import get_prefix_range_end
+from kvorum.common.shell_commands import format_command
 from kvorum.common.stdio import escape_for_terminal
 from kvorum.pb import etcdserverpb as pb
 
@@ -132,9 +133,10 @@ async def _require_empty_prefix(
     )
     if (await connections.transport.run(connections.view.call(RANGE, request))).kvs:
         name, tool = invocation["prefix"], invocation.path[0].name
+        end_of_flags = ["--"] if name.startswith("-") else []
+        command = format_command(tool, "del", "--prefix", *end_of_flags, name)
         raise CommandError(
-            f'prefix "{name}" has keys. Delete with `{tool} del --prefix {name}` first.',
-            EXIT_BAD_INPUT,
+            f'prefix "{name}" has keys. Delete with `{command}` first.', EXIT_BAD_INPUT
         )
     return prefix, get_prefix_range_end(prefix)
 
@@ -198,7 +200,7 @@ async def _clean_up_test_keys(
                 DEFRAGMENT, pb.DefragmentRequest(), _CLEANUP_TIMEOUT_SECONDS, at=endpoint
             )
             await connections.transport.run(operation)
-            sys.stdout.write(f'Defragmented "{endpoint}"\n')
+            sys.stdout.write(f'Defragmented "{escape_for_terminal(endpoint)}"\n')
 
 
 async def _fetch_total_memory(invocation: Invocation, connections: ClusterConnections) -> float:

@@ -18,6 +18,8 @@ from kvorum.client import Client
 from kvorum.client.results import Member
 from kvorum.client.rpc_methods import ALARM, HASH_KV, MEMBER_REMOVE
 from kvorum.common import errors
+from kvorum.common.shell_commands import format_command, format_replace_command
+from kvorum.common.stdio import escape_for_terminal
 from kvorum.pb import etcdserverpb as pb
 from kvorum.provisioning.default_settings import format_initial_cluster
 from kvorum.provisioning.member_replacement import add_learner, retry_request
@@ -64,7 +66,7 @@ def remove_corrupt_member(
         )
     request = pb.MemberRemoveRequest(ID=old.id)
     retry_request(lambda: connection.request(MEMBER_REMOVE, request), errors.MemberNotFound.message)
-    write_stdout(f"Removed {old.name} from the cluster.\n")
+    write_stdout(f"Removed {escape_for_terminal(old.name)} from the cluster.\n")
     hashes.pop(old.name, None)
     if unchecked or len(set(hashes.values())) > 1:
         if not unchecked and all(member.id not in alarmed_ids for member in others):
@@ -108,7 +110,7 @@ def refuse_if_hash_matches_majority(name: str, hashes: MemberHashes, member_coun
     if own is not None and differing and Counter(hashes.values())[own] > member_count // 2:
         raise CommandError(
             f"{name} has the same data as the majority, but {differing[0]} does not. Nothing was"
-            f" changed. Run this instead: kvorumctl member replace {differing[0]}"
+            f" changed. Run this instead: {format_replace_command(differing[0])}"
         )
 
 
@@ -116,10 +118,10 @@ def re_add_member(client: Client, old: Member) -> None:
     """Add a learner with the URLs of a removed member, and print how to start it."""
     new = add_learner(client, ",".join(old.peer_urls))
     cluster = format_initial_cluster(client.cluster.members(), new.id, old.name)
+    flags = format_command(f"--initial-cluster={cluster}", "--initial-cluster-state=existing")
     write_stdout(
-        f"{old.name} can now join again. Stop it, rename its data directory, and start it in the"
-        " same way as before, but with these settings:\n"
-        f"    --initial-cluster={cluster} --initial-cluster-state=existing\n"
+        f"{escape_for_terminal(old.name)} can now join again. Stop it, rename its data directory,"
+        f" and start it in the same way as before, but with these settings:\n    {flags}\n"
     )
     if not old.learner:
         write_stdout(f"Once it is running, let it vote:\n    kvorumctl member promote {new.id:x}\n")

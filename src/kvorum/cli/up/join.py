@@ -18,6 +18,7 @@ from kvorum.client.errors import Error
 from kvorum.client.results import Member
 from kvorum.common import errors
 from kvorum.common.private_files import read_text_or_empty, write_private_file
+from kvorum.common.shell_commands import format_command
 from kvorum.net.tls.ssl_contexts import UnpatchedSslContext, set_go_compatible_verify_flags
 from kvorum.net.urls import is_ip
 from kvorum.provisioning import backup_setup, join_approval
@@ -351,5 +352,5 @@ def _require_all_members_running(client: Client, connect: ClientFactory) -> None
         raise SetupError(
             f"{name} is not running. If you added a member now, the cluster could not survive"
             f" another failure. Start {name} and run this command again. If {name} is permanently"
-            f" lost, replace it with this machine: add --replace {name}"
+            f" lost, replace it with this machine: add {format_command('--replace', name)}"
         )

@@ -20,6 +20,8 @@ from kvorum.cli.utl.data_dir_files import (
 )
 from kvorum.common.fsync import durable_rename, fsync_directory
 from kvorum.common.log import get_logger
+from kvorum.common.shell_commands import format_command
+from kvorum.common.stdio import escape_lines_for_terminal
 from kvorum.config.cluster_settings import QUOTA, get_values, parse_quota
 from kvorum.member.backend import DB_FILE_NAME, Bucket
 from kvorum.member.backend.raw_file_copy import is_lmdb_file
@@ -181,10 +183,10 @@ def _convert_to_etcd(data_dir: Path, timeout: float) -> None:
     if QUOTA in settings:
         settings[QUOTA] = str(parse_quota(settings[QUOTA]))
     if settings:
-        flags = " ".join(f"--{name}={value}" for name, value in sorted(settings.items()))
+        flags = format_command(*(f"--{name}={value}" for name, value in sorted(settings.items())))
         _print(f"etcd ignores the cluster's settings, so start it with: {flags}\n")
 
 
 def _print(text: str) -> None:
     erase_progress()
-    sys.stdout.write(text)
+    sys.stdout.write(escape_lines_for_terminal(text))

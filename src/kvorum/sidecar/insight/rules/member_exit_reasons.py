@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Sequence
-from shlex import quote
 from typing import Final
 
+from kvorum.common.shell_commands import format_command
 from kvorum.pb import insightpb as pb
 from kvorum.sidecar.insight.rules.remediation import (
     START_ADVICE,
@@ -63,7 +63,9 @@ def add_exit_reasons_to_findings(
             else:
                 finding.on = member.name
                 finding.command = (
-                    f"kvorumutl verify {quote(exit_report.place)}" if exit_report.place else ""
+                    format_command("kvorumutl", "verify", exit_report.place)
+                    if exit_report.place
+                    else ""
                 )
 
 

@@ -8,9 +8,9 @@ what to do. Other members supply the parts of a command, so they must have passe
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from shlex import quote
 from typing import Final
 
+from kvorum.common.shell_commands import format_command, format_replace_command
 from kvorum.pb import insightpb as pb
 from kvorum.sidecar.insight.rules.cluster_state import LAG_THRESHOLD_ENTRIES, has_stopped
 
@@ -43,7 +43,7 @@ def explain_recovery(member: pb.MemberReport, members: Sequence[pb.MemberReport]
 
 def build_replace_command(member: pb.MemberReport) -> str:
     """Return the command that replaces a member, or prints the steps to do so."""
-    return f"kvorumctl member replace {quote(member.name)}"
+    return format_replace_command(member.name)
 
 
 def suggest_add_voter_step(members: Sequence[pb.MemberReport]) -> tuple[str, str]:
@@ -70,4 +70,5 @@ def find_join_token_issuer(members: Iterable[pb.MemberReport]) -> str:
 
 def build_disk_usage_command(path: str) -> str:
     """Return the command that shows what fills the disk that holds ``path``, if that is known."""
-    return f'du -xah "$(stat -Lc %m {quote(path)})" | sort -rh | head -20' if path else ""
+    find_mount_point = format_command("stat", "-Lc", "%m", path)
+    return f'du -xah "$({find_mount_point})" | sort -rh | head -20' if path else ""

@@ -7,10 +7,10 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from enum import Enum, auto
 from pathlib import Path
-from shlex import join, quote
 from typing import Final
 
 from kvorum.common.member_env_file import DirectoryMode, find_directory_mode
+from kvorum.common.shell_commands import format_command
 from kvorum.common.types import MemberID
 from kvorum.config import ServerConfig
 from kvorum.member.backend import DB_FILE_NAME, CorruptDatabaseError, lmdb_pages
@@ -86,7 +86,9 @@ class FailedStart:
         if not wal_exists(Path(config.wal_path)) or (config.wal_dir and not manifest.path.exists()):
             sentences.append(MOUNT_ADVICE)
         if self.health.state is HealthState.LOG_LOST:
-            command = join(["kvorumutl", "accept-log-loss", f"--data-dir={config.data_dir}"])
+            command = format_command(
+                "kvorumutl", "accept-log-loss", f"--data-dir={config.data_dir}"
+            )
             sentences.append(
                 "Only if you have rolled back all members to the same moment, run"
                 f" `{command}`, and start this member again."
@@ -234,8 +236,8 @@ def advise_replacement(config: ServerConfig, view: ClusterView, member_id: Membe
     """Return the steps that replace a member with a new one in the same role, as the end of a
     sentence. Those that an operator has already taken are left out."""
     if mode := find_directory_mode(Path(config.data_dir).parent):
-        move = join(
-            ["mv", config.data_dir, f"{config.data_dir}{QUARANTINE_SUFFIX}-{int(time.time())}"]
+        move = format_command(
+            "mv", config.data_dir, f"{config.data_dir}{QUARANTINE_SUFFIX}-{int(time.time())}"
         )
         if mode is DirectoryMode.JOIN:
             return (
@@ -255,10 +257,10 @@ def advise_replacement(config: ServerConfig, view: ClusterView, member_id: Membe
     steps = []
     if local is None or not _is_waiting_to_start(local, member_id):
         if local is not None:
-            steps.append(join([*member_command, "remove", f"{local.id:x}"]))
+            steps.append(format_command(*member_command, "remove", f"{local.id:x}"))
         role = ["--learner"] if local is not None and local.is_learner else []
         add = ["add", config.name, f"--peer-urls={','.join(urls)}", *role]
-        steps.append(join([*member_command, *add]))
+        steps.append(format_command(*member_command, *add))
     steps += _list_quarantine_commands(config, int(time.time()))
     names = [f"{m.name or f'{m.id:x}'}={url}" for m in others for url in m.peer_urls]
     names += [f"{config.name}={url}" for url in urls]
@@ -267,7 +269,7 @@ def advise_replacement(config: ServerConfig, view: ClusterView, member_id: Membe
         flags.append(f"--initial-advertise-peer-urls={','.join(urls)}")
     return (
         f"run `{' && '.join(steps)}`. Then change these settings, wherever they are set, and start"
-        f" it: `{join(flags)}`"
+        f" it: `{format_command(*flags)}`"
     )
 
 
@@ -286,7 +288,7 @@ def _is_waiting_to_start(member: ClusterMember, old_id: MemberID) -> bool:
 
 
 def _format_salvage_command(config: ServerConfig, *flags: str) -> str:
-    return join(["kvorumutl", "salvage", f"--data-dir={config.data_dir}", *flags])
+    return format_command("kvorumutl", "salvage", f"--data-dir={config.data_dir}", *flags)
 
 
 def _format_restore_command(config: ServerConfig, backup: str = "") -> str:
@@ -303,7 +305,7 @@ def _format_restore_command(config: ServerConfig, backup: str = "") -> str:
         f"--initial-cluster={','.join(f'{config.name}={url}' for url in urls)}",
         f"--initial-advertise-peer-urls={','.join(urls)}",
     ]
-    return " && ".join([*_list_quarantine_commands(config, now), join(restore)])
+    return " && ".join([*_list_quarantine_commands(config, now), format_command(*restore)])
 
 
 def _list_quarantine_commands(config: ServerConfig, now: int) -> list[str]:
@@ -311,9 +313,12 @@ def _list_quarantine_commands(config: ServerConfig, now: int) -> list[str]:
     steps = []
     # A --wal-dir is often a mount point, which cannot be renamed.
     if config.wal_dir and wal_exists(Path(config.wal_dir)):
-        old_wal_dir = quote(f"{config.wal_dir}/{QUARANTINE_DIR_PREFIX}{now}")
-        steps += [f"mkdir {old_wal_dir}", f"mv {quote(config.wal_dir)}/*.wal {old_wal_dir}"]
+        old_wal_dir = format_command(f"{config.wal_dir}/{QUARANTINE_DIR_PREFIX}{now}")
+        steps += [
+            f"mkdir {old_wal_dir}",
+            f"mv {format_command(config.wal_dir)}/*.wal {old_wal_dir}",
+        ]
     return [
         *steps,
-        join(["mv", config.member_dir, f"{config.member_dir}{QUARANTINE_SUFFIX}-{now}"]),
+        format_command("mv", config.member_dir, f"{config.member_dir}{QUARANTINE_SUFFIX}-{now}"),
     ]
