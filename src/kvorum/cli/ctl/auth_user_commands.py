@@ -15,6 +15,7 @@ from kvorum.cli.ctl.printer import (
     BASIC_FORMATS,
     DEFAULT_FORMATS,
     check_output_format,
+    format_name,
     print_response,
     write_stdout,
 )
@@ -105,7 +106,7 @@ def run_user_add(invocation: Invocation) -> int:
         password=password,
         options=authpb.UserAddOptions(no_password=invocation["no-password"]),
     )
-    return send_and_print(invocation, USER_ADD, request, f"User {name} created\n")
+    return send_and_print(invocation, USER_ADD, request, f"User {format_name(name)} created\n")
 
 
 def _read_new_password(invocation: Invocation, name: str) -> str:
@@ -113,10 +114,13 @@ def _read_new_password(invocation: Invocation, name: str) -> str:
         # As in etcdctl, the password is the first word of the line.
         words = sys.stdin.readline().split()
         return words[0] if words else ""
-    password = prompt_password(f"Password of {name}: ")
+    password = prompt_password(f"Password of {format_name(name)}: ")
     if not password:
         raise CommandError("empty password", EXIT_BAD_ARGS)
-    if prompt_password(f"Type password of {name} again for confirmation: ") != password:
+    if (
+        prompt_password(f"Type password of {format_name(name)} again for confirmation: ")
+        != password
+    ):
         raise CommandError("given passwords are different", EXIT_BAD_ARGS)
     return password
 
@@ -137,7 +141,10 @@ def run_user_delete(invocation: Invocation) -> int:
         invocation, 1, 1, "user delete command requires user name as its argument"
     )
     return send_and_print(
-        invocation, USER_DELETE, pb.AuthUserDeleteRequest(name=name), f"User {name} deleted\n"
+        invocation,
+        USER_DELETE,
+        pb.AuthUserDeleteRequest(name=name),
+        f"User {format_name(name)} deleted\n",
     )
 
 
@@ -147,9 +154,11 @@ def run_user_get(invocation: Invocation) -> int:
     connection = Connection(invocation)
     response = connection.request(USER_GET, pb.AuthUserGetRequest(name=name))
     if not invocation["detail"]:
-        roles = "".join(f" {role}" for role in response.roles)
-        return print_response(invocation, response, lambda: f"User: {name}\nRoles:{roles}\n")
-    write_stdout(f"User: {name}\n")
+        roles = "".join(f" {format_name(role)}" for role in response.roles)
+        return print_response(
+            invocation, response, lambda: f"User: {format_name(name)}\nRoles:{roles}\n"
+        )
+    write_stdout(f"User: {format_name(name)}\n")
     for role in response.roles:
         write_stdout("\n")
         _print_role(invocation, connection, role)
@@ -168,7 +177,7 @@ def run_user_list(invocation: Invocation) -> int:
     check_output_format(invocation, BASIC_FORMATS)
     response = Connection(invocation).request(USER_LIST, pb.AuthUserListRequest())
     return print_response(
-        invocation, response, lambda: "".join(f"{name}\n" for name in response.users)
+        invocation, response, lambda: "".join(f"{format_name(name)}\n" for name in response.users)
     )
 
 
@@ -176,15 +185,13 @@ def run_user_grant_role(invocation: Invocation) -> int:
     text = "user grant command requires user name and role name as its argument"
     name, role = require_args(invocation, 2, 2, text)
     request = pb.AuthUserGrantRoleRequest(user=name, role=role)
-    return send_and_print(
-        invocation, USER_GRANT, request, f"Role {role} is granted to user {name}\n"
-    )
+    result = f"Role {format_name(role)} is granted to user {format_name(name)}\n"
+    return send_and_print(invocation, USER_GRANT, request, result)
 
 
 def run_user_revoke_role(invocation: Invocation) -> int:
     text = "user revoke-role requires user name and role name as its argument"
     name, role = require_args(invocation, 2, 2, text)
     request = pb.AuthUserRevokeRoleRequest(name=name, role=role)
-    return send_and_print(
-        invocation, USER_REVOKE, request, f"Role {role} is revoked from user {name}\n"
-    )
+    result = f"Role {format_name(role)} is revoked from user {format_name(name)}\n"
+    return send_and_print(invocation, USER_REVOKE, request, result)

@@ -12,6 +12,7 @@ from kvorum.cli.ctl.error_messages import format_error, get_error_hint, to_comma
 from kvorum.cli.ctl.printer import (
     TEXT_FORMATS,
     check_output_format,
+    format_name,
     print_json,
     print_rows,
     print_stderr,
@@ -197,13 +198,12 @@ def run_endpoint_health(invocation: Invocation) -> int:
     ]
     if output_format == "simple":
         for endpoint, healthy, took, problem in results:
+            name = format_name(endpoint)
             if healthy:
-                write_stdout(
-                    f"{endpoint} is healthy: successfully committed proposal: took = {took}\n"
-                )
+                write_stdout(f"{name} is healthy: successfully committed proposal: took = {took}\n")
             else:
                 prefix = "failed to commit proposal: "
-                print_stderr(f"{endpoint} is unhealthy: {prefix}{problem}")
+                print_stderr(f"{name} is unhealthy: {prefix}{problem}")
     else:
         _print_endpoint_results(invocation, *_format_health_results(results))
     if all(healthy for _, healthy, _, _ in results):
@@ -322,7 +322,9 @@ def run_defrag(invocation: Invocation) -> int:
     exit_code = 0
     for name in _select_endpoints(invocation, connection):
         url = connection.make_endpoint(name).url
-        with show_server_progress(invocation, f"Defragmenting {name}", "defragment", [url]):
+        with show_server_progress(
+            invocation, f"Defragmenting {format_name(name)}", "defragment", [url]
+        ):
             reply = _query_endpoint(
                 connection,
                 name,
@@ -330,7 +332,7 @@ def run_defrag(invocation: Invocation) -> int:
                     DEFRAGMENT, pb.DefragmentRequest(), endpoint=endpoint
                 ),
             )
-        member = f"etcd member[{name}]. took {reply.duration_text}"
+        member = f"etcd member[{format_name(name)}]. took {reply.duration_text}"
         if reply.error:
             exit_code = EXIT_ERROR
             print_stderr(f"Failed to defragment {member}. ({format_error(reply.error)})")
@@ -347,7 +349,8 @@ def _print_endpoint_errors(
 ) -> None:
     for reply in replies:
         if reply.error:
-            print_stderr(f"Failed to {action.format(reply.endpoint)} ({format_error(reply.error)})")
+            name = format_name(reply.endpoint)
+            print_stderr(f"Failed to {action.format(name)} ({format_error(reply.error)})")
 
 
 def _print_endpoint_results(

@@ -12,6 +12,7 @@ from kvorum.cli.ctl.kv_commands import parse_lease_id
 from kvorum.cli.ctl.printer import (
     DEFAULT_FORMATS,
     check_output_format,
+    format_key,
     print_json,
     print_response,
     to_go_json_dict,
@@ -90,7 +91,7 @@ def _format_lease_ttl(response: pb.LeaseTimeToLiveResponse, *, with_keys: bool) 
         response.TTL,
     )
     if with_keys:
-        line += b", attached keys([%s])" % b" ".join(response.keys)
+        line += b", attached keys([%s])" % b" ".join(map(format_key, response.keys))
     return line + b"\n"
 
 

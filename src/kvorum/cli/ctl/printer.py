@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from kvorum.cli.framework.argparser import Invocation
 from kvorum.cli.framework.errors import EXIT_UNSUPPORTED, CommandError
-from kvorum.common.stdio import escape_lines_for_terminal
+from kvorum.common.stdio import escape_for_terminal, escape_lines_for_terminal
 
 if TYPE_CHECKING:
     from google.protobuf.message import Message
@@ -53,14 +53,30 @@ def print_response(
 
 
 def write_stdout(data: bytes | str) -> None:
-    """Print output exactly like etcdctl, but without control codes if it goes to a terminal. In
-    commands that etcdctl does not have, names must pass through `shown` first."""
-    if isinstance(data, str):
-        sys.stdout.write(escape_lines_for_terminal(data) if sys.stdout.isatty() else data)
+    """Print output exactly like etcdctl, but without control codes if it goes to a terminal. Line
+    breaks stay, so names and keys must pass through `format_name` or `format_key` first."""
+    if sys.stdout.isatty():
+        text = data if isinstance(data, str) else data.decode("utf-8", "surrogateescape")
+        sys.stdout.write(escape_lines_for_terminal(text))
+    elif isinstance(data, str):
+        sys.stdout.write(data)
     else:
         # Text that was written before is still in a separate buffer.
         sys.stdout.flush()
         sys.stdout.buffer.write(data)
+
+
+def format_name(name: str) -> str:
+    """Return the name of a member, user or role, or an address, as part of one line. Control codes
+    are escaped in a pipe, too: they would forge lines for a script, or for whoever reads its
+    output."""
+    has_control_code = any(char < " " or "\x7f" <= char <= "\x9f" for char in name)
+    return escape_for_terminal(name) if has_control_code or sys.stdout.isatty() else name
+
+
+def format_key(key: bytes) -> bytes:
+    """Return a key as part of one line in a terminal. Scripts get its exact bytes."""
+    return escape_for_terminal(key).encode() if sys.stdout.isatty() else key
 
 
 def print_stderr(text: str) -> None:
@@ -100,6 +116,7 @@ def print_rows(
     from kvorum.cli.framework.table import format_table
 
     output_format = invocation["write-out"]
+    rows = [list(map(format_name, row)) for row in rows]
     lines = "".join(f"{', '.join(row)}\n" for row in rows)
     if output_format == "table" or (
         "write-out" not in invocation.explicit_flags and sys.stdout.isatty()
@@ -123,6 +140,10 @@ def format_key_values(
     """Return one line for each key, and one for its value."""
     parts: list[bytes] = []
     for pair in pairs:
-        texts = [pair.key, pair.value] if with_keys else [pair.value]
+        texts = (
+            [pair.key if is_hex else format_key(pair.key), pair.value]
+            if with_keys
+            else [pair.value]
+        )
         parts += map(hex_escape, texts) if is_hex else texts
     return b"\n".join([*parts, b""])

@@ -10,7 +10,7 @@ from kvorum.cli.ctl.connection import (
     require_args,
     send_and_print,
 )
-from kvorum.cli.ctl.printer import check_output_format, print_response
+from kvorum.cli.ctl.printer import check_output_format, format_key, format_name, print_response
 from kvorum.cli.framework.argparser import Invocation
 from kvorum.cli.framework.errors import EXIT_BAD_ARGS, CommandError
 from kvorum.cli.framework.go_format import decode_lossless
@@ -33,7 +33,10 @@ _PERMISSION_TYPES: Final = {"READ": 0, "WRITE": 1, "READWRITE": 2}
 def run_role_add(invocation: Invocation) -> int:
     [role] = require_args(invocation, 1, 1, "role add command requires role name as its argument")
     return send_and_print(
-        invocation, ROLE_ADD, pb.AuthRoleAddRequest(name=role), f"Role {role} created\n"
+        invocation,
+        ROLE_ADD,
+        pb.AuthRoleAddRequest(name=role),
+        f"Role {format_name(role)} created\n",
     )
 
 
@@ -42,7 +45,10 @@ def run_role_delete(invocation: Invocation) -> int:
         invocation, 1, 1, "role delete command requires role name as its argument"
     )
     return send_and_print(
-        invocation, ROLE_DELETE, pb.AuthRoleDeleteRequest(role=role), f"Role {role} deleted\n"
+        invocation,
+        ROLE_DELETE,
+        pb.AuthRoleDeleteRequest(role=role),
+        f"Role {format_name(role)} deleted\n",
     )
 
 
@@ -58,7 +64,7 @@ def run_role_list(invocation: Invocation) -> int:
     check_output_format(invocation)
     response = Connection(invocation).request(ROLE_LIST, pb.AuthRoleListRequest())
     return print_response(
-        invocation, response, lambda: "".join(f"{role}\n" for role in response.roles)
+        invocation, response, lambda: "".join(f"{format_name(role)}\n" for role in response.roles)
     )
 
 
@@ -74,7 +80,7 @@ def run_role_grant_permission(invocation: Invocation) -> int:
     permission = authpb.Permission(key=key or _ZERO_KEY, range_end=end)
     permission.permType = _PERMISSION_TYPES[kind.upper()]  # type: ignore[assignment]
     request = pb.AuthRoleGrantPermissionRequest(name=role, perm=permission)
-    return send_and_print(invocation, ROLE_GRANT, request, f"Role {role} updated\n")
+    return send_and_print(invocation, ROLE_GRANT, request, f"Role {format_name(role)} updated\n")
 
 
 def run_role_revoke_permission(invocation: Invocation) -> int:
@@ -84,10 +90,9 @@ def run_role_revoke_permission(invocation: Invocation) -> int:
     key, end = _parse_permission_range(invocation, keys)
     request = pb.AuthRoleRevokePermissionRequest(role=role, key=key or _ZERO_KEY, range_end=end)
     response = Connection(invocation).request(ROLE_REVOKE, request)
-    target = f"range {_format_key_range(key, end)}" if end else f"key {decode_lossless(key)}"
-    return print_response(
-        invocation, response, lambda: f"Permission of {target} is revoked from role {role}\n"
-    )
+    target = f"range {_format_key_range(key, end)}" if end else f"key {_format_key(key)}"
+    text = f"Permission of {target} is revoked from role {format_name(role)}\n"
+    return print_response(invocation, response, lambda: text)
 
 
 def _parse_permission_range(invocation: Invocation, keys: list[str]) -> tuple[bytes, bytes]:
@@ -103,15 +108,19 @@ def _parse_permission_range(invocation: Invocation, keys: list[str]) -> tuple[by
     return key, _ZERO_KEY if from_key else encode_arg(keys[1]) if len(keys) > 1 else b""
 
 
+def _format_key(key: bytes) -> str:
+    return decode_lossless(format_key(key))
+
+
 def _format_key_range(key: bytes, end: bytes) -> str:
     if end == _ZERO_KEY:
-        return f"[{decode_lossless(key)}, <open ended>"
-    return f"[{decode_lossless(key)}, {decode_lossless(end)})"
+        return f"[{_format_key(key)}, <open ended>"
+    return f"[{_format_key(key)}, {_format_key(end)})"
 
 
 def format_role(role: str, response: Any) -> str:
     """Return the keys that a role can read, followed by those that it can write."""
-    lines = [f"Role {role}\n"]
+    lines = [f"Role {format_name(role)}\n"]
     for title, permission_type in (("Read", 0), ("Write", 1)):
         lines.append(f"KV {title}:\n")
         lines += [
@@ -124,10 +133,10 @@ def format_role(role: str, response: Any) -> str:
 
 def _format_permission(key: bytes, end: bytes) -> str:
     if not end:
-        return decode_lossless(key)
+        return _format_key(key)
     text = _format_key_range(key, end)
     return (
-        f"{text} (prefix {decode_lossless(key)})"
+        f"{text} (prefix {_format_key(key)})"
         if end == get_prefix_range_end(key) != _ZERO_KEY
         else text
     )

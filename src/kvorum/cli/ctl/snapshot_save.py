@@ -7,6 +7,7 @@ import sys
 from kvorum.cli.ctl.async_helpers import ClusterConnections, run_with_connections
 from kvorum.cli.ctl.connection import require_args
 from kvorum.cli.ctl.error_messages import to_command_error
+from kvorum.cli.ctl.printer import format_name
 from kvorum.cli.ctl.server_progress import get_timeout_hint
 from kvorum.cli.framework.argparser import Invocation
 from kvorum.cli.framework.errors import EXIT_INTERRUPTED, CommandError
@@ -51,7 +52,7 @@ def run_snapshot_save(invocation: Invocation) -> int:
         raise CommandError(f"could not open {error.filename} ({text})", EXIT_INTERRUPTED) from None
     finally:
         bar.close()
-    sys.stdout.write(f"Snapshot saved at {path}\n")
+    sys.stdout.write(f"Snapshot saved at {format_name(path)}\n")
     if version:
-        sys.stdout.write(f"Server version {version}\n")
+        sys.stdout.write(f"Server version {format_name(version)}\n")
     return 0

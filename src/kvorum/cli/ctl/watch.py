@@ -232,7 +232,7 @@ async def _handle_interactive_line(
             await stream.request_progress()
         return
     if len(words) < 2 or words[0] != "watch":
-        sys.stderr.write(f"Invalid command {line.strip()} (only support watch and progress)\n")
+        print_stderr(f"Invalid command {line.strip()} (only support watch and progress)")
         return
     options = _parse_watch_command(invocation, words)
     stream = options.create_stream(connections)

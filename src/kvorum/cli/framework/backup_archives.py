@@ -28,6 +28,7 @@ from kvorum.bolt.errors import BoltError
 from kvorum.cli.framework.argparser import Invocation
 from kvorum.cli.framework.errors import EXIT_BAD_ARGS, CommandError
 from kvorum.cli.framework.progress_bar import erase_progress, show_progress
+from kvorum.common.stdio import escape_for_terminal
 
 
 def parse_request(invocation: Invocation, at: str = "") -> RestoreRequest:
@@ -127,7 +128,7 @@ def resumable_download_dir(directory: Path) -> Iterator[Path]:
             if keep_files:
                 sys.stderr.write(
                     "To continue, run the same command again. It reuses the files in"
-                    f" {directory}.\n"
+                    f" {escape_for_terminal(str(directory))}.\n"
                 )
             raise
         finally:

@@ -8,6 +8,7 @@ from typing import Final
 
 from kvorum.cli.framework.argparser import Invocation
 from kvorum.cli.framework.errors import EXIT_BAD_ARGS, CommandError, UsageError
+from kvorum.common.stdio import escape_for_terminal
 
 _NON_FLAG_VARIABLES: Final = ("ETCDCTL_API", "ETCDCTL_WATCH_KEY", "ETCDCTL_WATCH_RANGE_END")
 """Variables that do not set a flag."""
@@ -45,4 +46,4 @@ def _to_env_name(name: str) -> str:
 
 
 def _print_warning(text: str) -> None:
-    sys.stderr.write(f"Warning: {text}\n")
+    sys.stderr.write(f"Warning: {escape_for_terminal(text)}\n")

@@ -52,7 +52,7 @@ def main(
     except KeyboardInterrupt:
         _exit_with_signal("SIGINT")
     except OSError as error:  # usually a full disk
-        sys.stderr.write(f"Error: {error}\n")
+        sys.stderr.write(f"Error: {stdio.escape_for_terminal(str(error))}\n")
         stdio.discard_stdout()
         return 1
     return code

@@ -15,6 +15,7 @@ from kvorum.cli.framework.errors import CommandError, UsageError
 from kvorum.cli.framework.progress_bar import show_progress
 from kvorum.cli.utl.data_dir_files import check_exists, get_snap_dir, translate_file_errors
 from kvorum.common.progress import measure_file, report_phase
+from kvorum.common.stdio import escape_lines_for_terminal
 from kvorum.common.types import MemberID
 from kvorum.member.backend import DB_FILE_NAME, Backend, Bucket, CorruptDatabaseError
 from kvorum.member.backend.integrity_check import RecordChecksumError, check_file_integrity
@@ -45,7 +46,7 @@ def run_salvage(invocation: Invocation) -> int:
             if health.state is HealthState.SUSPECT:
                 health.manifest.update(last_scrub=0.0)
                 health.handle(HealthEvent.DATABASE_SALVAGED)
-    sys.stdout.write(f"{result}\n")
+    sys.stdout.write(f"{escape_lines_for_terminal(result)}\n")
     return 0
 
 

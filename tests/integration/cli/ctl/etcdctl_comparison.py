@@ -8,12 +8,14 @@ from __future__ import annotations
 
 import difflib
 import os
+import pty
 import re
 import shlex
 import signal
 import subprocess
 import sys
 import tempfile
+import termios
 from collections.abc import Mapping, Sequence
 from contextlib import ExitStack
 from pathlib import Path
@@ -22,7 +24,7 @@ from typing import IO, NamedTuple
 from tests.harness.forkserver import ForkedProcess, get_fork_server
 from tests.harness.free_ports import free_port
 from tests.harness.member_process import MemberFactory, MemberProcess
-from tests.harness.polling import wait_for
+from tests.harness.polling import HANG_SECONDS, wait_for
 from tests.harness.process_cluster import start_members, wait_for_storage_version
 from tests.harness.server_binaries import EtcdBinaries
 
@@ -239,3 +241,26 @@ def run_kvorumctl(args: Sequence[str], stdin: bytes, environ: Mapping[str, str])
         out.seek(0)
         error.seek(0)
         return CommandResult(out.read(), error.read().decode("utf-8", "replace"), code)
+
+
+def run_in_terminal(*args: str, width: int = 200, quit_after: bytes = b"") -> str:
+    """Run kvorumctl in a pseudo-terminal and return its output. Press q once `quit_after`
+    appears."""
+    master_fd, slave_fd = pty.openpty()
+    termios.tcsetwinsize(slave_fd, (50, width))
+    process = subprocess.Popen(
+        [*KVORUMCTL_COMMAND, *args], stdin=slave_fd, stdout=slave_fd, stderr=slave_fd
+    )
+    os.close(slave_fd)
+    output = b""
+    try:
+        while data := os.read(master_fd, 4096):
+            output += data
+            if quit_after and quit_after in output:
+                os.write(master_fd, b"q")
+                quit_after = b""
+    except OSError:  # the child has closed the terminal
+        pass
+    process.wait(HANG_SECONDS)
+    os.close(master_fd)
+    return output.decode()

@@ -4,10 +4,8 @@ from __future__ import annotations
 
 import json
 import os
-import pty
 import subprocess
 import sys
-import termios
 from pathlib import Path
 from time import monotonic
 from typing import Any
@@ -19,12 +17,12 @@ from kvorum.cli.ctl.key_tree import format_key_tree
 from kvorum.cli.ctl.main import main
 from kvorum.cli.framework.errors import CommandError
 from tests.harness.member_process import MemberFactory, MemberProcess
-from tests.harness.polling import HANG_SECONDS
 from tests.harness.server_binaries import EtcdBinaries
 from tests.integration.cli.ctl.etcdctl_comparison import (
     FAST_SERVER_FLAGS,
     KVORUMCTL_COMMAND,
     CommandResult,
+    run_in_terminal,
     run_kvorumctl,
 )
 
@@ -257,29 +255,6 @@ def test_slow_cleanup_does_not_affect_measured_throughput(
 
 
 # --- interactive and scripted use -----------------------------------------------------------------
-
-
-def run_in_terminal(*args: str, width: int = 200, quit_after: bytes = b"") -> str:
-    """Run kvorumctl in a pseudo-terminal and return its output. Press q once `quit_after`
-    appears."""
-    master_fd, slave_fd = pty.openpty()
-    termios.tcsetwinsize(slave_fd, (50, width))
-    process = subprocess.Popen(
-        [*KVORUMCTL_COMMAND, *args], stdin=slave_fd, stdout=slave_fd, stderr=slave_fd
-    )
-    os.close(slave_fd)
-    output = b""
-    try:
-        while data := os.read(master_fd, 4096):
-            output += data
-            if quit_after and quit_after in output:
-                os.write(master_fd, b"q")
-                quit_after = b""
-    except OSError:  # the child has closed the terminal
-        pass
-    process.wait(HANG_SECONDS)
-    os.close(master_fd)
-    return output.decode()
 
 
 def test_tables_and_hints_appear_only_on_terminal(server: MemberProcess) -> None:
