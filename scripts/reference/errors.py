@@ -37,6 +37,8 @@ def _render_exception(
 
 def _get_exception_for_write(cause: type[EtcdError]) -> type[errors.Error]:
     status = RpcError(cause.code, cause.message)
+    if errors.is_response_lost(status):
+        return errors.OutcomeUnknown
     if errors.is_transient(status) and not errors.was_not_applied(status):
         return errors.OutcomeUnknown
     return type(errors.to_client_error(status))

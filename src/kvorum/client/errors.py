@@ -66,7 +66,7 @@ class StaleMirror(Error):
 
 class QuotaExceeded(Error):
     """Raised when the servers have no space left. Delete keys, compact, defragment, and disarm the
-    alarm."""
+    alarm. As in etcd, a write that crosses the quota can take effect and still raise this."""
 
 
 class AccessDenied(Error):
@@ -129,6 +129,17 @@ _NOT_APPLIED_MESSAGES: Final = frozenset(
 )
 """Errors of a member that has not carried out the request. Another member may accept it, or the
 same one a little later."""
+LOST_RESPONSE_PREFIXES: Final = (
+    "kvorum: the request was applied",
+    "kvorum: the request was executed",
+    # etcd's error for a response that is too large.
+    "grpc: trying to send message larger than max",
+    # A load balancer can cause these after it has passed the request on.
+    "the response has no grpc-status",
+    "stream terminated by RST_STREAM",
+    "unexpected HTTP status code received from server: 5",
+)
+"""How the errors start that are about a response, and do not mean that its request was refused."""
 _TRANSIENT_CODES: Final = frozenset(
     {Code.UNAVAILABLE, Code.DEADLINE_EXCEEDED, Code.CANCELLED, Code.INTERNAL}
 )
@@ -151,6 +162,11 @@ _ERROR_BY_MESSAGE: Final[dict[str, type[Error]]] = {
 def was_not_applied(error: RpcError) -> bool:
     """Whether the request certainly had no effect, so that another server can be tried."""
     return error.unprocessed or error.message in _NOT_APPLIED_MESSAGES
+
+
+def is_response_lost(error: RpcError) -> bool:
+    """Whether only the response has failed, so that the request may have taken effect."""
+    return not error.unprocessed and error.message.startswith(LOST_RESPONSE_PREFIXES)
 
 
 def is_transient(error: RpcError) -> bool:

@@ -14,6 +14,7 @@ from kvorum.client.errors import (
     OutcomeUnknown,
     Unavailable,
     convert_error,
+    is_response_lost,
     is_transient,
     to_client_error,
     was_not_applied,
@@ -151,6 +152,7 @@ class RetryState:
         """Move on to the next server, or raise the call's error."""
         session = self._session
         if not is_transient(error):
+            self._maybe_applied |= is_response_lost(error)
             raise self._account_for_earlier_attempts(to_client_error(error)) from None
         tls_failure = ""
         if TLS_ERROR_MARKER in error.message:

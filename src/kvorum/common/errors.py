@@ -343,6 +343,13 @@ class ExecutedButResponseDropped(
 ): ...
 
 
+class ExecutedButResponseTooLarge(
+    EtcdError,
+    code=Code.UNKNOWN,  # not one that invites a retry
+    message="kvorum: the request was executed, but its response would be larger than 2 GiB",
+): ...
+
+
 class CorruptRecord(
     EtcdError,
     code=Code.DATA_LOSS,

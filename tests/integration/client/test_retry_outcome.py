@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import math
+from typing import Any
 
 import pytest
 
-from kvorum.client import Client, OutcomeUnknown, Unavailable
+from kvorum.client import Client, InvalidRequest, OutcomeUnknown, Unavailable
 from kvorum.client.plan import Endpoint
 from kvorum.client.retries import RetryState
-from kvorum.client.rpc_methods import RETRYABLE_PUT
+from kvorum.client.rpc_methods import RANGE, RETRYABLE_PUT, TXN, RpcMethod
+from kvorum.common import errors
 from kvorum.common.errors import Code
 from kvorum.http2.core.grpc_headers import RpcError
 
@@ -29,6 +31,52 @@ def test_rejection_after_lost_response_leaves_outcome_unknown(rejected: RpcError
         list(state.fail_over(RpcError(Code.UNAVAILABLE, "connection lost"), session.endpoint))
         with pytest.raises(OutcomeUnknown):
             list(state.fail_over(rejected, session.endpoint))
+
+
+def _fail_once(method: RpcMethod[Any], error: RpcError) -> None:
+    with Client("127.0.0.1:1") as db:
+        session = db._view.session
+        list(RetryState(session, method, math.inf).fail_over(error, session.endpoint))
+
+
+@pytest.mark.parametrize(
+    ("code", "message"),
+    [
+        *(
+            (error.code, error.message)
+            for error in (
+                errors.ExecutedButResponseTooLarge,
+                errors.ExecutedButResponseDropped,
+                errors.AppliedButResponseCorrupt,
+            )
+        ),
+        (Code.RESOURCE_EXHAUSTED, "grpc: trying to send message larger than max (9 vs. 8)"),
+        (
+            Code.RESOURCE_EXHAUSTED,
+            "stream terminated by RST_STREAM with error code: FLOW_CONTROL_ERROR",
+        ),
+        (Code.UNKNOWN, "unexpected HTTP status code received from server: 500"),
+        (Code.UNKNOWN, "the response has no grpc-status"),
+    ],
+)
+def test_failed_response_does_not_say_that_write_was_refused(code: Code, message: str) -> None:
+    with pytest.raises(OutcomeUnknown):
+        _fail_once(TXN, RpcError(code, message))
+    with pytest.raises(InvalidRequest):
+        _fail_once(RANGE, RpcError(code, message))
+
+
+@pytest.mark.parametrize(
+    ("code", "message"),
+    [
+        (Code.RESOURCE_EXHAUSTED, "grpc: received message larger than max (9 vs. 8)"),
+        (Code.RESOURCE_EXHAUSTED, "trying to send message larger than max (9 vs. 8)"),
+        (Code.UNKNOWN, "unexpected HTTP status code received from server: 413"),
+    ],
+)
+def test_refused_write_is_invalid(code: Code, message: str) -> None:
+    with pytest.raises(InvalidRequest):
+        _fail_once(TXN, RpcError(code, message))
 
 
 def test_overdue_call_stops_verifying_advertised_addresses() -> None:

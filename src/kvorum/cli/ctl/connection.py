@@ -57,7 +57,9 @@ class Connection:
         """Send a request to ``endpoint``, or else to any server, and return the response."""
         size = request.ByteSize()
         if size > self._max_request_bytes:
-            raise _make_too_large_error("trying to send", size, self._max_request_bytes)
+            raise _make_too_large_error(
+                f"trying to send message larger than max ({size} vs. {self._max_request_bytes})"
+            )
         operation = self.session.call(
             method, request, self.timeout, at=endpoint, leaderless=allow_no_leader
         )
@@ -65,7 +67,9 @@ class Connection:
         size = response.ByteSize()  # type: ignore[attr-defined]
         # A negative limit means no limit.
         if size > self._max_response_bytes >= 0:
-            raise _make_too_large_error("received", size, self._max_response_bytes)
+            text = f"grpc: received message larger than max ({size} vs. {self._max_response_bytes})"
+            is_write = method.writes or not method.retryable
+            raise _make_too_large_error(f"{text}. The request was executed" if is_write else text)
         return response
 
     def make_endpoint(self, address: str) -> Endpoint:
@@ -73,10 +77,7 @@ class Connection:
         return Endpoint(parse_endpoint_url(address, self.tls), is_configured=True)
 
 
-def _make_too_large_error(action: str, size: int, limit: int) -> CommandError:
-    text = f"{action} message larger than max ({size} vs. {limit})"
-    if action == "received":
-        text = f"grpc: {text}"
+def _make_too_large_error(text: str) -> CommandError:
     return CommandError(f"rpc error: code = ResourceExhausted desc = {text}")
 
 

@@ -7,7 +7,7 @@ from typing import Final
 
 from kvorum.cli.framework.argparser import Invocation
 from kvorum.cli.framework.errors import EXIT_BAD_CONNECTION, EXIT_ERROR, CommandError
-from kvorum.client.errors import Error, OutcomeUnknown, Unavailable
+from kvorum.client.errors import LOST_RESPONSE_PREFIXES, Error, OutcomeUnknown, Unavailable
 
 _AUTH_FAILED_MESSAGE: Final = "etcdserver: authentication failed, invalid user ID or password"
 _SERVER_ERROR_PREFIXES: Final = ("etcdserver: ", "etcdserver/", "raft")
@@ -64,7 +64,10 @@ def format_error(error: Error) -> str:
     message = error.message
     if message.startswith(_SERVER_ERROR_PREFIXES) or message == _DEADLINE_MESSAGE:
         return message
-    if isinstance(error, Unavailable | OutcomeUnknown):
+    has_failed_at_once = isinstance(error, OutcomeUnknown) and message.startswith(
+        LOST_RESPONSE_PREFIXES
+    )
+    if isinstance(error, Unavailable | OutcomeUnknown) and not has_failed_at_once:
         # etcdctl retries until the timeout, and then only reports that.
         return f"context deadline exceeded ({message})"
     name = "".join(part.capitalize() for part in error.code.split("_"))

@@ -367,6 +367,20 @@ async def test_dropped_response_is_distinguishable_from_rejected_write(tmp_path:
         assert (await client.call(RANGE, key=b"written")).count == 1
 
 
+@pytest.mark.interpreted_only
+@async_test
+async def test_oversized_response_says_that_write_was_applied(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(chunked_reads, "MAX_RESPONSE_BYTES", 1000)
+    async with start_populated_member(tmp_path, 150) as (_, client, _):
+        error = await client.expect_error(
+            TXN, success=[txn_op("put", key=b"written"), txn_op("range", **ALL_KEYS)]
+        )
+        assert error == to_grpc_status(errors.ExecutedButResponseTooLarge)
+        assert (await client.call(RANGE, key=b"written", keys_only=True)).count == 1
+
+
 @pytest.mark.slow
 @async_test
 async def test_pending_responses_do_not_pause_connection_reads(

@@ -416,11 +416,7 @@ class ChunkedReadScheduler:
         elif step:
             self._pause(response)
         elif response.size > MAX_RESPONSE_BYTES:
-            text = (
-                f"grpc: trying to send message larger than max ({response.size} vs."
-                f" {MAX_RESPONSE_BYTES})"
-            )
-            response.fail(Code.RESOURCE_EXHAUSTED, text)
+            _fail_as_too_large(response)
         else:
             return False
         return True
@@ -460,6 +456,16 @@ class ChunkedReadScheduler:
         response.compact_rev = self._store.compact_rev
         response.reads = self._store.active_reads
         response.reads.add(response)
+
+
+def _fail_as_too_large(response: _ChunkedRead) -> None:
+    if response.was_applied:
+        error = errors.ExecutedButResponseTooLarge
+        response.fail(error.code, error.message)
+    else:
+        sizes = f"{response.size} vs. {MAX_RESPONSE_BYTES}"
+        text = f"grpc: trying to send message larger than max ({sizes})"
+        response.fail(Code.RESOURCE_EXHAUSTED, text)
 
 
 def _fail_unexpectedly(response: _ChunkedRead, error: Exception) -> None:
