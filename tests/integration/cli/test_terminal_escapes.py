@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvorum.cli.ctl import backup_commands, history_undo, key_tree, top
+from kvorum.cli.ctl import backup_commands, history, key_tree, top, undo
 from kvorum.cli.ctl.doctor import command
 from kvorum.common.stdio import escape_for_terminal, escape_lines_for_terminal
 from kvorum.pb import insightpb, mvccpb
@@ -43,12 +43,12 @@ def test_multiline_escaping_keeps_newlines_and_tabs() -> None:
 def _render_lines_by_command() -> dict[str, list[str]]:
     key = MALICIOUS_TEXT.encode()
     kv = mvccpb.KeyValue(key=key, value=key)
-    event = history_undo.KeyHistoryEvent(2, key, is_deleted=False)
+    event = history.KeyHistoryEvent(2, key, is_deleted=False)
     writer = insightpb.Writer(revision=2, user=MALICIOUS_TEXT)
     return {
-        "undo": [str(history_undo.KeyDiff(key, kv, None))],
-        "undo a delete": [str(history_undo.KeyDiff(key, None, kv))],
-        "history": list(history_undo.format_history([event], {2: writer})),
+        "undo": [str(undo.KeyDiff(key, kv, None))],
+        "undo a delete": [str(undo.KeyDiff(key, None, kv))],
+        "history": list(history.format_history([event], {2: writer})),
         "top": [top.get_key_prefix(key)],
         "tree": list(key_tree.format_key_tree([escape_for_terminal(key)])),
     }

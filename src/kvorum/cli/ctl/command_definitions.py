@@ -172,7 +172,7 @@ _KEY_COMMANDS: Final = (
     Command(
         "history [prefix]",
         "Show who wrote or deleted keys, and when",
-        ".ctl.history_undo:run_history",
+        ".ctl.history:run_history",
         Flag("after", UINT, "show changes after this revision, instead of --since"),
         Flag("since", DURATION, "how far to look back", default=3600.0),
         complete=_KEY_COMPLETER,
@@ -223,7 +223,7 @@ _KEY_COMMANDS: Final = (
     Command(
         "undo <prefix>",
         "Return all keys with a prefix to an earlier state; shows the changes and asks first",
-        ".ctl.history_undo:run_undo",
+        ".ctl.undo:run_undo",
         Flag(
             "at",
             STRING,

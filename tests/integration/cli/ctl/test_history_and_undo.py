@@ -8,7 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from kvorum.cli.ctl.history_undo import KeyHistoryEvent, diff_key_values, format_history
+from kvorum.cli.ctl.history import KeyHistoryEvent, format_history
+from kvorum.cli.ctl.undo import diff_key_values
 from kvorum.pb import insightpb, mvccpb
 from tests.harness.member_process import MemberFactory, MemberProcess
 from tests.harness.server_binaries import EtcdBinaries
