@@ -428,6 +428,24 @@ def test_refused_stream_is_retried() -> None:
     run_with_fake_server(serve_connection, run_scenario)
 
 
+def test_waiting_calls_start_when_server_raises_stream_limit() -> None:
+    limit = frames.SettingsParameter.MAX_CONCURRENT_STREAMS
+
+    async def serve_connection(server: FakeServerConnection) -> None:
+        server.send(frames.encode_settings({limit: 1}))
+        await server.wait_for_frame("DATA 1 END")
+        server.send(frames.encode_settings({limit: 3}))
+        await server.wait_for_frame("DATA 5 END")
+        server.send(*map(build_response, (1, 3, 5)))
+        await server.read_until_eof()
+
+    async def run_scenario(server: ScriptedHttp2Server, channel: GrpcChannel) -> None:
+        calls = [channel.unary("/t.S/Now", b"", timeout=HANG_SECONDS) for _ in range(3)]
+        assert await asyncio.gather(*calls) == [b"fine"] * 3
+
+    run_with_fake_server(serve_connection, run_scenario)
+
+
 def test_goaway_moves_new_calls_to_a_new_connection() -> None:
     async def serve_connection(server: FakeServerConnection) -> None:
         server.send(frames.encode_settings({}))

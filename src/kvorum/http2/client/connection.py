@@ -321,7 +321,7 @@ class ConnectionEventListener(Protocol):
         """A call has ended. If the server's limit was reached, another call can now be started."""
 
     def on_state_change(self) -> None:
-        """No more calls can be started on this connection."""
+        """The connection accepts no more calls, or the server has raised its limit."""
 
     def on_connection_lost(self, conn: ClientConnection) -> None:
         """The connection has ended."""
@@ -432,6 +432,9 @@ class ClientConnection(BaseHttp2Connection):
     def on_first_settings(self) -> None:
         self.schedule_timeout_check(self.now)
         self._owner.on_ready()
+
+    def on_stream_limit_raised(self) -> None:
+        self._owner.on_state_change()
 
     def on_goaway(self, last_sid: int, code: int, debug: bytes) -> None:
         text = (

@@ -50,7 +50,7 @@ from kvorum.http2.core.frames import (
     SettingsParameter,
 )
 from kvorum.http2.core.header_block_assembler import HeaderBlockAssembler
-from kvorum.http2.core.hpack import HeaderField, HpackDecoder
+from kvorum.http2.core.hpack import TABLE_SIZE, ZERO_TABLE_SIZE_UPDATE, HeaderField, HpackDecoder
 from kvorum.http2.core.limits import Limits, TokenBucket
 from kvorum.http2.core.stream import Stream
 from kvorum.http2.core.stream_states import (
@@ -112,6 +112,9 @@ class BaseHttp2Connection(ConnectionTimeouts):
         self.peer_max_streams = 2**32 - 1
         self.peer_max_header_list = 2**32 - 1
         self.settings_received = False
+        # If the peer has reduced its HPACK table: the offset in the output from which the next
+        # header block must confirm that. Otherwise, -1.
+        self._table_size_update_at = -1
         # The rest of the peer's connection window (RFC 9113 section 6.9) has two parts:
         # ``send_quota`` may be sent in this event loop iteration, and ``_reserved_window`` is the
         # remainder. While writing is paused, all of it is in ``_reserved_window``.
@@ -180,6 +183,8 @@ class BaseHttp2Connection(ConnectionTimeouts):
             self._send_ready_streams()
         data = b"".join(self.out)
         self.out.clear()
+        if self._table_size_update_at >= 0:
+            data = self._insert_table_size_update(data)
         self.needs_wake = True
         if self.going_away and not self.streams:
             self.closed = True
@@ -189,6 +194,14 @@ class BaseHttp2Connection(ConnectionTimeouts):
         if self.ready_streams and self.send_quota > 0 and not self.closed:
             self.wake()
         return data
+
+    def _insert_table_size_update(self, data: bytes) -> bytes:
+        """Start the next header block with a table size update (RFC 7541 section 4.2). Only here is
+        it known which block that is: blocks are encoded in advance, and trailers wait for DATA."""
+        start = self._table_size_update_at
+        updated = frames.prefix_first_header_block(data, start, ZERO_TABLE_SIZE_UPDATE)
+        self._table_size_update_at = 0 if updated is None else -1
+        return data if updated is None else updated
 
     def pause_writing(self) -> None:
         """Called when the socket accepts no more data. DATA stays in the streams' backlogs."""
@@ -361,6 +374,9 @@ class BaseHttp2Connection(ConnectionTimeouts):
 
     def on_first_settings(self) -> None:
         """Called after the peer's first SETTINGS frame was applied, so its limits are known."""
+
+    def on_stream_limit_raised(self) -> None:
+        """Called when a later SETTINGS frame has allowed more streams."""
 
     def on_ping(self, payload: bytes) -> None:
         """Respond to a PING from the peer."""
@@ -557,12 +573,21 @@ class BaseHttp2Connection(ConnectionTimeouts):
             self.count_overhead_frame("SETTINGS frames")
         # If a parameter is repeated, apply only its last value. Each change of the window requires
         # a pass over all streams, and a frame of 16 KB could contain 2,700 of them.
-        for key, value in dict(frames.parse_settings(payload)).items():
+        settings, old_max_streams = frames.parse_settings(payload), self.peer_max_streams
+        for key, value in dict(settings).items():
             self._apply_setting(key, value)
         self.out.append(frames.encode_frame(SETTINGS, ACK, 0, b""))
+        # Here every value counts, because the peer expects an update for the smallest one.
+        if self._table_size_update_at < 0 and any(
+            key == SettingsParameter.HEADER_TABLE_SIZE and value < TABLE_SIZE
+            for key, value in settings
+        ):
+            self._table_size_update_at = sum(len(piece) for piece in self.out)
         if not self.settings_received:
             self.settings_received = True
             self.on_first_settings()
+        elif self.peer_max_streams > old_max_streams:
+            self.on_stream_limit_raised()
 
     def _apply_setting(self, key: int, value: int) -> None:
         if key == SettingsParameter.INITIAL_WINDOW_SIZE:

@@ -167,6 +167,24 @@ def encode_headers_frames(sid: int, block: bytes, *, end_stream: bool, max_frame
     return b"".join(parts)
 
 
+def prefix_first_header_block(data: bytes, start: int, prefix: bytes) -> bytes | None:
+    """Insert ``prefix`` before the first header block from the offset ``start`` on, or return None
+    if there is none. ``data`` must consist of complete frames without padding from there on."""
+    while start < len(data):
+        length_and_type, flags, sid = FRAME_HEADER.unpack_from(data, start)
+        end = start + 9 + (length_and_type >> 8)
+        if length_and_type & 0xFF == HEADERS:
+            fragment = data[start + 9 : end]
+            if len(prefix) + len(fragment) <= DEFAULT_FRAME_SIZE:
+                replacement = encode_frame(HEADERS, flags, sid, prefix + fragment)
+            else:  # the frame may already have the largest size that the peer accepts
+                replacement = encode_frame(HEADERS, flags & END_STREAM, sid, prefix)
+                replacement += encode_frame(CONTINUATION, flags & END_HEADERS, sid, fragment)
+            return data[:start] + replacement + data[end:]
+        start = end
+    return None
+
+
 def strip_padding(flags: int, payload: bytes) -> bytes:
     """Return the payload of a DATA or HEADERS frame without padding (RFC 9113 section 6.1).
 

@@ -25,6 +25,8 @@ STATIC_TABLE: Final[tuple[HeaderField, ...]] = tuple(HeaderTable.STATIC_TABLE)
 FIRST_DYNAMIC_INDEX: Final = len(STATIC_TABLE) + 1
 ENTRY_OVERHEAD: Final = 32  # section 4.1
 TABLE_SIZE: Final = 4096  # RFC 9113 section 6.5.2: the default, which is not changed here
+ZERO_TABLE_SIZE_UPDATE: Final = b"\x20"
+"""Section 6.3. It satisfies any limit of the peer, and `encode_header_block` needs no table."""
 
 # Section 5.1 leaves this limit to implementations. No valid index, length or size needs more than
 # 32 bits.
