@@ -7,7 +7,11 @@ import subprocess
 import sys
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from typing import Any
+from typing import Any, Final
+
+PROTOBUF_IMPLEMENTATION_VARIABLE: Final = "PROTOCOL_BUFFERS_PYTHON_IMPLEMENTATION"
+"""Applications set this to run old generated code. Kvorum's own processes ignore it, because the
+pure Python implementation is slow, and cannot decode every entry that the log may contain."""
 
 
 def find_python() -> str:
@@ -38,6 +42,7 @@ def start_python(
     working directory, to which other users may be able to write. ``options`` are those of
     `subprocess.Popen`. Raises OSError."""
     env = {**env, "PYTHONPATH": os.pathsep.join(_list_import_paths())}
+    env.pop(PROTOBUF_IMPLEMENTATION_VARIABLE, None)
     return subprocess.Popen([find_python(), "-P", *arguments], env=env, **options)
 
 

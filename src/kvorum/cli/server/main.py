@@ -3,6 +3,7 @@ because test tools ask each member for its version."""
 
 from __future__ import annotations
 
+import os
 import signal
 import sys
 
@@ -39,6 +40,9 @@ def main(argv: list[str] | None = None) -> int:
         reason = "will not run under python -O, which removes the assertions that protect the data"
         sys.stderr.write(f"kvorum: {reason}\n")
         return 1
+    from kvorum.common.interpreter import PROTOBUF_IMPLEMENTATION_VARIABLE
+
+    os.environ.pop(PROTOBUF_IMPLEMENTATION_VARIABLE, None)
     if args[:1] in (["gateway"], ["grpc-proxy"]):
         from kvorum.cli.server.proxy_commands import main as proxy_main
 
