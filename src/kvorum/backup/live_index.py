@@ -10,6 +10,7 @@ import lmdb
 from kvorum.backup.errors import DiskSpaceError
 from kvorum.common.types import KeyValuePair
 from kvorum.member.backend.bucket import encode_lmdb_key
+from kvorum.member.backend.lmdb_engine import open_lmdb
 from kvorum.member.mvcc.kv_codec import decode_key
 from kvorum.member.mvcc.revision import is_tombstone, main_revision
 
@@ -23,7 +24,7 @@ class LiveKeyIndex:
         self._path = path
         path.unlink(missing_ok=True)
         try:
-            self._env = lmdb.open(str(path), subdir=False, sync=False, lock=False, mode=0o600)
+            self._env = open_lmdb(str(path), sync=False, lock=False, mode=0o600)
         except lmdb.Error as error:
             raise DiskSpaceError(f"cannot create {error}") from None
 

@@ -11,10 +11,9 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-import lmdb
-
 from kvorum.common.errors import Code
 from kvorum.member.backend import INDEX_FILE_NAME
+from kvorum.member.backend.lmdb_engine import open_lmdb
 from kvorum.member.mvcc.revision import encode_rev_key
 from kvorum.pb import etcdserverpb as pb
 from tests.harness.forkserver import run_cli_tool
@@ -113,7 +112,7 @@ def read_live_index_row(index: Path, name: bytes) -> bytes:
 
 def read_row(path: Path, table: bytes, name: bytes) -> bytes:
     with (
-        lmdb.open(str(path), subdir=False, readonly=True, lock=False, max_dbs=20) as env,
+        open_lmdb(str(path), readonly=True, lock=False, max_dbs=20) as env,
         env.begin() as txn,
     ):
         rows = txn.cursor(env.open_db(table, txn, create=False))

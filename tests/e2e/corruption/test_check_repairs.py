@@ -8,12 +8,12 @@ from __future__ import annotations
 from collections.abc import Callable
 from pathlib import Path
 
-import lmdb
 import pytest
 
 from kvorum.client import Client
 from kvorum.member.backend import INDEX_FILE_NAME
 from kvorum.member.backend.integrity_check import SMALL_FILE_ROWS
+from kvorum.member.backend.lmdb_engine import open_lmdb
 from kvorum.member.mvcc.revision import encode_rev_key
 from tests.e2e.corruption.corruption_helpers import (
     KEY_COUNT,
@@ -57,7 +57,7 @@ def start_with_damaged_row(member: MemberProcess) -> None:
 def start_without_record(member: MemberProcess, revision: int = 30) -> None:
     member.stop()
     with (
-        lmdb.open(str(member.database_path()), subdir=False, max_dbs=1) as env,
+        open_lmdb(str(member.database_path()), max_dbs=1) as env,
         env.begin(env.open_db(b"key"), write=True) as txn,
     ):
         assert txn.delete(encode_rev_key(revision))

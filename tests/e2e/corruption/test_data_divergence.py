@@ -10,10 +10,10 @@ from contextlib import closing, suppress
 from pathlib import Path
 from typing import Any
 
-import lmdb
 import pytest
 
 from kvorum.member.backend import Backend, Bucket
+from kvorum.member.backend.lmdb_engine import open_lmdb
 from kvorum.member.mvcc.revision import encode_rev_key
 from kvorum.member.server.repair.datadir_manifest import DataDirManifest
 from kvorum.pb import authpb
@@ -219,7 +219,7 @@ def test_member_detects_database_write_by_another_process(
     three_members: list[MemberProcess],
 ) -> None:
     victim = three_members[2]
-    with lmdb.open(str(victim.database_path()), subdir=False) as env, env.begin(write=True) as txn:
+    with open_lmdb(str(victim.database_path())) as env, env.begin(write=True) as txn:
         txn.put(b"anything", b"")
     wait_for(lambda: "changed by another program" in victim.log_text(), "the detection")
     assert_same_data(three_members)

@@ -19,6 +19,7 @@ from kvorum.common.stdio import escape_lines_for_terminal
 from kvorum.common.types import MemberID
 from kvorum.member.backend import DB_FILE_NAME, Backend, Bucket, CorruptDatabaseError
 from kvorum.member.backend.integrity_check import RecordChecksumError, check_file_integrity
+from kvorum.member.backend.lmdb_engine import open_lmdb
 from kvorum.member.backend.record_compression import compress_record, decompress_record
 from kvorum.member.backend.row_checksums import CHECKSUM_BYTES, checksum_matches
 from kvorum.member.membership import RaftCluster
@@ -134,7 +135,7 @@ def _read_raw_records(path: Path, revisions: list[bytes]) -> dict[bytes, bytes]:
     """Return records with their checksums, whether or not they are intact."""
     try:
         with (
-            lmdb.open(str(path), subdir=False, readonly=True, lock=False, max_dbs=1) as env,
+            open_lmdb(str(path), readonly=True, lock=False, max_dbs=1) as env,
             env.begin() as txn,
         ):
             table = env.open_db(Bucket.KEY.encode(), txn, create=False)

@@ -31,6 +31,7 @@ from kvorum.member.backend.errors import (
     DatabaseLockedError,
     DatabaseOpenError,
 )
+from kvorum.member.backend.lmdb_engine import open_lmdb
 from kvorum.member.backend.mmap_control import release_mapped_pages
 from kvorum.member.backend.packed_records import PackedRecords
 from kvorum.member.backend.page_cache import CAN_PREFETCH, disable_readahead
@@ -457,10 +458,9 @@ def open_environment(path: Path, map_size: int, max_dbs: int, **options: Any) ->
             _allocate_lock_file(path.with_name(path.name + LOCK_SUFFIX))
         while True:
             try:
-                env = lmdb.open(
+                env = open_lmdb(
                     os.fsencode(path),
                     map_size=size,
-                    subdir=False,
                     mode=FILE_MODE,
                     max_dbs=max_dbs,
                     max_readers=MAX_READERS,
@@ -507,8 +507,7 @@ def _convert_open_error(path: Path, error: lmdb.Error | CorruptDatabaseError) ->
         return CorruptDatabaseError(f"the database {path} is damaged: {error}")
     if isinstance(error, lmdb.NotFoundError | lmdb.IncompatibleError):
         return CorruptDatabaseError(f"the database {path} is damaged: one of its tables is missing")
-    # The library has no special exception for unknown file formats.
-    if isinstance(error, LMDB_CORRUPTION_ERRORS) or "data format" in str(error):
+    if isinstance(error, LMDB_CORRUPTION_ERRORS):
         return CorruptDatabaseError(
             f"the database {path} is damaged, or is not a Kvorum database: {error}"
         )

@@ -29,6 +29,7 @@ from kvorum.member.backend.errors import (
     CorruptRecordError,
     UnreadablePageError,
 )
+from kvorum.member.backend.lmdb_engine import open_lmdb
 from kvorum.member.backend.page_cache import CAN_PREFETCH, disable_readahead
 from kvorum.member.backend.read_view import take_size_limited_chunk
 from kvorum.member.backend.readahead import Readahead
@@ -114,9 +115,8 @@ def _check_pages(path: Path) -> None:
 def _check_rows(path: Path, fd: int, *, check_records: bool) -> None:
     try:
         with ENV_OPEN_LOCK:
-            env = lmdb.open(
+            env = open_lmdb(
                 os.fsencode(path),
-                subdir=False,
                 readonly=True,
                 lock=False,
                 max_dbs=_MAX_TABLES,

@@ -21,6 +21,7 @@ import lmdb
 from kvorum.member.backend.bucket import Bucket, decode_lmdb_item, encode_lmdb_key
 from kvorum.member.backend.database import ENV_OPEN_LOCK
 from kvorum.member.backend.errors import BackendError, CorruptDatabaseError
+from kvorum.member.backend.lmdb_engine import open_lmdb
 from kvorum.member.backend.lmdb_pages import (
     LAYOUT_SUPPORTED,
     LMDB_MAGIC,
@@ -153,9 +154,7 @@ def read_value_from_file(path: Path, bucket: Bucket, key: bytes) -> bytes | None
     try:
         with (
             ENV_OPEN_LOCK,
-            lmdb.open(
-                os.fsencode(path), subdir=False, readonly=True, lock=False, max_dbs=len(Bucket)
-            ) as env,
+            open_lmdb(os.fsencode(path), readonly=True, lock=False, max_dbs=len(Bucket)) as env,
             env.begin() as txn,
         ):
             db = env.open_db(bucket.encode(), txn, create=False)

@@ -16,6 +16,7 @@ import lmdb
 from kvorum.member.backend.cross_process_reader import ReadOnlyDatabase
 from kvorum.member.backend.database import MIN_MAP_BYTES
 from kvorum.member.backend.errors import DefragError
+from kvorum.member.backend.lmdb_engine import open_lmdb
 from kvorum.member.backend.read_view import take_size_limited_chunk
 from kvorum.member.backend.readahead import Readahead, pin_newest_commit
 
@@ -37,9 +38,7 @@ def repack(path: Path, *, inode: int, map_size: int, copy_fd: int) -> Iterator[N
     if source.inode != inode:
         raise DefragError(f"{path} was replaced by another program")
     # After a restart of the member, the copy's name could belong to another defragmentation.
-    copy = lmdb.open(
-        f"/dev/fd/{copy_fd}", subdir=False, lock=False, sync=False, max_dbs=len(source.dbs)
-    )
+    copy = open_lmdb(f"/dev/fd/{copy_fd}", lock=False, sync=False, max_dbs=len(source.dbs))
     with closing(source), copy, source.env.begin() as snapshot:
         pages = pin_newest_commit(source.fd)
         # This leaves ample room, without requiring as much address space as the source. The

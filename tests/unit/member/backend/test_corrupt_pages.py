@@ -6,18 +6,18 @@ from collections.abc import Iterator
 from pathlib import Path
 from unittest.mock import Mock
 
-import lmdb
 import pytest
 
 from kvorum.member.backend.bucket import Bucket
 from kvorum.member.backend.errors import CorruptDatabaseError
+from kvorum.member.backend.lmdb_engine import open_lmdb
 from kvorum.member.backend.read_view import ReadView
 
 
 @pytest.fixture
 def source(tmp_path: Path) -> Iterator[Mock]:
     """A database with a single-page table, where that page has been overwritten with zeros."""
-    with lmdb.open(str(tmp_path), max_dbs=1) as env:
+    with open_lmdb(str(tmp_path / "data.mdb"), max_dbs=1) as env:
         db = env.open_db(b"table")
         with env.begin(write=True) as txn:
             txn.put(b"marker", b"value", db=db)

@@ -5,15 +5,17 @@ from __future__ import annotations
 import random
 from pathlib import Path
 
-import lmdb
-
 from kvorum.member.backend.derived_index_file import CorruptIndexFileError, IndexFileTransaction
+from kvorum.member.backend.lmdb_engine import open_lmdb
 
 
 def test_repeated_lookups_see_writes_and_deletes(tmp_path: Path, seed: int) -> None:
     rng = random.Random(seed)
     model: dict[bytes, bytes] = {}
-    with lmdb.open(str(tmp_path), max_dbs=1, sync=False) as env, env.begin(write=True) as txn:
+    with (
+        open_lmdb(str(tmp_path / "data.mdb"), max_dbs=1, sync=False) as env,
+        env.begin(write=True) as txn,
+    ):
         table = IndexFileTransaction(txn, {"t": env.open_db(b"t", txn)}, CorruptIndexFileError)["t"]
         for number in range(500):
             key, action = rng.choice([b"a", b"b", b"c"]), rng.random()

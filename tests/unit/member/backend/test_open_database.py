@@ -107,7 +107,7 @@ def test_unsupported_format_version_is_rejected(db_path: Path) -> None:
     for meta in (16, page + 16):
         data[meta + 4] = 77
     db_path.write_bytes(data)
-    with pytest.raises(CorruptDatabaseError, match="data format v77 is not supported"):
+    with pytest.raises(CorruptDatabaseError, match=r"is not a Kvorum database.*version mismatch"):
         Backend(db_path)
 
 

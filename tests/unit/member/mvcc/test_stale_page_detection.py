@@ -8,11 +8,11 @@ from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
 
-import lmdb
 import pytest
 
 from kvorum.common.types import LeaseID
 from kvorum.member.backend import Backend, Bucket, CorruptDatabaseError
+from kvorum.member.backend.lmdb_engine import open_lmdb
 from kvorum.member.mvcc import integrity_checks
 from kvorum.member.mvcc.index.disk_index import INDEX_TABLES, KEYS_PER_TXN, plan_flush_steps
 from kvorum.member.mvcc.index.layered_index import IndexMismatchError
@@ -99,7 +99,7 @@ def test_open_fails_if_bucket_lost_its_last_row(tmp_path: Path, bucket: Bucket) 
     with closing(Backend(path)) as backend:
         for main in (2, 3):
             backend.put(bucket, encode_rev_key(main), b"value")
-    with lmdb.open(str(path), subdir=False, max_dbs=20) as env, env.begin(write=True) as txn:
+    with open_lmdb(str(path), max_dbs=20) as env, env.begin(write=True) as txn:
         assert txn.delete(encode_rev_key(3), db=env.open_db(bucket.encode(), txn))
     with pytest.raises(CorruptDatabaseError, match="missing"):
         Backend(path)
