@@ -33,9 +33,13 @@ every 5 s."""
 
 class Connection:
     """Sends requests to the servers that the flags specify, and blocks until they respond. Raises
-    the client's errors."""
+    the client's errors.
 
-    def __init__(self, invocation: Invocation) -> None:
+    Commands that etcdctl does not have can pass ``limits_requests=False`` to drop its default limit
+    for requests, so that they can write back every value that the servers accept.
+    """
+
+    def __init__(self, invocation: Invocation, *, limits_requests: bool = True) -> None:
         self.timeout: float = invocation["command-timeout"]
         self.tls = TlsFlags.from_invocation(invocation)
         self.endpoints: list[str] = list(invocation["endpoints"])
@@ -43,7 +47,8 @@ class Connection:
             make_client_settings(invocation, self.endpoints, self.tls)
         )
         self._transport = Transport(self.session)
-        self._max_request_bytes: int = invocation["max-request-bytes"] or _MAX_REQUEST_BYTES
+        default_limit = _MAX_REQUEST_BYTES if limits_requests else sys.maxsize
+        self._max_request_bytes: int = invocation["max-request-bytes"] or default_limit
         self._max_response_bytes: int = invocation["max-recv-bytes"] or _MAX_RESPONSE_BYTES
 
     def request(

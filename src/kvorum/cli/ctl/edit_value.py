@@ -20,7 +20,7 @@ from kvorum.pb import etcdserverpb as pb
 
 def run_edit(invocation: Invocation) -> int:
     [name] = require_args(invocation, 1, 1, "edit requires exactly one key")
-    connection = Connection(invocation)
+    connection = Connection(invocation, limits_requests=False)
     key = encode_arg(name)
     kvs = connection.request(RANGE, pb.RangeRequest(key=key)).kvs
     before = kvs[0].value if kvs else b""

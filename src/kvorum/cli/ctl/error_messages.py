@@ -7,7 +7,13 @@ from typing import Final
 
 from kvorum.cli.framework.argparser import Invocation
 from kvorum.cli.framework.errors import EXIT_BAD_CONNECTION, EXIT_ERROR, CommandError
-from kvorum.client.errors import LOST_RESPONSE_PREFIXES, Error, OutcomeUnknown, Unavailable
+from kvorum.client.errors import (
+    LOST_RESPONSE_PREFIXES,
+    Error,
+    OutcomeUnknown,
+    QuotaExceeded,
+    Unavailable,
+)
 
 _AUTH_FAILED_MESSAGE: Final = "etcdserver: authentication failed, invalid user ID or password"
 _SERVER_ERROR_PREFIXES: Final = ("etcdserver: ", "etcdserver/", "raft")
@@ -87,6 +93,15 @@ def to_command_error(
         f"{message}\n{hint}" if hint else message + get_error_hint(error, invocation),
         code or (EXIT_BAD_CONNECTION if error.message == _AUTH_FAILED_MESSAGE else EXIT_ERROR),
     )
+
+
+def to_partial_write_error(
+    error: Error, invocation: Invocation, written: int, total: int
+) -> CommandError:
+    """Convert an error that has stopped a command after it changed ``written`` of its keys."""
+    at_least = "At least " if isinstance(error, OutcomeUnknown | QuotaExceeded) else ""
+    progress = f"{at_least}{written:,} of {total:,} keys were changed"
+    return to_command_error(error, invocation, f"{{}}. {progress}. To finish, run this again")
 
 
 def get_error_hint(error: Error, invocation: Invocation) -> str:

@@ -20,8 +20,9 @@ from kvorum.cli.framework.errors import EXIT_BAD_ARGS, CommandError
 from kvorum.cli.framework.progress_bar import ProgressBar
 from kvorum.client.aio.retry_tasks import run_plan_with_retries
 from kvorum.client.aio.watch_stream import WatchStream
+from kvorum.client.errors import InvalidRequest
 from kvorum.client.namespace import RequestRange, key_to_bytes
-from kvorum.client.operations.kv import RangePaginator
+from kvorum.client.operations.kv import RangePaginator, shrink_refused_batch
 from kvorum.client.operations.watch import PROGRESS_MARKER
 from kvorum.client.results import Entry, WatchEvent
 from kvorum.client.rpc_methods import IDEMPOTENT_TXN
@@ -123,14 +124,22 @@ class ClusterMirror:
 
     async def _write_batches(self, groups: Iterable[list[pb.RequestOp]]) -> None:
         for ops in batch_into_txns(groups, self._max_txn_ops):
-            request = pb.TxnRequest(success=ops)
+            await self._write_batch(ops)
+            self.bar.advance(len(ops))
+
+    async def _write_batch(self, ops: list[pb.RequestOp]) -> None:
+        request = pb.TxnRequest(success=ops)
+        try:
             # Retry until the server responds, because writing the same values twice is harmless.
             await run_plan_with_retries(
                 self._destination.transport,
-                lambda request=request: self._destination.view.call(IDEMPOTENT_TXN, request),
+                lambda: self._destination.view.call(IDEMPOTENT_TXN, request),
                 "the mirror",
             )
-            self.bar.advance(len(ops))
+        except InvalidRequest as error:
+            middle = shrink_refused_batch(error, len(ops))
+            await self._write_batch(ops[:middle])
+            await self._write_batch(ops[middle:])
 
     async def _report_progress(self) -> None:
         while True:

@@ -11,13 +11,14 @@ from operator import attrgetter
 from typing import Final, NamedTuple
 
 from kvorum.cli.ctl.connection import Connection, encode_arg, require_args
+from kvorum.cli.ctl.error_messages import to_partial_write_error
 from kvorum.cli.ctl.history import MAX_KEYS_PER_LINE, fetch_revision_at_time
 from kvorum.cli.ctl.pagination import iter_range_pages
 from kvorum.cli.ctl.printer import write_stdout
 from kvorum.cli.framework.argparser import Invocation
 from kvorum.cli.framework.errors import EXIT_BAD_ARGS, EXIT_ERROR, EXIT_INTERRUPTED, CommandError
-from kvorum.client.errors import InvalidRequest
-from kvorum.client.operations.kv import TOO_MANY_OPS_MESSAGE
+from kvorum.client.errors import Error, InvalidRequest
+from kvorum.client.operations.kv import shrink_refused_batch
 from kvorum.client.rpc_methods import TXN
 from kvorum.common.stdio import escape_for_terminal
 from kvorum.pb import etcdserverpb as pb
@@ -69,7 +70,7 @@ def run_undo(invocation: Invocation) -> int:
             "specify the time or revision to return to: --at '10:42:00', or --at REVISION",
             EXIT_BAD_ARGS,
         )
-    prefix, connection = encode_arg(arg), Connection(invocation)
+    prefix, connection = encode_arg(arg), Connection(invocation, limits_requests=False)
     old_kvs: Iterable[mvccpb.KeyValue]
     if invocation["from"]:
         revision, old_kvs = _read_keys_from_archive(invocation, prefix)
@@ -86,7 +87,7 @@ def run_undo(invocation: Invocation) -> int:
     if not diffs:
         raise CommandError("nothing was changed, because all keys that differ have a lease")
     _confirm_undo(assume_yes=invocation["yes"])
-    conflicts = sum(len(_revert_keys(connection, batch)) for batch in _batch_diffs(diffs))
+    conflicts = len(diffs) - _apply_diffs(invocation, connection, diffs)
     write_stdout(f"Restored {_format_key_count(len(diffs) - conflicts)} to revision {revision}\n")
     if conflicts:
         sys.stderr.write(
@@ -191,6 +192,18 @@ def _confirm_undo(*, assume_yes: bool) -> None:
         raise CommandError("nothing was changed", EXIT_INTERRUPTED)
 
 
+def _apply_diffs(invocation: Invocation, connection: Connection, diffs: Sequence[KeyDiff]) -> int:
+    """Restore keys, and return how many were restored."""
+    restored = 0
+    try:
+        for batch in _batch_diffs(diffs):
+            for _ in _revert_keys(connection, batch):
+                restored += 1
+    except Error as error:
+        raise to_partial_write_error(error, invocation, restored, len(diffs)) from None
+    return restored
+
+
 def _batch_diffs(diffs: Sequence[KeyDiff]) -> Iterator[list[KeyDiff]]:
     batch: list[KeyDiff] = []
     size = 0
@@ -206,24 +219,22 @@ def _batch_diffs(diffs: Sequence[KeyDiff]) -> Iterator[list[KeyDiff]]:
         yield batch
 
 
-def _revert_keys(connection: Connection, diffs: list[KeyDiff]) -> list[KeyDiff]:
-    """Restore some keys, unless they have changed since they were read. Return those that have."""
+def _revert_keys(connection: Connection, diffs: list[KeyDiff]) -> Iterator[KeyDiff]:
+    """Restore the keys that have not changed since they were read, and yield each of them."""
     request = pb.TxnRequest(
         compare=map(_make_unchanged_compare, diffs), success=map(_make_revert_op, diffs)
     )
     try:
         if connection.request(TXN, request).succeeded:
-            return []
+            yield from diffs
+            return
+        # A single changed key fails the whole transaction, so split it to find that key.
+        middle = len(diffs) // 2
     except InvalidRequest as error:
-        if TOO_MANY_OPS_MESSAGE not in error.message or len(diffs) == 1:
-            raise
-    if len(diffs) == 1:
-        return diffs
-    # The server's limit may be lower. Also, a single changed key fails the whole transaction, so
-    # split it in half to find that key.
-    middle = len(diffs) // 2
-    halves = diffs[:middle], diffs[middle:]
-    return [diff for half in halves for diff in _revert_keys(connection, half)]
+        middle = shrink_refused_batch(error, len(diffs))
+    if middle:
+        yield from _revert_keys(connection, diffs[:middle])
+        yield from _revert_keys(connection, diffs[middle:])
 
 
 def _make_unchanged_compare(diff: KeyDiff) -> pb.Compare:

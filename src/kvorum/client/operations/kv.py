@@ -46,8 +46,8 @@ page."""
 _PAGE_GROWTH_FACTOR: Final = 16
 _MAX_BATCH_OPS: Final = 128
 """Writes per transaction, which is etcd's default for --max-txn-ops."""
-TOO_MANY_OPS_MESSAGE: Final = "too many operations"
-"""The server's message for a transaction with more writes than it allows."""
+_OVERSIZED_MESSAGES: Final = ("too many operations", "request is too large", "larger than max")
+"""Parts of the servers' messages for a request with more operations or bytes than they allow."""
 _MAX_BATCH_BYTES: Final = 1 << 20
 """etcd accepts requests of up to 1.5 MiB."""
 _FUTURE_REVISION_MESSAGE: Final = "etcdserver: mvcc: required revision is a future revision"
@@ -332,6 +332,19 @@ class RangePaginator:
         )
 
 
+def is_oversized(error: InvalidRequest) -> bool:
+    """Whether a server has refused a request for the number of its operations or bytes."""
+    return any(text in error.message for text in _OVERSIZED_MESSAGES)
+
+
+def shrink_refused_batch(error: InvalidRequest, count: int) -> int:
+    """Return how many items to send after a server has refused ``count`` of them, because servers
+    do not publish their limits. Raises ``error`` if fewer items would not help."""
+    if count == 1 or not is_oversized(error):
+        raise error
+    return count // 2
+
+
 class BatchPutWriter:
     """Writes pairs in order, many in each transaction. ``method`` is used to send them."""
 
@@ -365,9 +378,7 @@ class BatchPutWriter:
         try:
             yield from self._view.call(self._method, pb.TxnRequest(success=puts))
         except InvalidRequest as error:
-            if TOO_MANY_OPS_MESSAGE not in error.message or len(batch) == 1:
-                raise
-            self._max_ops = len(batch) // 2  # this server allows fewer
+            self._max_ops = shrink_refused_batch(error, len(batch))
             self._pending.extendleft(reversed(batch))
             return True
         self.written += len(batch)

@@ -27,7 +27,7 @@ from kvorum.client import (
     Unavailable,
     WaitTimeout,
 )
-from kvorum.client.operations.kv import TOO_MANY_OPS_MESSAGE
+from kvorum.client.operations.kv import shrink_refused_batch
 from kvorum.client.txn_ops import Scan
 from kvorum.client.validation import check_int, check_nonempty_str, check_seconds
 from kvorum.recipes.aio.call_context import Callers, RecipeCallContext, check_client_type
@@ -121,9 +121,7 @@ class AsyncRateLimiter:
             except (Unavailable, OutcomeUnknown) as error:
                 await context.wait_before_retry(error)
             except InvalidRequest as error:
-                if TOO_MANY_OPS_MESSAGE not in error.message or room == 1:
-                    raise
-                self._max_batch = room // 2
+                self._max_batch = shrink_refused_batch(error, room)
             else:
                 return 0 if taken else self._get_expiry(state)
 

@@ -44,7 +44,7 @@ from kvorum.client import (
 )
 from kvorum.client.aio.resource_lifecycle import current_task_or_thread
 from kvorum.client.backoff import MAX_RETRY_DELAY_SECONDS, get_retry_delay
-from kvorum.client.operations.kv import TOO_MANY_OPS_MESSAGE
+from kvorum.client.operations.kv import shrink_refused_batch
 from kvorum.client.results import V
 from kvorum.client.txn_ops import Scan, Touch
 from kvorum.client.validation import check_int, check_nonempty_str
@@ -200,9 +200,7 @@ class Queue(Generic[V]):
                 ):
                     return _parse_position(str(puts[-1].key))
             except InvalidRequest as error:
-                if TOO_MANY_OPS_MESSAGE not in error.message or len(batch) == 1:
-                    raise
-                half = len(batch) // 2  # this server allows fewer
+                half = shrink_refused_batch(error, len(batch))
                 self._add_batch(batch[:half], context)
                 batch = batch[half:]
 
