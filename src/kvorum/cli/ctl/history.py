@@ -12,12 +12,13 @@ from typing import Final, NamedTuple
 from kvorum.cli.ctl.async_helpers import ClusterConnections, run_with_connections
 from kvorum.cli.ctl.connection import Connection, encode_arg, require_args
 from kvorum.cli.ctl.insight_client import UNKNOWN_METHOD, WRITERS
-from kvorum.cli.ctl.printer import write_stdout
+from kvorum.cli.ctl.printer import print_stderr, write_stdout
 from kvorum.cli.framework.argparser import Invocation
 from kvorum.cli.framework.errors import CommandError
 from kvorum.client.aio.watch_stream import WatchStream
-from kvorum.client.errors import Compacted, InvalidRequest
+from kvorum.client.errors import Compacted, InvalidRequest, Restored
 from kvorum.client.rpc_methods import RANGE
+from kvorum.common.errors import ResponseExceedsMemoryBudget
 from kvorum.common.key_ranges import get_prefix_range_end
 from kvorum.common.reserved_names import describe_author
 from kvorum.common.stdio import escape_for_terminal
@@ -28,8 +29,9 @@ MAX_KEYS_PER_LINE: Final = 3
 """Maximum number of keys that a line of history names."""
 FALLBACK_REVISION_COUNT: Final = 10_000
 """Number of revisions to show if it is unknown when they were written."""
-_MAX_REVISIONS_PER_QUERY: Final = 1000
-"""Maximum number of revisions in one query for their writers."""
+_MAX_REVISIONS_PER_QUERY: Final = 200
+"""Maximum number of revisions in one query for their writers. A request can have 2,000 fields, and
+the server counts each of a revision's up to 9 bytes as one."""
 
 
 class KeyHistoryEvent(NamedTuple):
@@ -69,18 +71,9 @@ def run_history(invocation: Invocation) -> int:
     after: int = invocation["after"] or _find_start_revision(
         connection, invocation["since"], newest
     )
-    try:
-        events = run_with_connections(
-            invocation, lambda connections: _fetch_key_events(connections, prefix, after, newest)
-        )
-    except Compacted as error:
-        # Show the rest of the history.
-        compacted = error.revision
-        sys.stderr.write(f"History before revision {compacted} has been compacted\n")
-        events = run_with_connections(
-            invocation,
-            lambda connections: _fetch_key_events(connections, prefix, compacted, newest),
-        )
+    events = run_with_connections(
+        invocation, lambda connections: _fetch_key_events(connections, prefix, after, newest)
+    )
     for line in format_history(events, _fetch_revision_authors(connection, events)):
         write_stdout(f"{line}\n")
     return 0
@@ -100,29 +93,46 @@ def _find_start_revision(connection: Connection, seconds: float, newest: int) ->
 async def _fetch_key_events(
     connections: ClusterConnections, prefix: bytes, after: int, until: int
 ) -> list[KeyHistoryEvent]:
-    """Return the changes of keys after one revision, up to another."""
+    """Return the changes of keys after one revision, up to another. Report and skip those that the
+    server cannot send."""
     events: list[KeyHistoryEvent] = []
+    cancel_reason = ""
 
-    def record_events(response: pb.WatchResponse) -> None:
+    def record_response(response: pb.WatchResponse) -> None:
+        nonlocal cancel_reason
+        cancel_reason = response.cancel_reason
         events.extend(
             KeyHistoryEvent(event.kv.mod_revision, event.kv.key, bool(event.type))
             for event in response.events
+            if event.kv.mod_revision <= until
         )
 
-    watch = WatchStream(
-        connections.transport,
-        connections.view,
-        (prefix or b"\0", get_prefix_range_end(prefix)),
-        after=after,
-    )
-    watch.on_response = record_events
+    key_range = prefix or b"\0", get_prefix_range_end(prefix)
+    while True:
+        watch = WatchStream(connections.transport, connections.view, key_range, after=after)
+        watch.on_response = record_response
+        try:
+            await _read_until(watch, until)
+        except Restored:
+            raise
+        except Compacted as error:
+            if cancel_reason == ResponseExceedsMemoryBudget.message:
+                after = error.revision - 1
+                print_stderr(f"Revision {after} is not shown, because it changed too many keys")
+            else:
+                after = error.revision
+                print_stderr(f"History before revision {after} has been compacted")
+        else:
+            return events
+
+
+async def _read_until(watch: WatchStream, revision: int) -> None:
     await watch.start()
     # If the last writes were to other keys, no event shows that this prefix is complete. The
     # response to a progress request does.
-    while watch.received_revision < until:
+    while watch.received_revision < revision:
         await watch.request_progress()
         await watch.read()
-    return [event for event in events if event.revision <= until]
 
 
 def _fetch_revision_authors(

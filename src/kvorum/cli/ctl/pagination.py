@@ -12,21 +12,25 @@ from kvorum.pb import etcdserverpb as pb
 if TYPE_CHECKING:
     from kvorum.cli.ctl.connection import Connection
 
-_KEYS_ONLY_PAGE_SIZE: Final = 10_000
-_PAGE_SIZE: Final = 500
-"""The number of keys on a page without and with their values, which may be large."""
+_FIRST_PAGE_KEYS: Final = 16
+_MAX_PAGE_KEYS: Final = 500
+_MAX_KEYS_ONLY_PAGE_KEYS: Final = 10_000
+"""Pages with values are shorter, because the next values may be much larger than the last ones."""
+_TARGET_PAGE_BYTES: Final = 4 << 20
+"""A page must arrive within the timeout of one request."""
 
 
 def iter_range_pages(
     connection: Connection, prefix: bytes, *, keys_only: bool = False, revision: int = 0
 ) -> Iterator[pb.RangeResponse]:
     """Read all keys with a prefix in pages, as of one revision. By default, this is the newest."""
-    start = prefix or b"\0"
+    start, limit = prefix or b"\0", _FIRST_PAGE_KEYS
+    max_keys = _MAX_KEYS_ONLY_PAGE_KEYS if keys_only else _MAX_PAGE_KEYS
     while True:
         request = pb.RangeRequest(
             key=start,
             range_end=get_prefix_range_end(prefix),
-            limit=_KEYS_ONLY_PAGE_SIZE if keys_only else _PAGE_SIZE,
+            limit=limit,
             revision=revision,
             keys_only=keys_only,
         )
@@ -36,3 +40,5 @@ def iter_range_pages(
             return
         revision = revision or page.header.revision
         start = page.kvs[-1].key + b"\0"
+        fitting_keys = _TARGET_PAGE_BYTES * len(page.kvs) // page.ByteSize()
+        limit = max(1, min(fitting_keys, max_keys))
