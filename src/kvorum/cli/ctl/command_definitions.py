@@ -179,7 +179,7 @@ _KEY_COMMANDS: Final = (
     ),
     Command(
         "import [file, or standard input]",
-        "Write the keys from a file that export created",
+        "Write the keys from a JSON or YAML file, as export creates it",
         ".ctl.import_export:run_import",
         Flag("prefix", STRING, "add this prefix to each key"),
     ),
@@ -358,7 +358,7 @@ _CLUSTER_COMMANDS: Final = (
             ),
             Command(
                 "reset <name>",
-                "Return a setting to its default",
+                "Return a setting to the value that a new cluster gets",
                 ".ctl.config_commands:run_config_reset",
             ),
             Command(

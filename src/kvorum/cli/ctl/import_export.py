@@ -1,27 +1,32 @@
 """``export`` and ``import``, which use JSON or YAML files that people can read and edit.
 
-`kvorum.cli.framework.key_export` writes these files.
+`kvorum.cli.framework.key_export` writes these files, and `kvorum.cli.ctl.import_file` reads them.
 """
 
 from __future__ import annotations
 
-import json
 import sys
-from base64 import b64decode
-from binascii import Error as Base64Error
+from collections import deque
 from collections.abc import Iterator
-from typing import Any
+from contextlib import closing
+from pathlib import Path
 
-from kvorum.cli.ctl.async_helpers import ClusterConnections, run_with_connections
 from kvorum.cli.ctl.connection import Connection, encode_arg, require_args
+from kvorum.cli.ctl.error_messages import to_command_error, to_partial_write_error
+from kvorum.cli.ctl.import_file import describe_key, parse_import_file
 from kvorum.cli.ctl.pagination import iter_range_pages
+from kvorum.cli.ctl.txn_batching import DEFAULT_MAX_TXN_OPS, batch_into_txns
 from kvorum.cli.framework.argparser import Invocation
-from kvorum.cli.framework.errors import EXIT_BAD_ARGS, EXIT_BAD_INPUT, CommandError
+from kvorum.cli.framework.errors import EXIT_BAD_ARGS, CommandError, escape_braces
 from kvorum.cli.framework.key_export import check_export_format, export_key_values
 from kvorum.cli.framework.progress_bar import ProgressBar
-from kvorum.client.operations.kv import BatchPutWriter
-from kvorum.client.rpc_methods import IDEMPOTENT_TXN
+from kvorum.client.errors import AccessDenied, Error, InvalidRequest
+from kvorum.client.operations.kv import is_oversized
+from kvorum.client.rpc_methods import IDEMPOTENT_TXN, RETRYABLE_TXN, STATUS
+from kvorum.common.errors import PermissionDenied
+from kvorum.common.gocompat.text_format import format_byte_size
 from kvorum.common.types import KeyValuePair
+from kvorum.pb import etcdserverpb as pb
 from kvorum.pb import mvccpb
 
 
@@ -49,83 +54,80 @@ def run_export(invocation: Invocation) -> int:
 
 def run_import(invocation: Invocation) -> int:
     args = require_args(invocation, 0, 1, "import accepts at most one file")
-    try:
-        if args and args[0] != "-":
-            with open(args[0], "rb") as file:
-                text = file.read()
-        else:
-            text = sys.stdin.buffer.read()
-    except OSError as error:
-        raise CommandError(f"cannot read {args[0]}: {error.strerror}", EXIT_BAD_ARGS) from None
-    prefix = encode_arg(invocation["prefix"])
-    pairs = [(prefix + key, value) for key, value in parse_import_file(text)]
-    bar = ProgressBar("keys", "")
-
-    async def write_batches(connections: ClusterConnections) -> None:
-        # `IDEMPOTENT_TXN` is retried after an outage, because writing the same values twice is
-        # harmless.
-        batches = BatchPutWriter(connections.view, pairs, None, method=IDEMPOTENT_TXN)
-        while await connections.transport.run(batches.write_batch()):
-            bar.advance(batches.written - bar.done, len(pairs) - batches.written)
-
-    try:
-        run_with_connections(invocation, write_batches)
-    finally:
-        bar.close()
+    name = args[0] if args else "-"
+    pairs = parse_import_file(_read_file(name), name, encode_arg(invocation["prefix"]))
+    connection = Connection(invocation, limits_requests=False)
+    _check_quota(connection, pairs)
+    batches = _check_batches(invocation, connection, pairs)
+    with closing(ProgressBar("keys", "")) as bar:
+        for batch in batches:
+            try:
+                # This is retried, because writing the same values twice is harmless.
+                connection.request(RETRYABLE_TXN, pb.TxnRequest(success=batch))
+            except Error as error:
+                raise to_partial_write_error(error, invocation, bar.done, len(pairs)) from None
+            bar.advance(len(batch), len(pairs) - bar.done - len(batch))
     sys.stdout.write(f"{len(pairs)} keys written\n")
     return 0
 
 
-def parse_import_file(text: bytes) -> list[KeyValuePair]:
-    """Return the keys and values of a file. The whole file is checked before anything is
-    written."""
+def _read_file(name: str) -> bytes:
     try:
-        content = json.loads(text)
-    except ValueError:
-        content = _parse_yaml(text)
-    if not isinstance(content, dict):
-        raise CommandError(
-            "the file must contain a JSON or YAML mapping of keys to values", EXIT_BAD_INPUT
-        )
-    return [
-        (_parse_imported_key(key), _parse_imported_value(key, value))
-        for key, value in content.items()
-    ]
+        return sys.stdin.buffer.read() if name == "-" else Path(name).read_bytes()
+    except OSError as error:
+        raise CommandError(f"cannot read {name}: {error.strerror}", EXIT_BAD_ARGS) from None
 
 
-def _parse_yaml(text: bytes) -> Any:
-    import yaml
-
+def _check_quota(connection: Connection, pairs: list[KeyValuePair]) -> None:
+    """Raise `CommandError` if the keys cannot fit, because filling the database would also stop the
+    writes of all other clients."""
     try:
-        # The parser in C is much faster, but not every build of PyYAML has it.
-        return yaml.load(text, getattr(yaml, "CSafeLoader", yaml.SafeLoader))
-    except (yaml.YAMLError, UnicodeDecodeError) as error:
+        status = connection.request(STATUS, pb.StatusRequest())
+    except AccessDenied:
+        return
+    size = sum(len(key) + len(value) for key, value in pairs)
+    free = max(0, status.dbSizeQuota - status.dbSizeInUse)
+    # etcd 3.5 does not report its quota.
+    if status.dbSizeQuota > 0 and size > free:
         raise CommandError(
-            f"the file is neither valid JSON nor valid YAML: {error}", EXIT_BAD_INPUT
-        ) from None
-
-
-def _parse_imported_key(key: object) -> bytes:
-    if isinstance(key, bytes):
-        return key
-    if not isinstance(key, str) or not key:
-        raise CommandError(
-            f"invalid key {key!r}: expected a non-empty string in quotes", EXIT_BAD_INPUT
+            f"the keys need {format_byte_size(size)}, but only {format_byte_size(free)} of the"
+            " quota are free. Raise the quota, or free some space. Nothing was changed"
         )
-    # In JSON, keys that are not UTF-8 have surrogate escapes: see `decode_lossless`.
-    return key.encode("utf-8", "surrogateescape")
 
 
-def _parse_imported_value(key: object, value: object) -> bytes:
-    if isinstance(value, bytes):
-        return value
-    if isinstance(value, str):
-        return value.encode("utf-8", "surrogateescape")
-    if isinstance(value, dict) and list(value) == ["base64"]:
-        try:
-            return b64decode(value["base64"], validate=True)
-        except (Base64Error, TypeError):
-            pass
-    raise CommandError(
-        f"invalid value of {key!r}: expected a string in quotes, but got {value!r}", EXIT_BAD_INPUT
-    )
+def _check_batches(
+    invocation: Invocation, connection: Connection, pairs: list[KeyValuePair]
+) -> list[list[pb.RequestOp]]:
+    """Return the writes in batches that the server accepts, without writing anything.
+
+    Only the server knows its limits and the user's permissions. It checks them for both branches of
+    a transaction, and without a condition, it never executes the second one.
+    """
+    puts = ([pb.RequestOp(request_put=pb.PutRequest(key=key, value=value))] for key, value in pairs)
+    pending = deque(batch_into_txns(puts, DEFAULT_MAX_TXN_OPS))
+    accepted = []
+    with closing(ProgressBar("keys checked", "")) as bar:
+        while pending:
+            batch = pending.popleft()
+            try:
+                connection.request(IDEMPOTENT_TXN, pb.TxnRequest(failure=batch))
+            except (InvalidRequest, AccessDenied) as error:
+                pending.extendleft(reversed(_split_refused_batch(invocation, batch, error)))
+            else:
+                accepted.append(batch)
+                bar.advance(len(batch), len(pairs) - bar.done - len(batch))
+    return accepted
+
+
+def _split_refused_batch(
+    invocation: Invocation, batch: list[pb.RequestOp], error: Error
+) -> list[list[pb.RequestOp]]:
+    """Return two halves to try instead. Raises `CommandError` once a single key is refused."""
+    if not (is_oversized(error) or error.message == PermissionDenied.message):
+        raise error
+    if len(batch) == 1:
+        key = escape_braces(describe_key(batch[0].request_put.key))
+        template = f"cannot write {key}: {{}}. Nothing was changed"
+        raise to_command_error(error, invocation, template) from None
+    middle = len(batch) // 2
+    return [batch[:middle], batch[middle:]]

@@ -1,4 +1,4 @@
-"""Combines many writes into few transactions, for ``make-mirror``."""
+"""Combines many writes into few transactions."""
 
 from __future__ import annotations
 
@@ -7,6 +7,8 @@ from typing import Final
 
 from kvorum.pb import etcdserverpb as pb
 
+DEFAULT_MAX_TXN_OPS: Final = 128
+"""The number of operations that servers accept in a transaction by default."""
 MAX_TXN_BYTES: Final = 1 << 20
 """The maximum size of a transaction. By default, servers accept requests of up to 1.5 MiB."""
 

@@ -15,6 +15,7 @@ from kvorum.cli.ctl.error_messages import to_partial_write_error
 from kvorum.cli.ctl.history import MAX_KEYS_PER_LINE, fetch_revision_at_time
 from kvorum.cli.ctl.pagination import iter_range_pages
 from kvorum.cli.ctl.printer import write_stdout
+from kvorum.cli.ctl.txn_batching import DEFAULT_MAX_TXN_OPS, MAX_TXN_BYTES
 from kvorum.cli.framework.argparser import Invocation
 from kvorum.cli.framework.errors import EXIT_BAD_ARGS, EXIT_ERROR, EXIT_INTERRUPTED, CommandError
 from kvorum.client.errors import Error, InvalidRequest
@@ -28,9 +29,6 @@ MAX_PREVIEW_CHANGES: Final = 40
 """Maximum number of changes to list before asking for confirmation."""
 _MAX_VALUE_CHARS: Final = 40
 """Maximum number of characters to show of a value."""
-_MAX_TXN_OPS: Final = 128
-_MAX_TXN_BYTES: Final = 1 << 20
-"""Maximum number of operations and bytes in a transaction, by etcd's default limits."""
 
 
 class KeyDiff(NamedTuple):
@@ -210,7 +208,7 @@ def _batch_diffs(diffs: Sequence[KeyDiff]) -> Iterator[list[KeyDiff]]:
     for diff in diffs:
         # The key is also in the condition.
         diff_size = len(diff.key) * 2 + (len(diff.old.value) if diff.old is not None else 0)
-        if batch and (len(batch) == _MAX_TXN_OPS or size + diff_size > _MAX_TXN_BYTES):
+        if batch and (len(batch) == DEFAULT_MAX_TXN_OPS or size + diff_size > MAX_TXN_BYTES):
             yield batch
             batch, size = [], 0
         batch.append(diff)

@@ -52,6 +52,12 @@ def export_key_values(
     return 0
 
 
+def _is_readable(data: bytes) -> bool:
+    """Whether text can be written without escaping the characters outside ASCII. A terminal would
+    act on some invisible ones, and YAML reads others as line breaks."""
+    return decode_lossless(data).replace("\n", "").replace("\t", "").isprintable()
+
+
 def _write_json(pairs: Iterable[KeyValuePair]) -> None:
     """Write one line for each key."""
     separator = "{\n"
@@ -60,7 +66,7 @@ def _write_json(pairs: Iterable[KeyValuePair]) -> None:
         # unreadable.
         text = (
             json.dumps(decode_lossless(key)),
-            json.dumps(_to_json_value(value), ensure_ascii=False),
+            json.dumps(_to_json_value(value), ensure_ascii=not _is_readable(value)),
         )
         sys.stdout.write(f"{separator}  {text[0]}: {text[1]}")
         separator = ",\n"
@@ -82,11 +88,12 @@ def _write_yaml(pairs: Iterable[KeyValuePair]) -> None:
         is_empty = False
         # Each pair is written as a separate mapping. In the file, they form one mapping, which does
         # not have to fit into memory. The width prevents line breaks after 80 characters.
-        sys.stdout.write(
-            yaml.safe_dump(
-                {_to_yaml_value(key): _to_yaml_value(value)}, allow_unicode=True, width=1 << 20
-            )
+        text = yaml.safe_dump(
+            {_to_yaml_value(key): _to_yaml_value(value)},
+            allow_unicode=_is_readable(key) and _is_readable(value),
+            width=sys.maxsize,
         )
+        sys.stdout.write(text)
     if is_empty:
         sys.stdout.write("{}\n")
 

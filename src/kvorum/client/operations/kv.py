@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 from kvorum.client.errors import (
     RESTORED_MESSAGE,
     Compacted,
+    Error,
     InvalidRequest,
     LeaseLost,
     Restored,
@@ -332,7 +333,7 @@ class RangePaginator:
         )
 
 
-def is_oversized(error: InvalidRequest) -> bool:
+def is_oversized(error: Error) -> bool:
     """Whether a server has refused a request for the number of its operations or bytes."""
     return any(text in error.message for text in _OVERSIZED_MESSAGES)
 

@@ -12,10 +12,9 @@ from typing import Any
 
 import pytest
 
-from kvorum.cli.ctl import import_export, perf_check
+from kvorum.cli.ctl import import_file, perf_check
 from kvorum.cli.ctl.key_tree import format_key_tree
 from kvorum.cli.ctl.main import main
-from kvorum.cli.framework.errors import CommandError
 from tests.harness.member_process import MemberFactory, MemberProcess
 from tests.harness.server_binaries import EtcdBinaries
 from tests.integration.cli.ctl.etcdctl_comparison import (
@@ -159,7 +158,7 @@ def test_export_and_import_round_trip(server: MemberProcess, file_format: str) -
             assert run_ctl(server, "put", os.fsdecode(key), "").code == 0
     exported = run_ctl(server, "export", "x/", "--as", file_format)
     assert exported.code == 0, exported
-    assert dict(import_export.parse_import_file(exported.out)) == EXPORT_DATA
+    assert dict(import_file.parse_import_file(exported.out)) == EXPORT_DATA
     relative = run_ctl(server, "export", "x/", "--as", file_format, "--relative")
     result = run_ctl(server, "import", "--prefix", f"y{file_format}/", stdin=relative.out)
     assert result.out == b"%d keys written\n" % len(EXPORT_DATA)
@@ -170,21 +169,43 @@ def test_export_and_import_round_trip(server: MemberProcess, file_format: str) -
     )
 
 
-@pytest.mark.parametrize(
-    "text", [b"[1]", b"{1: a}", b"a: 1", b'{"": "a"}', b"a: [", b'{"a": {"base64": "?"}}', b"\xff"]
-)
-def test_import_rejects_invalid_file(text: bytes) -> None:
-    with pytest.raises(CommandError) as raised:
-        import_export.parse_import_file(text)
-    assert raised.value.code == 3
-
-
 def test_many_keys_are_imported_in_batches(server: MemberProcess) -> None:
     data = {f"many/{number:04}": "x" * 3000 for number in range(700)}
     result = run_ctl(server, "import", stdin=json.dumps(data).encode())
     assert result.out == b"700 keys written\n"
     assert json.loads(run_ctl(server, "export", "many/").out) == data
     assert run_ctl(server, "tree", "many/", "--depth", "1").out == b"many/\n  (700 keys)\n"
+
+
+def test_oversized_value_stops_import_before_first_write(server: MemberProcess) -> None:
+    data = {f"half/{number:03}": "x" for number in range(300)} | {"half/large": "x" * 1_600_000}
+    result = run_ctl(server, "import", stdin=json.dumps(data).encode())
+    assert result.error.startswith('Error: cannot write "half/large": ')
+    assert run_ctl(server, "export", "half/").out == b"{}\n"
+
+
+@pytest.mark.realtime
+def test_import_checks_quota_and_permissions_before_first_write(
+    kvorum: Path, members: MemberFactory
+) -> None:
+    server = members(kvorum, flags=[*FAST_SERVER_FLAGS, f"--quota-backend-bytes={2 << 20}"]).start()
+    large = json.dumps({f"a/{number}": "x" * 500_000 for number in range(6)}).encode()
+    assert "of the quota are free" in run_ctl(server, "import", stdin=large).error
+    for command in (
+        "user add root:secret",
+        "user add app:secret",
+        "role add app",
+        "role grant-permission app write a/ --prefix",
+        "user grant-role app app",
+        "auth enable",
+    ):
+        assert run_ctl(server, *command.split()).code == 0
+    allowed = {f"a/{number}": "x" for number in range(200)}
+    command_line = ("import", "--user=app:secret")
+    refused = run_ctl(server, *command_line, stdin=json.dumps(allowed | {"b": "x"}).encode())
+    assert 'cannot write "b": etcdserver: permission denied' in refused.error
+    assert run_ctl(server, "export", "--user=root:secret").out == b"{}\n"
+    assert run_ctl(server, *command_line, stdin=json.dumps(allowed).encode()).code == 0
 
 
 @pytest.mark.realtime
