@@ -38,5 +38,5 @@ a checksum of revision LAST, which members compare with their own history.
 Read in this order: ``object_names.py``, ``timelines.py`` (which objects are needed to restore a
 revision), ``listing.py`` (which objects are authentic), ``lineage.py`` and ``forks.py`` (which
 history is the current one), ``catalog.py``, ``restore_point.py`` (what a restore returns), and
-``scheduler.py`` (how backups are taken).
+``scheduler.py``, ``writer.py`` and ``checker.py`` (when and how backups are taken).
 """

@@ -13,9 +13,9 @@ from kvorum.backup.archive import Archive
 from kvorum.backup.catalog import list_public_keys, read_catalog
 from kvorum.backup.errors import BackupError
 from kvorum.backup.forks import is_abandoned
+from kvorum.backup.history import History
 from kvorum.backup.lineage import find_lines
 from kvorum.backup.listing import BackupListing
-from kvorum.backup.restore_point import History
 from kvorum.backup.signing import NO_KEY
 from kvorum.backup.timelines import (
     Timeline,

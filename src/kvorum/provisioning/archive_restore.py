@@ -31,6 +31,7 @@ from kvorum.backup.errors import (
     NoMatchingBackupError,
 )
 from kvorum.backup.full_backup import write_full_backup
+from kvorum.backup.history import Pin
 from kvorum.backup.lineage import REVISION_BUMP
 from kvorum.backup.object_names import (
     BackupObject,
@@ -39,7 +40,7 @@ from kvorum.backup.object_names import (
     generate_timeline_name,
 )
 from kvorum.backup.recorder import LineageRecorder
-from kvorum.backup.restore_point import Pin, RestorePoint, RestoreRequest, find_restore_point
+from kvorum.backup.restore_point import RestorePoint, RestoreRequest, find_restore_point
 from kvorum.backup.spool import Spool
 from kvorum.backup.timelines import RestoreChain
 from kvorum.bolt.errors import BoltError

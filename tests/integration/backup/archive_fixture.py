@@ -16,7 +16,8 @@ from kvorum.backup.lineage import Divergence, Lineage
 from kvorum.backup.listing import BackupListing, list_backups
 from kvorum.backup.object_names import BackupObject, BackupObjectKind
 from kvorum.backup.recorder import LineageRecorder
-from kvorum.backup.restore_point import RestoreRequest, find_restore_point, parse_revision_or_time
+from kvorum.backup.restore_point import RestoreRequest, find_restore_point
+from kvorum.backup.restore_time import parse_revision_or_time
 from kvorum.backup.signing import ANY_KEY, NO_KEY, SigningKey
 from kvorum.member.backend import Bucket
 from kvorum.member.mvcc.offline_reader import read_last_revision, read_live_records

@@ -633,7 +633,7 @@ class Life:
         if (backup := parse_object_name(name)) is None or not backup.has_data:
             return
         assert member.service is not None
-        if backup.timeline != member.service._scheduler.chain.timeline:
+        if backup.timeline != member.service._writer.chain.timeline:
             assert not self.is_fork_known, f"{name} is deleted during a fork"
             is_abandoned = self.abandoned & {name[:16], backup.timeline}
             assert not is_abandoned or self.has_lost_records, f"{name} was abandoned"
@@ -696,8 +696,8 @@ class Life:
         """A key is forgotten if all members that knew it are lost before they could record it."""
         [member] = [one for one in self.cluster.members if one.build_report().taking]
         assert member.service is not None
-        scheduler = member.service._scheduler
-        return {key[:8] for key in (scheduler.archive.key, *scheduler.recorder.lineage.keys)}
+        writer = member.service._writer
+        return {key[:8] for key in (writer.archive.key, *writer.recorder.lineage.keys)}
 
     async def check_idle_requests(self) -> None:
         for member in self.cluster.list_running():

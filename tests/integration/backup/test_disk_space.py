@@ -12,7 +12,8 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 
-from kvorum.backup import download, scheduler
+from kvorum.backup import checker, download, scheduler
+from kvorum.backup.archive import Archive
 from kvorum.backup.compressed_bolt import CompressedBoltFile, convert_to_blocks
 from kvorum.backup.compression_encryption import open_compressed_writer
 from kvorum.backup.download import BackupDownloader
@@ -121,7 +122,7 @@ async def test_small_disk_limits_the_backlog_and_is_not_reported_as_damage(
 ) -> None:
     monkeypatch.setattr(scheduler, "POLL_INTERVAL_SECONDS", 0.05)
     monkeypatch.setattr(
-        scheduler, "verify_in_subprocess", AsyncMock(side_effect=DiskSpaceError("full"))
+        checker, "verify_in_subprocess", AsyncMock(side_effect=DiskSpaceError("full"))
     )
     storage = ArchiveFixture(tmp_path)
     async with run_member_with_config(make_backup_config(tmp_path)) as (member, client):
@@ -130,7 +131,7 @@ async def test_small_disk_limits_the_backlog_and_is_not_reported_as_damage(
         assert not (await get_backup_report(member)).damage
         monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(free=500_000))
         with monkeypatch.context() as outage:
-            outage.setattr(scheduler.Archive, "upload_and_verify", AsyncMock(side_effect=OSError))
+            outage.setattr(Archive, "upload_and_verify", AsyncMock(side_effect=OSError))
             await client.put(b"a", os.urandom(100_000))
             await wait_for_report(member, lambda report: report.waiting > 100_000)
             await client.put(b"b", os.urandom(100_000))

@@ -72,7 +72,7 @@ async def run_backups(
 
 async def wait_for_backup(backups: BackupScheduler) -> None:
     now = time.time()
-    await poll_until(lambda: backups.state.complete_until > now and backups.chain.full)
+    await poll_until(lambda: backups.state.complete_until > now and backups.writer.chain.full)
 
 
 @async_test

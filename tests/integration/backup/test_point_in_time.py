@@ -17,7 +17,7 @@ from kvorum.backup.object_names import (
     format_time,
     generate_timeline_name,
 )
-from kvorum.backup.restore_point import parse_revision_or_time
+from kvorum.backup.restore_time import parse_revision_or_time
 from tests.harness.random_seeds import get_session_seed
 from tests.integration.backup.archive_fixture import ArchiveFixture
 from tests.integration.backup.synthetic_history import START_TIME, SyntheticHistory

@@ -14,12 +14,12 @@ from typing import Any, Final, TypeVar
 
 import pytest
 
-from kvorum.backup import forks, lineage, origin, scheduler, survey, upload, verify
+from kvorum.backup import forks, lineage, origin, scheduler, status, survey, upload, verify
 from kvorum.backup.advice import Caller
 from kvorum.backup.chain import Chain
+from kvorum.backup.checker import BackupChecker
+from kvorum.backup.history import History
 from kvorum.backup.recorder import LineageRecorder
-from kvorum.backup.restore_point import History
-from kvorum.backup.scheduler import BackupScheduler
 from kvorum.backup.survey import ArchiveSurvey
 from kvorum.cli.utl import restore_archive
 from kvorum.provisioning import archive_restore
@@ -62,7 +62,8 @@ def run_seed(
             patch.setattr(module, "time", SimpleNamespace(time=loop.unix_time))
         patch.setattr(verify, "Worker", InlineWorker)
         patch.setattr(upload, "_read_send_queues", dict)
-        patch.setattr(scheduler, "log_failure", lambda error, **_: failures.append(error))
+        for module in (scheduler, status):
+            patch.setattr(module, "log_failure", lambda error, **_: failures.append(error))
         patch.setattr(os, "fsync", lambda fd: None)
         patch.setattr(secrets, "token_hex", lambda size: nonces.randbytes(size).hex())
         life = Life(loop, rng, directory, patch)
@@ -116,7 +117,7 @@ PLANTED_BUGS: Final = {
     "an idle original stays silent": (Chain, "needs_changes", _NEVER),
     "a copy's timeline is continued": (Chain, "has_foreign_writes", _NEVER),
     "a leaked key can choose": (LineageRecorder, "_find_adopted_keys", _adopt_all_records),
-    "lost objects are not missed": (BackupScheduler, "_check_archive", _do_nothing),
+    "lost objects are not missed": (BackupChecker, "check_archive", _do_nothing),
     "newer backups are ignored": (History, "_check_nothing_is_newer", lambda *_: None),
 }
 

@@ -18,11 +18,11 @@ from kvorum.backup.advice import Caller
 from kvorum.backup.archive import Archive
 from kvorum.backup.catalog import ClusterDirectory, store_lineage
 from kvorum.backup.errors import BackupError
+from kvorum.backup.history import Pin
 from kvorum.backup.lineage import REVISION_BUMP, Ancestor, Choice, Lineage
 from kvorum.backup.object_names import BackupObject, BackupObjectKind, generate_timeline_name
 from kvorum.backup.origin import Origin, save_origin
 from kvorum.backup.recorder import LineageRecorder
-from kvorum.backup.restore_point import Pin
 from kvorum.backup.retention import DAY_SECONDS, parse_retention_policy
 from kvorum.backup.signing import SigningKey
 from kvorum.backup.survey import ArchiveSurvey

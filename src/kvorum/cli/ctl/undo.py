@@ -103,7 +103,7 @@ def _format_key_count(count: int) -> str:
 def _resolve_revision(connection: Connection, text: str) -> int:
     # Imported here because few commands need it.
     from kvorum.backup.errors import BackupError
-    from kvorum.backup.restore_point import parse_revision_or_time
+    from kvorum.backup.restore_time import parse_revision_or_time
 
     try:
         target = parse_revision_or_time(text, datetime.now(UTC))

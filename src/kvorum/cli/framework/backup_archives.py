@@ -15,14 +15,10 @@ from pathlib import Path
 from kvorum.backup.advice import Caller
 from kvorum.backup.archive import Archive
 from kvorum.backup.errors import ArchiveAccessError, BackupError
+from kvorum.backup.history import Pin
 from kvorum.backup.merged_view import MergedBackupView
-from kvorum.backup.restore_point import (
-    Pin,
-    RestorePoint,
-    RestoreRequest,
-    find_restore_point,
-    parse_revision_or_time,
-)
+from kvorum.backup.restore_point import RestorePoint, RestoreRequest, find_restore_point
+from kvorum.backup.restore_time import parse_revision_or_time
 from kvorum.backup.signing import ANY_KEY, NO_KEY, SigningKey, is_public_key
 from kvorum.bolt.errors import BoltError
 from kvorum.cli.framework.argparser import Invocation

@@ -13,7 +13,8 @@ from kvorum.backup.archive_summary import summarize_timelines
 from kvorum.backup.config import SPOOL_DIRECTORY, BackupConfig
 from kvorum.backup.errors import BackupError
 from kvorum.backup.listing import list_backups
-from kvorum.backup.scheduler import FULL_BACKUP, POLL_INTERVAL_SECONDS, TEST, BackupScheduler
+from kvorum.backup.scheduler import POLL_INTERVAL_SECONDS, BackupScheduler
+from kvorum.backup.status import FULL_BACKUP, TEST
 from kvorum.common.log import get_logger
 from kvorum.common.redact import redact_text
 from kvorum.member.ipc import to_server
@@ -90,6 +91,7 @@ class MemberBackupService:
             should_take_backups=self._should_take_backups,
             on_event=self._record_event,
         )
+        self._writer = self._scheduler.writer
         self._polled_at, self._listed_at = -POLL_INTERVAL_SECONDS, -LISTING_CACHE_SECONDS
         self._cached_timelines: Sequence[pb.BackupTimeline] = ()
         self._corruption_at_listing = ""
@@ -107,7 +109,7 @@ class MemberBackupService:
     def _collect_errors(self) -> dict[str, str]:
         """Return the errors that still matter, by operation."""
         errors = self._scheduler.state.errors
-        if self._scheduler.is_active:
+        if self._writer.is_active:
             if not (fork := redact_text(self._scheduler.state.fork)):
                 return errors
             if "backup choose " in fork and (path := self._config.backup_signing_key):
@@ -121,14 +123,14 @@ class MemberBackupService:
     @property
     def saved_revision(self) -> int:
         """The newest revision that is known to be restorable from the archive, or 0."""
-        if self._scheduler.usable_full_name:
-            return self._scheduler.chain.archived_revision
+        if self._writer.usable_full_name:
+            return self._writer.chain.archived_revision
         return self._active_member_report.archived if self._active_member_report.full_name else 0
 
     async def store_final_backup(self, revision: int) -> str:
         """After `run` was canceled, upload everything up to the revision at which the member has
         stopped. Return why that failed; empty if it succeeded."""
-        final = FinalBackup(self._scheduler, revision, self._context.started_at)
+        final = FinalBackup(self._writer, revision, self._context.started_at)
         self._source.is_member_stopping = True
         try:
             with suppress(TimeoutError):
@@ -152,17 +154,17 @@ class MemberBackupService:
     async def wait_until_saved(self, revision: int) -> None:
         """Wait until the changes up to a revision are in files, if this member takes the
         backups."""
-        if self._scheduler.is_active:
+        if self._writer.is_active:
             await self._source.wait_until_saved(revision)
 
     @property
     def archived_revision(self) -> int | None:
         """The revision after which the backups need all history, or None if this member does not
         take them. Local files do not count, because a successor continues from the archive."""
-        if self._scheduler.is_active and not self._scheduler.chain.has_full:
+        if self._writer.is_active and not self._writer.chain.has_full:
             return self._source.saved_revision  # no successor could continue this timeline
-        if self._scheduler.is_active:
-            return self._scheduler.chain.archived_revision
+        if self._writer.is_active:
+            return self._writer.chain.archived_revision
         return 0 if self._is_elected else None
 
     async def _should_take_backups(self) -> bool:
@@ -202,13 +204,13 @@ class MemberBackupService:
             # newest backup is corrupt.
             self._scheduler.state.corruption = self._active_member_report.damage
         keys = {report.signing_key for report in reports if report.archive}
-        await self._scheduler.remember_keys(keys)
+        await self._writer.remember_keys(keys)
         return reports
 
     def _compute_candidate_rank(self, status: ServerStatus) -> int:
         if not status.leader or self._context.get_member(self._context.member_id).is_learner:
             return RANK_INELIGIBLE
-        if not self._scheduler.is_active and self._scheduler.state.errors:
+        if not self._writer.is_active and self._scheduler.state.errors:
             return RANK_FAILING  # other members may be able to reach the archive
         return RANK_LEADER if status.is_leader else RANK_FOLLOWER
 
@@ -221,7 +223,7 @@ class MemberBackupService:
         self._insight.events.record(event)
 
     def _get_times(self) -> tuple[float, float, float]:
-        state, full = self._scheduler.state, self._scheduler.chain.full
+        state, full = self._scheduler.state, self._writer.chain.full
         return state.complete_until, full.time if full else 0, state.last_verified_at
 
     # For metrics
@@ -229,26 +231,26 @@ class MemberBackupService:
     def _collect_metrics(self) -> tuple[dict[str, float], dict[str, float], int]:
         state = self._scheduler.state
         # Anyone can read the metrics, but only root may see the location of the backups.
-        pending = {self._config.backup_to.partition(":")[0]: float(self._scheduler.spool.size)}
+        pending = {self._config.backup_to.partition(":")[0]: float(self._writer.spool.size)}
         # Only the member that takes the backups reports their times. The others have outdated
         # values, which would cause false alarms.
         named = zip(("changes", "full", "test"), self._get_times(), strict=True)
-        times = {kind: time for kind, time in named if time and self._scheduler.is_active}
+        times = {kind: time for kind, time in named if time and self._writer.is_active}
         return pending, times, len(self._collect_errors()) + bool(state.corruption)
 
     # For requests
 
     def build_report(self, status: ServerStatus) -> pb.BackupReport:
-        state, scheduler = self._scheduler.state, self._scheduler
+        state = self._scheduler.state
         report = pb.BackupReport(
             member=self._context.member_id,
             name=self._config.name,
             archive=redact_text(self._config.backup_to),
-            taking=scheduler.is_active,
+            taking=self._writer.is_active,
             archived=self.archived_revision,
-            full_name=scheduler.usable_full_name,
+            full_name=self._writer.usable_full_name,
             rank=self._compute_candidate_rank(status),
-            waiting=scheduler.spool.size,
+            waiting=self._writer.spool.size,
             errors=[
                 f"{operation}: {reason}" for operation, reason in self._collect_errors().items()
             ],
@@ -262,7 +264,7 @@ class MemberBackupService:
             self._active_member_report.full,
             self._active_member_report.tested,
         ]
-        if scheduler.is_active:
+        if self._writer.is_active:
             times = [round(time * 1000) for time in self._get_times()]
         for name, time in zip(("newest", "full", "tested"), times, strict=True):
             if time:
@@ -284,7 +286,7 @@ class MemberBackupService:
             or corruption != self._corruption_at_listing
         ):
             try:
-                keys = {self._archive.key, *self._scheduler.recorder.lineage.keys}
+                keys = {self._archive.key, *self._writer.recorder.lineage.keys}
                 listing = await list_backups(self._archive, cluster, keys)
             except BackupError as error:
                 return pb.BackupsResponse(unlisted=str(error))

@@ -17,6 +17,7 @@ from kvorum.backup.archive import Archive
 from kvorum.backup.errors import BackupError
 from kvorum.backup.object_names import BackupObjectKind, format_time
 from kvorum.backup.scheduler import BackupScheduler
+from kvorum.backup.writer import BackupWriter
 from kvorum.embed import Member
 from kvorum.embed import member as member_module
 from kvorum.sidecar.backup import member_source, service
@@ -45,13 +46,13 @@ def only_final_backups(monkeypatch: pytest.MonkeyPatch) -> None:
 
 async def get_service(member: Member) -> Any:
     backups: Any = (await get_sidecar_insight(member)).backups
-    await poll_until(lambda: backups._scheduler._known_keys)
+    await poll_until(lambda: backups._writer._known_keys)
     return backups
 
 
 async def take_over_backups(member: Member) -> None:
-    backups = (await get_service(member))._scheduler
-    await backups._resume_or_start_timeline()
+    backups = (await get_service(member))._writer
+    await backups.resume_or_start_timeline()
     await backups._spool_pending_changes()
     await backups.store_full_backup("full")
     await poll_until(lambda: not backups.spool.size)
@@ -145,7 +146,7 @@ async def test_stops_under_traffic_lose_nothing(
 
     async with run_cluster(tmp_path) as cluster:
         # A large archive could not be listed in time.
-        monkeypatch.setattr(BackupScheduler, "list_timelines", AsyncMock(side_effect=OSError))
+        monkeypatch.setattr(BackupWriter, "list_timelines", AsyncMock(side_effect=OSError))
         for member in cluster.members.values():
             member.on_unsaved_changes = messages.append
         writers = [asyncio.create_task(write(name)) for name in "abc"]
@@ -249,5 +250,5 @@ async def test_role_that_is_added_during_a_large_batch_is_saved(
         await RandomWriter().write(client, 3)
         await client.call(ROLE_ADD, name="reader")
         monkeypatch.setattr(member_source, "READ_BATCH_BYTES", 1)
-        await backups._scheduler._spool_pending_changes()
+        await backups._writer.spool_pending_changes()
     assert (await ArchiveFixture(tmp_path).restore())[3] == [b"reader"]

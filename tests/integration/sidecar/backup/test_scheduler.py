@@ -265,7 +265,7 @@ async def test_newest_backup_is_verified(tmp_path: Path, monkeypatch: pytest.Mon
         threads.add(threading.current_thread())
         return group_into_timelines(backups)
 
-    monkeypatch.setattr(scheduler, "group_into_timelines", group_and_record_thread)
+    monkeypatch.setattr("kvorum.backup.writer.group_into_timelines", group_and_record_thread)
     async with run_member_with_config(config) as (member, client):
         await writer.write(client, 30)
         await client.call(COMPACT, revision=writer.last_revision - 9)
@@ -420,7 +420,7 @@ async def test_backups_count_as_current_only_after_catching_up(tmp_path: Path) -
     task = asyncio.create_task(scheduler.run())
     batches.put_nowait(ChangeBatch(1, 5, 0, [], has_more=True))
     await poll_until(
-        lambda: storage.list_files(BackupObjectKind.CHANGES) and not scheduler.spool.size
+        lambda: storage.list_files(BackupObjectKind.CHANGES) and not scheduler.writer.spool.size
     )
     assert not scheduler.state.complete_until
     batches.put_nowait(ChangeBatch(5, 9, 0, []))

@@ -121,7 +121,7 @@ async def test_stopping_follower_tells_lag_from_rollback(
         for path in ArchiveFixture(tmp_path).list_files(BackupObjectKind.FULL):
             path.unlink()
         await cluster.stop(name)
-        await (await get_service(cluster.members["a"]))._scheduler.store_full_backup("full")
+        await (await get_service(cluster.members["a"]))._writer.store_full_backup("full")
     assert count_timelines(tmp_path) == 2
     if is_fork:
         with pytest.raises(SetupError, match="several lines of history"):
