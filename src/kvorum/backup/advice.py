@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shlex
 from collections.abc import Sequence
 from enum import Enum, auto
 from typing import NamedTuple
@@ -12,6 +11,7 @@ from kvorum.backup.catalog import MAX_NAMED_IN_ERROR, Catalog, describe_cluster,
 from kvorum.backup.lineage import ArchivedCluster
 from kvorum.backup.signing import ANY_KEY, NO_KEY, is_public_key
 from kvorum.backup.timelines import Timeline
+from kvorum.common.shell_commands import format_command
 
 
 class Caller(Enum):
@@ -23,9 +23,12 @@ class Caller(Enum):
     JOIN = auto()
 
 
-def format_choose_command(cluster: int, timeline: str, archives: Sequence[Archive]) -> str:
+def format_choose_command(
+    cluster: int, timeline: str, archives: Sequence[Archive], *flags: str
+) -> str:
     line = f"{cluster:x}/{timeline}" if timeline else f"{cluster:x}"
-    return f"kvorumctl backup choose {line} {shlex.join(one.url for one in archives)}"
+    urls = [archive.url for archive in archives]
+    return format_command("kvorumctl", "backup", "choose", line, *urls, *flags)
 
 
 class Advice(NamedTuple):

@@ -25,7 +25,18 @@ class DiskSpaceError(BackupError):
 
 
 class NoMatchingBackupError(BackupError):
-    """Raised when no backup contains the requested revision or time."""
+    """Raised when no backup contains the requested revision or time. ``alternative`` is a nearby
+    revision that can be restored, if one is known."""
+
+    def __init__(self, reason: str, *, alternative: int = 0) -> None:
+        super().__init__(f"{reason}. Try --at {alternative}" if alternative else reason)
+        self.has_alternative = bool(alternative)
+
+    def with_advice(self, advice: str) -> NoMatchingBackupError:
+        """Return this error with more sentences, if ``advice`` has any."""
+        error = NoMatchingBackupError(f"{self}. {advice}" if advice else str(self))
+        error.has_alternative = self.has_alternative
+        return error
 
 
 class EmptyArchiveError(NoMatchingBackupError):

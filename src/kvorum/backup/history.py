@@ -106,7 +106,9 @@ class History:
         if pin is not None:
             timelines = sort_timelines(one.cut(sequence=pin.sequence) for one in timelines)
         if not timelines:
-            raise NoMatchingBackupError(f"there are no backups here{self._name_abandoned()}")
+            raise NoMatchingBackupError("there are no backups here").with_advice(
+                self._name_abandoned()
+            )
         self._timelines = timelines
 
     async def find(self, at: int | datetime | None) -> tuple[Timeline, int, bool]:
@@ -119,7 +121,7 @@ class History:
             with self._mention_untrusted():
                 return find_timeline_by_revision(self._timelines, at), at, False
         except NoMatchingBackupError as error:
-            raise NoMatchingBackupError(f"{error}{self._name_abandoned()}") from None
+            raise error.with_advice(self._name_abandoned()) from None
 
     @contextmanager
     def _mention_untrusted(self) -> Iterator[None]:
@@ -129,9 +131,7 @@ class History:
             if not self._catalog.get_untrusted(self._cluster):
                 raise
             advice = self.advice.describe_key(self._cluster)
-            raise NoMatchingBackupError(
-                f"{error}. Some backups have another key. {advice}"
-            ) from None
+            raise error.with_advice(f"Some backups have another key. {advice}") from None
 
     def _name_abandoned(self) -> str:
         names = [
@@ -141,7 +141,7 @@ class History:
         ]
         if not names:
             return ""
-        return f". To read an abandoned timeline, add --cluster-id {' or '.join(names)}"
+        return f"To read an abandoned timeline, add --cluster-id {' or '.join(names)}"
 
     def _find_newest(self) -> tuple[Timeline, int, bool]:
         timeline, cutoff = self._timelines[-1], self._catalog.choice.cutoff
@@ -195,10 +195,9 @@ class History:
                 (find_last_restorable(one.with_damaged(damaged)), one) for one in self._timelines
             ]
             revision, timeline = max(reversed(ends), key=lambda end: end[0])
-            if not 0 < revision < below or "Try --at" in str(error):
+            if not 0 < revision < below or error.has_alternative:
                 raise
-            advice = self.advice.describe_cutoff(timeline, revision)
-            raise NoMatchingBackupError(f"{error}. {advice}") from None
+            raise error.with_advice(self.advice.describe_cutoff(timeline, revision)) from None
 
     async def _find_time(self, target: float) -> tuple[Timeline, int]:
         if not (timelines := exclude_future_backups(self._timelines, time.time())):
@@ -210,7 +209,8 @@ class History:
         if target > timeline.end_time and self._replaced_revision:
             raise NoMatchingBackupError(
                 f"the backups do not cover {format_time(target)} UTC: those of the cluster at that"
-                f" time end at {format_time(timeline.end_time)}. Try --at {revision}"
+                f" time end at {format_time(timeline.end_time)}",
+                alternative=revision,
             )
         if target > timeline.end_time:
             # The cluster only looks idle if its later backups cannot be used.

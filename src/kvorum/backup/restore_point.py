@@ -27,6 +27,7 @@ from kvorum.backup.timelines import (
     Timeline,
     find_restore_chain,
 )
+from kvorum.common.shell_commands import format_command
 
 
 class RestoreRequest(NamedTuple):
@@ -132,9 +133,9 @@ def _find_line(advice: Advice, named: int) -> ArchivedCluster:
     if not catalog.clusters:
         raise EmptyArchiveError("there are no backups here")
     if named:
+        command = format_command("kvorumctl", "backup", "list", advice.archives[0].url)
         raise NoMatchingBackupError(
-            f"there are no backups of cluster {named:x}. To see the clusters, run: kvorumctl backup"
-            f" list {advice.archives[0].url}"
+            f"there are no backups of cluster {named:x}. To see the clusters, run: {command}"
         )
     if len(catalog.lines) == 1 and not catalog.is_choice_outdated:
         return catalog.lines[0]

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Awaitable, Callable
 from datetime import UTC, datetime, timedelta
+from datetime import time as time_of_day
 from typing import Final
 
 from kvorum.backup.errors import BackupError, NoMatchingBackupError
@@ -19,15 +21,13 @@ IDLE_BACKUP_INTERVAL_SECONDS: Final = 3600
 idle, and that backups have not stopped."""
 _MAX_CLOCK_SKEW_SECONDS: Final = 10
 """Maximum difference between the members' clocks, in seconds."""
-_DATETIME_FORMATS: Final = ("%Y-%m-%d %H:%M:%S", "%Y-%m-%dT%H:%M:%S", "%Y-%m-%d %H:%M", "%Y-%m-%d")
-_TIME_FORMATS: Final = ("%H:%M:%S", "%H:%M")
 
 IncrementLoader = Callable[[BackupObject], Awaitable[pb.Increment]]
 
 
 def parse_revision_or_time(text: str, now: datetime) -> int | datetime:
-    """Parse a revision, or a time in UTC. Raises BackupError for anything else, and for a time in
-    the future, which is probably a local time."""
+    """Parse a revision, or a time, which is in UTC unless it has an offset. Raises BackupError for
+    anything else, and for a time in the future, which is probably a local time."""
     if text.isascii() and text.isdecimal():
         if not int(text):
             raise BackupError("revisions start at 1")
@@ -41,21 +41,19 @@ def parse_revision_or_time(text: str, now: datetime) -> int | datetime:
 
 
 def _parse_time(text: str, now: datetime) -> datetime:
-    stripped = text.removesuffix("Z").removesuffix(" UTC")
-    for time_format in _DATETIME_FORMATS:
-        try:
-            return datetime.strptime(stripped, time_format).replace(tzinfo=UTC)
-        except ValueError:
-            continue
-    for time_format in _TIME_FORMATS:
-        try:
-            time = datetime.strptime(stripped, time_format).time()
-        except ValueError:
-            continue
-        return datetime.combine(now.date(), time, UTC)
-    raise BackupError(
-        f'"{text}" is neither a revision nor a UTC time such as "2026-12-20 10:41:05"'
-    )
+    iso = re.sub(r"(^| )(\d:)", r"\g<1>0\2", text.removesuffix(" UTC"))  # 9:30 is 09:30
+    try:
+        if re.match(r"\d\d:", iso):
+            clock = time_of_day.fromisoformat(iso)
+            time = datetime.combine(now.astimezone(clock.tzinfo or UTC), clock)
+        else:
+            time = datetime.fromisoformat(iso)
+    except ValueError:
+        raise BackupError(
+            f'"{text}" is neither a revision nor a time such as "2026-12-20 10:41:05" (in UTC) or'
+            ' "2026-12-20T11:41:05+01:00"'
+        ) from None
+    return time.replace(tzinfo=time.tzinfo or UTC)
 
 
 async def find_revision_at(timeline: Timeline, time: float, load: IncrementLoader) -> int:
@@ -102,5 +100,6 @@ def _find_first_increment_after(
         return None
     raise NoMatchingBackupError(
         f"the backups do not cover {format_time(time)} UTC: revisions {revision + 1} to"
-        f" {last_missing} are missing. Try --at {revision}"
+        f" {last_missing} are missing",
+        alternative=revision,
     )

@@ -43,10 +43,12 @@ def is_public_key(text: str) -> bool:
 
 
 class SigningKey:
-    """An Ed25519 key pair. ``public_key`` is the public key in hexadecimal."""
+    """An Ed25519 key pair. ``public_key`` is the public key in hexadecimal, and ``path`` the file
+    that it was read from, if any."""
 
-    def __init__(self, key: Ed25519PrivateKey) -> None:
+    def __init__(self, key: Ed25519PrivateKey, path: str = "") -> None:
         self._key = key
+        self.path = path
         self.public_key = key.public_key().public_bytes_raw().hex()
 
     @classmethod
@@ -66,7 +68,7 @@ class SigningKey:
                 f"{path} does not contain an Ed25519 key. Create one: openssl genpkey -algorithm"
                 " ed25519 -out FILE"
             )
-        return cls(key)
+        return cls(key, str(path))
 
     @classmethod
     def from_secret(cls, secret: str) -> SigningKey:

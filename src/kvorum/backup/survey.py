@@ -107,10 +107,12 @@ class ArchiveSurvey:
         else:
             return ""
         line = timeline if unresolved or is_abandoned else ""
-        command = format_choose_command(self._cluster, line, [self._archive])
+        signer = self._archive.signer
+        flags = ["--signing-key", signer.path or "FILE"] if signer else ["--unsigned"]
+        command = format_choose_command(self._cluster, line, [self._archive], *flags)
         return (
             f"{problem}. Stop the other cluster, or give it another archive. Only if you keep this"
-            f" one, run: {command}{'' if self._archive.key else ' --unsigned'}"
+            f" one, run: {command}"
         )
 
     async def delete_expired(self, policy: RetentionPolicy, obsolete: Iterable[str]) -> None:

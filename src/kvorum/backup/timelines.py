@@ -192,16 +192,15 @@ def find_restore_chain(timeline: Timeline, revision: int | None = None) -> Resto
         reason = (
             f"revision {target} is not in the backups: they end at revision {last_covered}{suffix}"
         )
-    if revision and last_covered:
-        reason += f". Try --at {last_covered}"
+    error = NoMatchingBackupError(reason, alternative=last_covered if revision else 0)
     # The objects that come next are the ones that are in the way.
     damaged = sorted(
         timeline.damaged, key=lambda one: (one.last < last_covered, one.last, one.name)
     )
     if damaged:
         more = f" and {len(damaged) - 1} more" if len(damaged) > 1 else ""
-        reason += f". Damaged or missing: {damaged[0].display_name}{more}"
-    raise NoMatchingBackupError(reason)
+        raise error.with_advice(f"Damaged or missing: {damaged[0].display_name}{more}")
+    raise error
 
 
 def is_complete(timeline: Timeline) -> bool:
@@ -280,7 +279,7 @@ def find_timeline_by_time(timelines: Sequence[Timeline], time: float) -> Timelin
     if next_start:
         raise NoMatchingBackupError(
             f"the backups do not cover {format_time(time)} UTC: there is a gap from"
-            f" {format_time(before[-1].end_time)} to {format_time(next_start)}. Try --at"
-            f" {before[-1].last_revision}"
+            f" {format_time(before[-1].end_time)} to {format_time(next_start)}",
+            alternative=before[-1].last_revision,
         )
     return before[-1]

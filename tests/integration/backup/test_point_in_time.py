@@ -209,8 +209,24 @@ def test_encrypted_backups_require_private_key(tmp_path: Path) -> None:
         ("0", "revisions start at 1"),
         ("12:30", "2026-12-21 12:30:00 UTC is in the future: it is now 10:42:00 UTC"),
         ("2030-01-01", "is in the future"),
+        ("10:30-01:00", "11:30:00 UTC is in the future"),
+        ("2026-13-45", "neither a revision nor a time"),
+        ("10.5", "neither a revision nor a time"),
     ],
 )
 def test_revision_zero_and_future_times_are_rejected(text: str, error: str) -> None:
     with pytest.raises(BackupError, match=error):
         parse_revision_or_time(text, datetime(2026, 12, 21, 10, 42, tzinfo=UTC))
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        *("2026-12-21 09:41:05", "2026-12-21 9:41:05 UTC", "2026-12-21T09:41:05Z"),
+        *("2026-12-21T09:41:05+00:00", "2026-12-21 10:41:05.000+01:00", "20261221T094105Z"),
+        *("9:41:05", "09:41:05Z", "22:41:05-11:00"),
+    ],
+)
+def test_time_can_be_written_in_several_ways(text: str) -> None:
+    now = datetime(2026, 12, 21, 10, 42, tzinfo=UTC)
+    assert parse_revision_or_time(text, now) == now.replace(hour=9, minute=41, second=5)

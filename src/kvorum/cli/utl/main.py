@@ -59,7 +59,12 @@ SNAPSHOT_RESTORE_COMMAND: Final = Command(
 )
 
 _POINT_IN_TIME_FLAGS: Final = (
-    Flag("at", STRING, "revision or UTC time, such as '2026-12-20 10:41:05' (default: the newest)"),
+    Flag(
+        "at",
+        STRING,
+        "revision or time, such as '2026-12-20 10:41:05'; in UTC unless it has an offset "
+        "(default: the newest)",
+    ),
     *runner.ARCHIVE_FLAGS,
 )
 _SNAPSHOT_ONLY_FLAGS: Final = frozenset(

@@ -5,7 +5,6 @@ from __future__ import annotations
 
 import asyncio
 import secrets
-import shlex
 import sys
 from pathlib import Path
 from typing import Final
@@ -26,6 +25,7 @@ from kvorum.cli.framework.progress_bar import show_progress
 from kvorum.cli.utl.data_dir_files import translate_file_errors
 from kvorum.cli.utl.restore_snapshot import parse_restore_target
 from kvorum.common.gocompat.text_format import format_byte_size
+from kvorum.common.shell_commands import format_command
 from kvorum.member.backend import Bucket
 from kvorum.member.bootstrap.initial_cluster import InitialCluster
 from kvorum.provisioning.database_io import SourceDatabase
@@ -124,8 +124,8 @@ def _format_commands(
         if value := invocation[flag]:
             words += [f"--{flag}"] if value is True else [f"--{flag}", value]
     return [
-        shlex.join(
-            [*words, "--name", name, "--initial-advertise-peer-urls", ",".join(map(str, urls))]
+        format_command(
+            *words, "--name", name, "--initial-advertise-peer-urls", ",".join(map(str, urls))
         )
         + "\n"
         for name, urls in target.cluster.members.items()

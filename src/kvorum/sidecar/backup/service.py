@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import shlex
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from pathlib import Path
@@ -110,11 +109,8 @@ class MemberBackupService:
         """Return the errors that still matter, by operation."""
         errors = self._scheduler.state.errors
         if self._writer.is_active:
-            if not (fork := redact_text(self._scheduler.state.fork)):
-                return errors
-            if "backup choose " in fork and (path := self._config.backup_signing_key):
-                fork += f" --signing-key {shlex.quote(path)}"
-            return errors | {FORK_OPERATION: fork}
+            fork = redact_text(self._scheduler.state.fork)
+            return errors | {FORK_OPERATION: fork} if fork else errors
         if self._is_peer_taking:
             # This member no longer retries the other operations, so their errors would never end.
             return {name: errors[name] for name in ("backups", "upload") if name in errors}
