@@ -109,7 +109,7 @@ def test_export_returns_keys_at_revision(utl: KvorumutlRunner) -> None:
     [
         (("restore", "backup.db"), "Error: restore requires one archive"),
         (("restore", "s4://x"), "is not a valid archive URL"),
-        (("restore", "URL", "--at=noon"), "neither a revision nor a UTC time"),
+        (("restore", "URL", "--at=noon"), "neither a revision nor a time"),
         (("restore", "URL", "--at=5"), "older than the first full backup, which has revision 10"),
         (("restore", "URL", "--at=999"), "they end at revision 60. Try --at 60"),
         (("restore", "URL", "--prefix=c/"), "no key starts with c/"),

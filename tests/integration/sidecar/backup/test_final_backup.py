@@ -53,7 +53,7 @@ async def get_service(member: Member) -> Any:
 async def take_over_backups(member: Member) -> None:
     backups = (await get_service(member))._writer
     await backups.resume_or_start_timeline()
-    await backups._spool_pending_changes()
+    await backups.spool_pending_changes()
     await backups.store_full_backup("full")
     await poll_until(lambda: not backups.spool.size)
 
