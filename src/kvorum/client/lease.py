@@ -25,16 +25,18 @@ class Lease:
         """Counts the time that the server counts against the lease."""
         self._pid = os.getpid()
         self._heartbeat_deadline = float("inf")
+        self._has_ended = False
+        """Never reset, so that no late renewal can revive the lease, however threads interleave."""
         self._has_reported_loss = False
 
     @property
     def held(self) -> bool:
         """Whether the lease is guaranteed to still be valid. The client checks its own clock, and
-        treats the lease as expired no later than the server does. Always false in a forked
-        process."""
-        if self._clock() < self._expires_at and self._pid == os.getpid():
+        treats the lease as expired no later than the server does. Once this is false, it stays
+        false. It is always false in a forked process."""
+        if self._clock() < self._expires_at and self._pid == os.getpid() and not self._has_ended:
             return True
-        self._has_reported_loss = True
+        self._has_ended = self._has_reported_loss = True
         return False
 
     def heartbeat(self, timeout: float) -> None:
@@ -56,7 +58,7 @@ class Lease:
 
     def mark_ended(self) -> None:
         """Record that the lease was lost or released."""
-        self._expires_at = 0.0
+        self._has_ended = True
 
 
 class Lock(Lease):
@@ -65,6 +67,7 @@ class Lock(Lease):
 
     def __init__(self, lease: Lease, *, key: str, raw_key: bytes, token: int) -> None:
         super().__init__(lease.id, lease.ttl, lease._expires_at, lease._clock)
+        self._has_ended = lease._has_ended
         self.key = key
         """The key that represents the lock in the store, without the client's namespace."""
         self.raw_key = raw_key

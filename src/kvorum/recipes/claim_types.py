@@ -48,13 +48,14 @@ class Partition(Claim):
 
     number: int
     """The number of the partition, from 0 to ``count - 1``."""
-    _tokens: Mapping[int, int] = field(repr=False, compare=False)
+    _current: Mapping[int, Partition] = field(repr=False, compare=False)
+    """The worker's partitions. One that returns to the worker is a new object."""
 
     @property
     def held(self) -> bool:
         """Whether the partition is guaranteed to still belong to this worker: it has neither been
         released nor lost."""
-        return self.lease.held and self._tokens.get(self.number) == self.token
+        return self.lease.held and self._current.get(self.number) is self
 
 
 class Job(Claim, Generic[V_co]):

@@ -53,7 +53,6 @@ class AsyncLeadership(Lock):
         super().__init__(lock, key=lock.key, raw_key=lock.raw_key, token=lock.token)
         self._lock = lock
         self._must_stop = Flag()
-        self._has_expired = False
         self._was_told_to_stop = False
         self._transport = transport
         self._view = spec.view.replace(model=bytes)
@@ -69,10 +68,7 @@ class AsyncLeadership(Lock):
     def held(self) -> bool:
         """Whether this process is guaranteed to still be the leader. This remains true while the
         job is being stopped, so use `sleep` to find out when to return."""
-        # A late renewal must not undo this, because the function may already be returning.
-        if not self._lock.held:
-            self._has_expired = True
-        return not self._has_expired
+        return self._lock.held
 
     def heartbeat(self, timeout: float) -> None:
         """Report progress, and promise to do so again within `timeout` seconds, including any time

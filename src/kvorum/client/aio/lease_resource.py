@@ -122,7 +122,7 @@ class LeaseBackedResource(Resource[T]):
         # time is up.
         if self._view.session.fatal_reason:
             self._lose_unless_released(self._view.session.fatal_reason)
-        elif self.lease._clock() >= self._expires_at and self._timers:
+        elif self._timers and self._has_expired():
             self.mark_lost("it could not be renewed in time")
         # Stop the tasks first. They would mistake what follows for a loss.
         self._cancel_timers()
@@ -132,6 +132,11 @@ class LeaseBackedResource(Resource[T]):
             return  # it has expired, or was never requested
         # In a task of its own, which keeps trying after the application has stopped waiting.
         await shield(self._transport.detach(self._revoke()))
+
+    def _has_expired(self) -> bool:
+        """Whether the time is up, or the application has seen ``held`` become false. It may then
+        have stopped its work halfway, so a renewal that arrives later does not count."""
+        return self.lease._has_ended or self.lease._clock() >= self._expires_at
 
     def _revoke(self) -> Plan[None]:
         request = pb.LeaseRevokeRequest(ID=self.lease.id)
@@ -173,7 +178,7 @@ class LeaseBackedResource(Resource[T]):
             await asyncio.sleep(min(delay, max(self._expires_at - self.lease._clock(), 0)))
             sent_at = self.lease._clock()
             remaining = self._expires_at - sent_at
-            if remaining <= 0:
+            if self._has_expired():
                 self.mark_lost("it could not be renewed in time")
                 return
             if sent_at > self.lease._heartbeat_deadline:
@@ -197,11 +202,10 @@ class LeaseBackedResource(Resource[T]):
                 self.mark_lost("it expired or was revoked")
                 return
             self._expires_at = sent_at + response.TTL
-            # An application that has seen `held` become false may have stopped its work halfway.
-            if self.lease._has_reported_loss and not self.lease.held:
+            self.lease.set_expiry(self._expires_at)
+            if self._has_expired():
                 self.mark_lost("it could not be renewed in time")
                 return
-            self.lease.set_expiry(self._expires_at)
             delay = self._get_renewal_delay()
 
     def _get_renewal_delay(self) -> float:

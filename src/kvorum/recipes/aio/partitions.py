@@ -102,8 +102,8 @@ class AsyncPartitionAssignment:
         self._count = count
         self._lease = lease
         self._in_use = threading.Lock()
-        self._tokens: dict[int, int] = {}
-        """The token of each partition that the process may work on."""
+        self._partitions: dict[int, Partition] = {}
+        """The partitions that the process may work on."""
         self._releasing: list[Entry] = []
         """Partitions whose release may have been sent. Until a server has confirmed it, the request
         can still take effect, so they cannot be kept even if the share has grown again."""
@@ -137,13 +137,13 @@ class AsyncPartitionAssignment:
             free = [number for number, entry in owners.items() if entry is None]
             share = self._compute_share(state)
             retained = dict(list(owned.items())[:share])
-            self._update_tokens(retained)
+            self._update_partitions(retained)
             if len(owned) > share:
                 self._releasing = list(owned.values())[share:]
             elif len(owned) < share and free:
                 await self._claim_partitions(free, share - len(owned), context)
             elif owned:
-                return [Partition(self._lease, owned[n], n, self._tokens) for n in owned]
+                return [self._partitions[number] for number in owned]
             else:
                 with suppress(Compacted):
                     await context.retry_while_unavailable(
@@ -161,16 +161,19 @@ class AsyncPartitionAssignment:
         workers = [entry for entry in workers if entry.text == str(self._count)]
         leases = [entry.lease for entry in sorted(workers, key=lambda e: e.create_revision)]
         if not self._lease.held or self._lease.id not in leases:
-            self._update_tokens({})
+            self._update_partitions({})
             raise LeaseLost(f"this worker has lost its partitions of {self._name!r}")
         per_worker, remainder = divmod(self._count, len(leases))
         return per_worker + (leases.index(self._lease.id) < remainder)
 
-    def _update_tokens(self, retained: dict[int, Entry]) -> None:
-        """Update the tokens in place, because the process's `Partition` objects refer to them."""
-        for number in self._tokens.keys() - retained.keys():
-            del self._tokens[number]
-        self._tokens.update({number: entry.mod_revision for number, entry in retained.items()})
+    def _update_partitions(self, retained: dict[int, Entry]) -> None:
+        """Update the dictionary in place, because each `Partition` looks itself up in it."""
+        partitions = self._partitions
+        for number in partitions.keys() - retained.keys():
+            del partitions[number]
+        for number, entry in retained.items():
+            if number not in partitions or partitions[number].entry != entry:
+                partitions[number] = Partition(self._lease, entry, number, partitions)
 
     async def _release_excess(self, context: RecipeCallContext) -> None:
         while batch := self._releasing[:_MAX_BATCH_OPS]:

@@ -306,7 +306,6 @@ class AsyncQueue(Generic[V]):
                 await self._give_back(job, entry, lease, own)
                 raise
             if entry is not None:
-                lease._has_reported_loss = False
                 return Job(lease, context.to_typed_entry(entry))
 
     async def _claim(

@@ -308,7 +308,6 @@ class Queue(Generic[V]):
                 self._give_back(job, entry, lease, own)
                 raise
             if entry is not None:
-                lease._has_reported_loss = False
                 return Job(lease, context.to_typed_entry(entry))
 
     def _claim(
