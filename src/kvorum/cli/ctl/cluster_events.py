@@ -23,6 +23,8 @@ from kvorum.common.stdio import escape_for_terminal
 from kvorum.pb import insightpb as pb
 
 OUTPUT_FORMATS: Final = frozenset({"json", "simple"})
+_ALL_EVENTS: Final = 2**31 - 1
+"""Without a limit, members send only half of the events that they keep."""
 _SEVERITY_LABELS: Final = {pb.WARNING: "WARNING ", pb.FAILING: "FAILING "}
 
 
@@ -32,7 +34,8 @@ def run_events(invocation: Invocation) -> int:
     output_format = check_output_format(invocation, OUTPUT_FORMATS)
     since = round((time.time() - invocation["since"]) * 1000)
     unsupported = "etcd members do not record events: see their logs instead"
-    response = query_any_member(invocation, EVENTS, pb.EventsRequest(since=since), unsupported)
+    request = pb.EventsRequest(since=since, limit=_ALL_EVENTS)
+    response = query_any_member(invocation, EVENTS, request, unsupported)
     if output_format == "json":
         print_json(message_to_dict(response))
         return 0
