@@ -836,6 +836,7 @@ interface MemberReport {
   autopilot?: AutopilotReport;
   overrides?: (string)[];
   has_tokens?: boolean;
+  managed?: boolean;
   data_dir?: string;
   build_missing?: boolean;
   from_wheel?: boolean;

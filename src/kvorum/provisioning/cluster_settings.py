@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import shutil
 from collections.abc import Mapping
+from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
+from kvorum.client.errors import Error
 from kvorum.common import errors
 from kvorum.config.cluster_settings import (
     INITIAL_RETENTION,
@@ -29,8 +31,11 @@ def set_setting(client: Client, name: str, value: str) -> None:
     """Change a setting; an empty value resets it. Raises client errors."""
     older = [stored for stored in list_stored(client.auth.roles()) if stored.name == name]
     _add_role(client, StoredSetting(name, older[-1].version + 1 if older else 1, value))
-    for stored in older:
-        retry_request(partial(client.auth.delete_role, stored.role), errors.RoleNotFound.message)
+    # The change has taken effect, so do not report a failure. The next one deletes what is left.
+    with suppress(Error):
+        for stored in older:
+            delete = partial(client.auth.delete_role, stored.role)
+            retry_request(delete, errors.RoleNotFound.message)
 
 
 def propose_initial_settings(client: Client, values: Mapping[str, Any]) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import random
 import re
 import signal
@@ -33,6 +34,7 @@ def test_settings_apply_without_restart_unless_member_has_flag(
 ) -> None:
     first, second = machines("n1"), machines("n2")
     second.up("--join", first.up())
+    initial = json.loads(first.run_ctl("config", "get", "-w=json"))
     first.run_ctl("config", "set", QUOTA, "64MiB")
     first.run_ctl("config", "set", "auto-compaction-retention", "1s")
     first.run_ctl("config", "set", "log-level", "debug")
@@ -67,7 +69,10 @@ def test_settings_apply_without_restart_unless_member_has_flag(
         second.spawn_kvorum_up()
         second.wait_for_line("is ready")
         assert "n2 keeps its own value" in first.run_ctl("config", "reset", QUOTA)
-        assert fetch_quotas(db) == [32 << 20, 2 << 30]
+        assert fetch_quotas(db) == [32 << 20, int(initial[QUOTA])]
+        for name in initial.keys() - {QUOTA}:
+            first.run_ctl("config", "reset", name)
+        assert json.loads(first.run_ctl("config", "get", "-w=json")) == initial
         wait_for_advice(first.member_dir, f"different quotas.*--{QUOTA} on n2")
 
 
@@ -102,6 +107,32 @@ def test_join_sets_only_initial_values(tmp_path: Path) -> None:
     for quota in ("64MiB", "1GiB"):
         with embed.join(addresses, quota_backend_bytes=quota, **settings) as db:
             assert fetch_quotas(db) == [64 << 20]
+
+
+@pytest.mark.parametrize("mode", ["local", "join"])
+def test_reset_returns_to_values_of_new_store(tmp_path: Path, mode: str) -> None:
+    def config(*args: str) -> str:
+        result = run_cli_tool(
+            ["kvorumctl", "config", *args], BASE_ENV | {"KVORUM_DIR": str(tmp_path)}
+        )
+        assert not result.stderr
+        return result.stdout
+
+    if mode == "local":
+        client = embed.local(tmp_path)
+    else:
+        client = embed.join(
+            allocate_addresses(1), secret=CLUSTER_SECRET, data_dir=tmp_path, members=1
+        )
+    with client as db:
+        [quota] = fetch_quotas(db)
+        initial = {QUOTA: str(quota), "auto-compaction-retention": "1h", "log-level": "info"}
+        assert json.loads(config("get", "-w=json")) == initial
+        for name, value in zip(initial, ("64MiB", "0", "warn"), strict=True):
+            config("set", name, value)
+            assert f"is now {initial[name]}, the default" in config("reset", name)
+        assert json.loads(config("get", "-w=json")) == initial
+        assert fetch_quotas(db) == [quota]
 
 
 def test_setting_beside_etcd_and_after_moving_back(

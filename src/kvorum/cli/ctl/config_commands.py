@@ -11,9 +11,10 @@ from kvorum.cli.ctl.member_token_replace import make_client
 from kvorum.cli.ctl.printer import check_output_format, print_json, write_stdout
 from kvorum.cli.framework.argparser import Invocation
 from kvorum.cli.framework.errors import EXIT_BAD_ARGS, CommandError
+from kvorum.client.internal import get_view
 from kvorum.common.stdio import escape_for_terminal
 from kvorum.config import cluster_settings
-from kvorum.config.cluster_settings import DEFAULTS, QUOTA
+from kvorum.config.cluster_settings import DEFAULTS, INITIAL_RETENTION, QUOTA, RETENTION
 from kvorum.pb import insightpb as pb
 from kvorum.provisioning.cluster_settings import set_setting
 from kvorum.sidecar.insight.rules.formatting import format_size
@@ -30,7 +31,12 @@ def run_config_get(invocation: Invocation) -> int:
             cluster_settings.check_name(name)
     with make_client(invocation) as client:
         stored = cluster_settings.get_values(client.auth.roles())
-    values = {name: stored.get(name, DEFAULTS[name]) for name in names or cluster_settings.NAMES}
+        defaults = DEFAULTS
+        # Other managed clusters store their initial values.
+        if get_view(client).session.settings.run_dir:
+            quota = client.cluster.status()[0].quota
+            defaults = DEFAULTS | {QUOTA: str(quota), RETENTION: INITIAL_RETENTION}
+    values = {name: stored.get(name, defaults[name]) for name in names or cluster_settings.NAMES}
     if output_format == "json":
         print_json(values)
     elif names:
@@ -65,11 +71,13 @@ def _reject_bad_arguments() -> Iterator[None]:
 
 
 def _change(invocation: Invocation, name: str, value: str) -> int:
+    """Change a setting. An empty value resets it."""
     check_output_format(invocation, frozenset({"simple"}))
-    effective = value or DEFAULTS[name]
     members = query_any_member(invocation, MEMBERS, pb.MembersRequest(), _ETCD_TEXT).members
     if value and any(member.release == "etcd" for member in members):
         raise CommandError(_ETCD_TEXT)
+    stored = value or _choose_initial_value(name, members)
+    effective = stored or DEFAULTS[name]
     following = [member for member in members if name not in member.overrides]
     notes = [
         f"{member.name} keeps its own value until it is restarted without --{name}."
@@ -78,11 +86,25 @@ def _change(invocation: Invocation, name: str, value: str) -> int:
     ]
     if name == QUOTA:
         notes += _check_quota(cluster_settings.parse_quota(effective), following)
+    if name == RETENTION and not cluster_settings.parse_retention(effective):
+        notes.append("All history is kept, so the database grows until you compact it.")
     with make_client(invocation) as client:
-        set_setting(client, name, value)
+        set_setting(client, name, stored)
     for line in (f"{name} is now {effective}{'' if value else ', the default'}.", *notes):
         write_stdout(f"{escape_for_terminal(line)}\n")
     return 0
+
+
+def _choose_initial_value(name: str, members: Sequence[pb.MemberReport]) -> str:
+    """Return the value that a new cluster like this one stores; empty if it has etcd's default."""
+    if not any(member.managed for member in members):
+        return ""
+    if name == QUOTA:
+        disk_sizes = [member.disk_size for member in members if member.disk_size]
+        if not disk_sizes:
+            raise CommandError("no member has measured its disk yet. Try again in a moment")
+        return str(cluster_settings.choose_quota_bytes(min(disk_sizes)))
+    return INITIAL_RETENTION if name == RETENTION else ""
 
 
 def _check_quota(quota: int, members: Sequence[pb.MemberReport]) -> list[str]:

@@ -47,7 +47,7 @@ FIELD_VISIBILITY: Final[Mapping[str, _FieldVisibility]] = {
     "insightpb.Silence": _FieldVisibility("member name reason"),
     "insightpb.MembersResponse": _FieldVisibility("header members"),
     "insightpb.MemberReport": _FieldVisibility(
-        "has_tokens peer_urls compacted build_missing from_wheel "
+        "has_tokens managed peer_urls compacted build_missing from_wheel "
         "id name client_urls state silence last_heard version release started committed applied"
         " silence_cause last_words heard_words"
         " behind sync_p50 sync_p99 sync_history clock_offset db_size db_size_in_use quota disk_free"

@@ -117,9 +117,8 @@ class MemberStatusHandler(InsightHandler):
         report.client_urls.extend(local_member.client_urls)
         report.peer_urls.extend(local_member.peer_urls)
         report.data_dir = os.path.abspath(self.context.config.data_dir)
-        report.has_tokens = (
-            find_directory_mode(os.path.dirname(report.data_dir)) is DirectoryMode.UP
-        )
+        mode = find_directory_mode(os.path.dirname(report.data_dir))
+        report.managed, report.has_tokens = mode is not None, mode is DirectoryMode.UP
         report.integrity.MergeFromString(status.integrity)
         if status.autopilot:
             report.autopilot.MergeFromString(status.autopilot)
