@@ -295,7 +295,7 @@ def pytest_runtest_makereport(
             command += " --long"
         if marker := _get_sampling_marker(item.config):
             command += f" -m '{marker}'"  # use the same number of Hypothesis examples
-        prefix = "" if os.environ["KVORUM_NO_EXTENSIONS"] else "KVORUM_NO_EXTENSIONS= "
+        prefix = "" if os.environ.get("KVORUM_NO_EXTENSIONS", "1") else "KVORUM_NO_EXTENSIONS= "
         report.sections.append(("to repeat this test", prefix + command))
     return report
 
