@@ -23,7 +23,7 @@ CLIENT_FILES: Final = {
     # list.
     "common": (
         "__init__ backoff clocks close_on_fork errors fsync futures key_ranges member_env_file"
-        " per_process reserved_names run_dir types"
+        " per_process reserved_names run_dir text_files types"
     ),
     "common/gocompat": "__init__ text_format",
     "bolt": "*",

@@ -4,10 +4,13 @@ keeps there for ``kvorumctl`` and the client."""
 from __future__ import annotations
 
 import os
+import re
+from collections.abc import Mapping
 from enum import Enum
 from typing import Final
 
 from kvorum.common.run_dir import CLIENT_SOCKET, RUN_DIR
+from kvorum.common.text_files import UnreadableTextError, read_text
 
 DIR_ENV_VAR: Final = "KVORUM_DIR"
 """The environment variable that names the directory."""
@@ -18,6 +21,12 @@ LOCAL_ID_FILE: Final = "local.id"
 """Identifies a store of ``embed.local``, until ``embed.join`` takes it over."""
 NEW_LOCAL_ID_FILE: Final = "local.id.new"
 """Has the ID until the member's files exist. After that, missing ones mean lost data."""
+_ASSIGNMENT: Final = re.compile(
+    r"(?:export\s+)?(?P<name>\w+)\s*=\s*"
+    r"""(?:(?P<quote>["'])(?P<quoted>.*?)(?P=quote)|(?P<plain>.*?))"""
+    r"(?:\s+#.*)?"
+)
+_NEEDS_QUOTES: Final = re.compile(r"""^[\s"']|\s#|\s$""")
 
 
 class DirectoryMode(Enum):
@@ -47,18 +56,31 @@ def format_socket_url(path: str) -> str:
 
 
 def read_env_file(path: str) -> dict[str, str]:
-    """Return the variables in a file with lines of ``NAME=value``. Raises OSError, and ValueError
-    if it is not UTF-8."""
-    with open(path, encoding="utf-8") as file:
-        return dict(line.rstrip("\n").partition("=")[::2] for line in file)
+    """Return the variables in a file with lines of ``NAME=value``. Raises OSError.
+
+    As in a shell, there may be comments, ``export``, and quotes around a value.
+    """
+    matches = (_ASSIGNMENT.fullmatch(line.strip()) for line in read_text(path).split("\n"))
+    return {one["name"]: one["quoted"] or one["plain"] or "" for one in matches if one}
 
 
 def read_env_file_or_empty(path: str) -> dict[str, str]:
     """Like `read_env_file`, but return no variables if the file cannot be opened."""
     try:
         return read_env_file(path)
+    except UnreadableTextError:
+        raise
     except OSError:
         return {}
+
+
+def format_env_file(variables: Mapping[str, str]) -> str:
+    """Return a file for `read_env_file`. Values are quoted only if it would misread them, because
+    ``docker --env-file`` keeps quotes."""
+    return "".join(
+        f"{name}='{value}'\n" if _NEEDS_QUOTES.search(value) else f"{name}={value}\n"
+        for name, value in variables.items()
+    )
 
 
 def read_member_client_env(directory: str) -> dict[str, str]:
@@ -76,10 +98,10 @@ def read_member_client_env(directory: str) -> dict[str, str]:
         reason = "does not exist"
         if os.path.isdir(directory):
             reason = f"has no {CLIENT_ENV_FILE}: it is not a member's directory, or not yet"
+    except UnreadableTextError as error:
+        reason = f"has a damaged {CLIENT_ENV_FILE}: {error.strerror}"
     except OSError as error:
         reason = f"cannot be read: {(error.strerror or 'unknown error').lower()}"
-    except ValueError:
-        reason = f"has a damaged {CLIENT_ENV_FILE}"
     else:
         if variables.get("ETCDCTL_ENDPOINTS"):
             return variables

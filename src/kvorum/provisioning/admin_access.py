@@ -6,7 +6,7 @@ import threading
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from kvorum.common.member_env_file import read_env_file_or_empty
+from kvorum.common.member_env_file import format_env_file, read_env_file_or_empty
 from kvorum.common.private_files import read_text_or_empty, write_private_file
 
 # Every start of a member imports this module, but does not need a client. So only the functions
@@ -34,7 +34,9 @@ class AdminConnectionSettings(NamedTuple):
     """The client URLs of the other members, separated by commas."""
 
     def format_env_file(self) -> str:
-        return "".join(f"{_get_env_name(name)}={value}\n" for name, value in self._asdict().items())
+        return format_env_file(
+            {_get_env_name(name): value for name, value in self._asdict().items()}
+        )
 
     def create_client(self) -> Client:
         from kvorum.client import Client
@@ -71,7 +73,7 @@ def update_access_file(path: str, changes: Mapping[str, str]) -> None:
     with _ACCESS_FILE_LOCK:
         variables = read_env_file_or_empty(path)
         if variables and variables | updates != variables:
+            # A later line wins, so a line in another form than this can stay.
             lines = read_text_or_empty(path).splitlines()
-            lines = [line for line in lines if line.partition("=")[0] not in updates]
-            lines += [f"{name}={value}" for name, value in updates.items()]
-            write_private_file(path, "".join(f"{line}\n" for line in lines))
+            kept = "".join(f"{line}\n" for line in lines if line.partition("=")[0] not in updates)
+            write_private_file(path, kept + format_env_file(updates))

@@ -14,8 +14,8 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-from kvorum.common.fsync import durable_rename
 from kvorum.common.log import get_logger
+from kvorum.common.private_files import write_private_file
 from kvorum.net.tls.config import TlsConfigError
 from kvorum.net.urls import is_ip
 
@@ -70,13 +70,12 @@ def _generate_cert_and_key_files(pair: KeyPairPaths, hosts: Iterable[str], years
     lg.warn("automatically generate certificates", certificate_validity_bound_not_after=str(expiry))
     key = ec.generate_private_key(ec.SECP256R1())
     cert_file, key_file = pair
-    _make_private_directory(os.path.dirname(cert_file))
     # The key comes first: if this is interrupted, the next start finds no complete pair, and
     # creates both again.
-    _write_private_file(key_file, encode_private_key(key))
-    _write_private_file(
-        cert_file, _build_self_signed_certificate(key, hosts, expiry).public_bytes(PEM)
-    )
+    certificate = _build_self_signed_certificate(key, hosts, expiry).public_bytes(PEM)
+    for path, content in ((key_file, encode_private_key(key)), (cert_file, certificate)):
+        write_private_file(path, content)
+        lg.info("created certificate file", path=path)
 
 
 def _build_self_signed_certificate(
@@ -96,23 +95,6 @@ def _build_self_signed_certificate(
         .add_extension(EXTENDED_KEY_USAGE, critical=False)
         .sign(key, hashes.SHA256())
     )
-
-
-def _make_private_directory(path: str) -> None:
-    """Create a directory that only its owner can access, including missing parents. One of them may
-    be the data directory, which must not be accessible to others."""
-    if path and not os.path.isdir(path):
-        _make_private_directory(os.path.dirname(path))
-        os.mkdir(path, 0o700)
-
-
-def _write_private_file(path: str, content: bytes) -> None:
-    """Write a file that only its owner can read. The file appears only once it is complete."""
-    temp_path = f"{path}.new"
-    with open(os.open(temp_path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600), "wb") as file:
-        file.write(content)
-    durable_rename(temp_path, path)
-    lg.info("created certificate file", path=path)
 
 
 # Shared with the certificates of a cluster's own CA
