@@ -8,9 +8,12 @@ import re
 from collections.abc import Iterable, Mapping
 from typing import Final, NamedTuple
 
+from kvorum.provisioning.errors import SetupError
 from kvorum.provisioning.member_dir import SYSTEM_DIR
 
 _UNQUOTED_WORD: Final = re.compile(r"[\w@%+=:,./-]+", re.ASCII)
+_VARIABLE_NAME: Final = re.compile(r"\w+", re.ASCII)
+_NOT_UTF8: Final = re.compile("[\ud800-\udfff]")
 _QUOTED_ESCAPES: Final = str.maketrans(
     {"\\": "\\\\", '"': '\\"', "\n": "\\n", "\t": "\\t", "\r": "\\r"}
 )
@@ -108,8 +111,8 @@ RestrictSUIDSGID=yes
 
 
 def render_unit(service: SystemdUnitSettings, secrets_file: str) -> str:
-    """Return the text of the unit."""
-    conditions = [f"RequiresMountsFor={_quote_words(service.writable_dirs)}"]
+    """Return the text of the unit. Raises SetupError if systemd would misread a path."""
+    conditions = [f"RequiresMountsFor={_quote_paths(service.writable_dirs)}"]
     if service.required_paths:
         conditions.append("# If these files are missing, do not start a new and empty member.")
     conditions += [f"AssertPathExists={_escape_path(path)}" for path in service.required_paths]
@@ -123,7 +126,10 @@ def render_unit(service: SystemdUnitSettings, secrets_file: str) -> str:
         context.append(f"WorkingDirectory=-{_escape_path(service.working_dir)}")
     executable, *arguments = service.command
     # systemd replaces variables in the arguments, but not in the program's path.
-    words = [_quote_word(executable), *(_quote_word(word.replace("$", "$$")) for word in arguments)]
+    words = [
+        _quote_paths([executable]),
+        *(_quote_word(word.replace("$", "$$")) for word in arguments),
+    ]
     context.append(f"ExecStart={' '.join(words)}")
     user = _DYNAMIC_USER_SECTION
     if service.owner is not None:
@@ -133,7 +139,8 @@ def render_unit(service: SystemdUnitSettings, secrets_file: str) -> str:
             *([f"-{service.archive_dir}"] if service.archive_dir else []),
         ]
         user = _FIXED_USER_TEMPLATE.format(
-            user=_get_user_name(service.owner), writable_paths=_quote_words(writable_dirs)
+            user=_escape_path(_get_user_name(service.owner)),
+            writable_paths=_quote_paths(writable_dirs),
         )
     return _UNIT_TEMPLATE.format(
         conditions=_join_lines(conditions), context=_join_lines(context), user=user
@@ -146,7 +153,13 @@ def is_in_state_dir(path: str) -> bool:
 
 
 def render_environment_file(variables: Mapping[str, str]) -> str:
-    """Return the contents of a file for ``EnvironmentFile=``."""
+    """Return the contents of a file for ``EnvironmentFile=``. Raises SetupError."""
+    for name, value in variables.items():
+        if not _VARIABLE_NAME.fullmatch(name) or _NOT_UTF8.search(value):
+            raise SetupError(
+                f"systemd cannot pass on the variable {name!r}, because its name has special"
+                " characters, or its value is not UTF-8. Unset it, then run this command again."
+            )
     return _join_lines(
         f'{name}="{value.translate(_ENV_FILE_ESCAPES)}"' for name, value in variables.items()
     )
@@ -156,19 +169,37 @@ def _join_lines(lines: Iterable[str]) -> str:
     return "".join(f"{line}\n" for line in lines)
 
 
+def _check_path(path: str) -> str:
+    """Paths have no escape sequences in a unit. A backslash at the end would continue the line, and
+    a space there would be dropped."""
+    if not path.isprintable() or path.endswith(("\\", " ")):
+        raise SetupError(
+            f"systemd cannot use the path {path!r}, because it has a control character, or ends"
+            " with a space or a backslash. Rename it, then run this command again."
+        )
+    return path
+
+
 def _escape_path(path: str) -> str:
     """Escape a path for settings that consist of one path."""
-    return path.replace("%", "%%")
+    return _check_path(path).replace("%", "%%")
 
 
-def _quote_words(words: Iterable[str]) -> str:
-    return " ".join(map(_quote_word, words))
+def _quote_paths(paths: Iterable[str]) -> str:
+    return " ".join(_quote_word(_check_path(path)) for path in paths)
 
 
 def _quote_word(word: str) -> str:
     """Escape one word for systemd, where % starts a specifier, and quoted strings are as in C."""
     text = word.replace("%", "%%")
-    return text if _UNQUOTED_WORD.fullmatch(text) else f'"{text.translate(_QUOTED_ESCAPES)}"'
+    if _UNQUOTED_WORD.fullmatch(text):
+        return text
+    escaped = "".join(map(_escape_unprintable, text.translate(_QUOTED_ESCAPES)))
+    return f'"{escaped}"'
+
+
+def _escape_unprintable(char: str) -> str:
+    return char if char.isprintable() else "".join(f"\\x{byte:02x}" for byte in os.fsencode(char))
 
 
 def _get_user_name(uid: int) -> str:
