@@ -16,6 +16,7 @@ from urllib.parse import urlsplit
 
 from kvorum.backup.compression_encryption import MISSING_LIBRARIES_MESSAGE
 from kvorum.backup.errors import BackupError
+from kvorum.backup.store_variables import CLIENT_OPTIONS, S3, find_providers
 
 # Imported inside the functions, because the library is installed only where backups are used.
 if TYPE_CHECKING:
@@ -23,16 +24,6 @@ if TYPE_CHECKING:
 
 STALL_SECONDS: Final = 30.0
 """Seconds without any progress after which a request fails. Its total time has no limit."""
-_ENV_PREFIXES: Final = {"s3": "AWS_", "s3a": "AWS_", "gs": "GOOGLE_", "az": "AZURE_"}
-_CLIENT_OPTIONS: Final = (
-    "allow_http",
-    "allow_invalid_certificates",
-    "connect_timeout",
-    "proxy_ca_certificate",
-    "proxy_excludes",
-    "proxy_url",
-)
-"""The library no longer reads these from the environment once it is given any other option."""
 _RETRY_CONFIG: Final[Any] = {"max_retries": 2, "retry_timeout": timedelta(seconds=20)}
 """The library's own retries, per request. They are few, because callers retry anyway and should
 learn of failures soon."""
@@ -101,16 +92,17 @@ def open_store(
             f"{url}: an archive's URL must not contain credentials. Set them as environment"
             " variables, such as AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY"
         )
-    prefix = _ENV_PREFIXES.get(url.partition("://")[0])
-    settings = _read_settings((prefix,) if prefix else tuple(_ENV_PREFIXES.values()))
-    client: Any = {name: settings[name] for name in _CLIENT_OPTIONS if name in settings}
+    providers = find_providers(url)
+    settings = _read_settings(tuple(provider.prefix for provider in providers))
+    # The library no longer reads these from the environment once it is given any other option.
+    client: Any = {name: settings[name] for name in CLIENT_OPTIONS if name in settings}
     client["timeout"] = timedelta(days=365)
     if not for_uploads:
         client["read_timeout"] = timedelta(seconds=STALL_SECONDS)
     if path := settings.get("ca_bundle"):
         client["root_certificate"] = _read_ca_bundle(path)
     config: dict[str, Any] = {}
-    if prefix == "AWS_":
+    if S3 in providers:
         config["disable_bulk_delete"] = True  # some stores lack it, and it saves no request here
         if checksums:
             config["checksum_algorithm"] = "SHA256"

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import sys
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, NoReturn
 
@@ -113,11 +114,24 @@ def _prepare_managed_member(config: ServerConfig) -> ServerConfig:
     it is started, and complete its settings."""
     if (member_dir := find_member_dir_by_data_dir(config.data_dir)) is None:
         return config
-    from kvorum.provisioning.backup_credentials import export_backup_credentials
+    from kvorum.provisioning.backup_credentials import (
+        delete_unused_credentials,
+        export_backup_credentials,
+    )
     from kvorum.provisioning.backup_setup import add_signing_key
     from kvorum.provisioning.maintenance import start_maintenance_threads
 
-    export_backup_credentials(member_dir)
+    try:
+        export_backup_credentials(member_dir)
+    except OSError as error:
+        lg.fatal("cannot read the credentials for backups", error=error)
+    with suppress(OSError):  # a full disk must not prevent a start
+        if names := delete_unused_credentials(member_dir):
+            lg.warn(
+                "deleted variables that backups do not use",
+                path=member_dir.backup_env_file,
+                names=names,
+            )
     start_maintenance_threads(member_dir, config)
     try:
         return add_signing_key(member_dir, config)

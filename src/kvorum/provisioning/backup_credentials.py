@@ -1,41 +1,31 @@
 """The credentials for the archive of a member that ``kvorum up`` created.
 
 They are in a file next to the member's configuration file, so that the member has them however it
-is started.
+is started. Only the names in `kvorum.backup.store_variables` are read from it: the service's user
+can edit the file, and must not be able to set PATH for a command that root runs.
 """
 
 from __future__ import annotations
 
 import os
+import re
 from collections.abc import Mapping
 from contextlib import suppress
-from typing import Final
 
-from kvorum.common.member_env_file import read_env_file_or_empty
+from kvorum.backup.store_variables import (
+    PROVIDERS,
+    list_replaced_names,
+    list_temporary_in_environment,
+    read_lasting_from_environment,
+    select_lasting,
+)
+from kvorum.common.member_env_file import format_env_file, read_env_file_or_empty
 from kvorum.common.private_files import write_private_file
 from kvorum.provisioning.member_dir import MemberDir
 
-_ENV_PREFIXES_BY_SCHEME: Final = {
-    "s3": ("AWS_",),
-    "gs": ("GOOGLE_",),
-    "az": ("AZURE_",),
-    "file": (),
-}
-"""The prefixes of the environment variables for each kind of archive."""
-_ALL_ENV_PREFIXES: Final = ("AWS_", "AZURE_", "GOOGLE_")
-_SESSION_CREDENTIAL_VARIABLES: Final = (
-    "AWS_ACCESS_KEY_ID",
-    "AWS_SECRET_ACCESS_KEY",
-    "AWS_SESSION_TOKEN",
-)
-"""Credentials with a session token expire within hours, so saving them would break the backups."""
-
 
 def load_credentials(member_dir: MemberDir) -> dict[str, str]:
-    # The service's user can edit the file, and root may be running this command. So the file must
-    # not be able to set variables such as PATH.
-    variables = read_env_file_or_empty(member_dir.backup_env_file)
-    return {name: value for name, value in variables.items() if name.startswith(_ALL_ENV_PREFIXES)}
+    return select_lasting(read_env_file_or_empty(member_dir.backup_env_file))
 
 
 def export_backup_credentials(member_dir: MemberDir) -> None:
@@ -43,7 +33,24 @@ def export_backup_credentials(member_dir: MemberDir) -> None:
     use_credentials(load_credentials(member_dir))
 
 
+def delete_unused_credentials(member_dir: MemberDir) -> list[str]:
+    """Delete the variables that are never read from the file, because they may be the secrets of
+    other services. Return their names. Raises OSError."""
+    saved = read_env_file_or_empty(member_dir.backup_env_file)
+    if unused := sorted(saved.keys() - select_lasting(saved).keys()):
+        save_credentials(member_dir, saved)
+    return unused
+
+
 def use_credentials(variables: Mapping[str, str]) -> None:
+    """Put these variables into the environment, in place of another login."""
+    replaced = list_replaced_names(variables)
+    for provider in PROVIDERS:
+        # Keys without an endpoint are for the provider's own servers.
+        if not variables.keys().isdisjoint(provider.keys):
+            replaced.update(provider.endpoint)
+    for name in replaced:
+        os.environ.pop(name, None)
     os.environ.update(variables)
 
 
@@ -51,39 +58,44 @@ def choose_credentials(
     url: str, saved: Mapping[str, str], *, is_same_archive: bool
 ) -> dict[str, str]:
     """Return the variables to save for the archive at ``url``."""
-    from_env = _read_credentials_from_env(url)
+    from_env = read_lasting_from_environment(url)
+    if from_env and not is_same_archive:
+        return from_env
     # A shell that has only AWS_REGION must not delete the keys for the same archive.
-    retained = dict(saved) if is_same_archive or not from_env else {}
-    return retained | from_env
-
-
-def _read_credentials_from_env(url: str) -> dict[str, str]:
-    prefixes = _ENV_PREFIXES_BY_SCHEME.get(url.partition("://")[0], _ALL_ENV_PREFIXES)
-    excluded = _SESSION_CREDENTIAL_VARIABLES if "AWS_SESSION_TOKEN" in os.environ else ()
-    return {
-        # Only JSON keys have several lines, and they do not need the line breaks.
-        name: value.replace("\n", " ")
-        for name, value in sorted(os.environ.items())
-        if name.startswith(prefixes) and name not in excluded
-    }
+    replaced = list_replaced_names(from_env)
+    retained = select_lasting(saved, url)
+    return {name: value for name, value in retained.items() if name not in replaced} | from_env
 
 
 def describe_credentials(member_dir: MemberDir, url: str, variables: Mapping[str, str]) -> str:
-    """Return sentences about what was saved for the archive at ``url``; empty if nothing was."""
-    if not variables:
+    """Return sentences about what was saved for the archive at ``url``, and what was not."""
+    sentences = [describe_temporary_login(url)]
+    if variables:
+        sentences.append(
+            f"Saved {', '.join(variables)} in {member_dir.backup_env_file}. Machines that join the"
+            " cluster receive a copy."
+        )
+    return " ".join(filter(None, sentences))
+
+
+def describe_temporary_login(url: str) -> str:
+    """Return sentences about the login in the environment; empty unless it is temporary."""
+    if not (names := list_temporary_in_environment(url)):
         return ""
     return (
-        f"Saved {', '.join(variables)} in {member_dir.backup_env_file}. Machines that join the"
-        " cluster receive a copy."
+        f"Did not save {', '.join(names)}, because this login expires or belongs to this"
+        " environment. Without it, backups need a key that lasts, or the machine's role."
     )
 
 
 def save_credentials(member_dir: MemberDir, variables: Mapping[str, str]) -> None:
-    if not variables:
+    # Only JSON keys have several lines, and they do not need the line breaks.
+    lasting = {
+        name: re.sub(r"[\r\n]", " ", value).strip()
+        for name, value in select_lasting(variables).items()
+    }
+    if not lasting:
         with suppress(FileNotFoundError):
             os.unlink(member_dir.backup_env_file)
-    elif variables != read_env_file_or_empty(member_dir.backup_env_file):
-        write_private_file(
-            member_dir.backup_env_file,
-            "".join(f"{name}={text}\n" for name, text in variables.items()),
-        )
+    elif lasting != read_env_file_or_empty(member_dir.backup_env_file):
+        write_private_file(member_dir.backup_env_file, format_env_file(lasting))

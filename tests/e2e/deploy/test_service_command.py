@@ -19,6 +19,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from kvorum.backup.store_variables import MACHINE_VARIABLES
 from kvorum.cli.server import systemd_install
 from kvorum.cli.server import systemd_unit as unit_text
 from kvorum.cli.server.systemd_unit import SystemdUnitSettings, render_unit
@@ -164,7 +165,7 @@ def installed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> InstalledServi
     # Disable the permission check, which would fail because tmp_path is not world-readable.
     monkeypatch.setattr(systemd_install, "find_unreadable_path", lambda *_: None)
     for name in list(os.environ):
-        if name.startswith(systemd_install.ENV_PREFIXES):
+        if name.startswith(("ETCD_", "KVORUM_", "AWS_")) or name in MACHINE_VARIABLES:
             monkeypatch.delenv(name)
     return files
 
@@ -190,7 +191,7 @@ def test_install_uses_member_from_current_environment(
             f"{escaped}/kvorum.yaml",
             f"{escaped}/data",
         ]
-        assert "secret" not in installed.unit.read_text()
+        assert not re.search("kv1|AWS_", installed.unit.read_text())
     assert installed.secrets.stat().st_mode & 0o777 == 0o600
     # Use a shell to read the environment file, because it handles quotes the same way that systemd
     # does.

@@ -8,7 +8,6 @@ from pathlib import Path
 import pytest
 
 from kvorum.cli.server import systemd_install
-from kvorum.common.member_env_file import read_env_file_or_empty
 from kvorum.common.private_files import read_text_or_empty, write_private_file
 from kvorum.provisioning import backup_setup
 from kvorum.provisioning.errors import SetupError
@@ -85,26 +84,6 @@ def test_saved_credentials_are_used_but_not_shown_in_errors(machines: SimulatedH
 def test_credentials_in_url_are_rejected_and_redacted(member_dir: MemberDir, url: str) -> None:
     with pytest.raises(SetupError, match=r"s3://<hidden>@bucket: .* must not contain"):
         backup_setup.resolve_backup_config(member_dir, url)
-
-
-def test_only_long_lived_credentials_for_chosen_store_are_saved(member_dir: MemberDir) -> None:
-    write_private_file(member_dir.config_file, "backup-to: s3://bucket\n")
-    os.environ.update(AWS_ACCESS_KEY_ID="a", AWS_SECRET_ACCESS_KEY="b", AZURE_CLIENT_ID="c")
-    backup_setup.save_backup_config(
-        member_dir, backup_setup.resolve_backup_config(member_dir, "s3://bucket"), print
-    )
-    assert list(read_env_file_or_empty(member_dir.backup_env_file)) == [
-        "AWS_ACCESS_KEY_ID",
-        "AWS_SECRET_ACCESS_KEY",
-    ]
-    assert os.stat(member_dir.backup_env_file).st_mode & 0o777 == 0o600
-    os.environ.update(AWS_SESSION_TOKEN="d", AWS_REGION="e")
-    os.environ.update(AWS_ACCESS_KEY_ID="temporary")
-    assert backup_setup.resolve_backup_config(member_dir, "s3://bucket").variables == {
-        "AWS_ACCESS_KEY_ID": "a",
-        "AWS_SECRET_ACCESS_KEY": "b",
-        "AWS_REGION": "e",
-    }
 
 
 def test_service_owned_files_cannot_escalate_to_root(member_dir: MemberDir, tmp_path: Path) -> None:

@@ -4,14 +4,13 @@ from __future__ import annotations
 
 import argparse
 import os
-import shlex
 import subprocess
 import sys
 from collections.abc import Iterable, Mapping
-from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
+from kvorum.backup import store_variables
 from kvorum.cli.server.systemd_unit import (
     SystemdUnitSettings,
     get_group_ids,
@@ -20,8 +19,11 @@ from kvorum.cli.server.systemd_unit import (
     render_unit,
 )
 from kvorum.common.member_env_file import DIR_ENV_VAR, DirectoryMode
+from kvorum.common.private_files import write_private_file
+from kvorum.common.shell_commands import format_command
 from kvorum.config import ConfigError, FlagError, ResolvedConfig, ServerConfig, load_config
-from kvorum.provisioning import backup_setup as backup_setup_module
+from kvorum.provisioning import backup_setup
+from kvorum.provisioning.backup_credentials import describe_temporary_login, use_credentials
 from kvorum.provisioning.errors import SetupError
 from kvorum.provisioning.member_dir import MemberDir, get_default_member_path
 
@@ -32,92 +34,125 @@ START_COMMAND: Final = ("systemctl", "enable", "--now", "--no-block", UNIT_PATH.
 _DESCRIPTION: Final = """\
 Run this machine's member under systemd. By default, this is the member that `kvorum up` created in
 /var/lib/kvorum, or in the directory in KVORUM_DIR. Run `kvorum up` in a terminal first, because it
-prints a password and a join command. The service also gets Kvorum's environment variables from this
-terminal, which are stored in a file that only root can read.
+prints a password and a join command. The service also gets this terminal's variables for Kvorum, a
+proxy and the archive, except temporary logins. They are stored in a file that only root can read.
 """
 
-ENV_PREFIXES: Final = ("ETCD_", "KVORUM_", "AWS_", "AZURE_", "GOOGLE_")
-"""The prefixes of environment variables with a member's settings or its archive's credentials."""
+ENV_PREFIXES: Final = ("ETCD_", "KVORUM_")
+"""The prefixes of environment variables with a member's settings."""
 _UNPRIVILEGED_UID: Final = -1
 
 
 def main(args: list[str]) -> int:
     """Run ``kvorum service`` with these arguments, and return the exit code."""
     options = build_service_parser().parse_args(args)
-    executable = str(Path(sys.argv[0]).absolute())
-    up_options = _parse_up_flags(options.command)
-    member_dir = (
-        MemberDir(up_options.data_dir or get_default_member_path(os.environ))
-        if up_options
-        else None
-    )
-    backup_setup = None
-    required_files = [executable, str(Path(sys.executable).resolve()), __file__]
-    if up_options is not None and member_dir is not None:
-        if up_options.instances is not None:
-            return _report_failure(
-                "This command cannot install `kvorum up --instances`. Write a unit with Type=exec"
-                " that runs it with all of its flags, on every machine."
-            )
-        try:
-            member_dir.require_mode(DirectoryMode.UP)
-            backup_setup = (
-                backup_setup_module.resolve_backup_config(member_dir, up_options.backup_to)
-                if up_options.backup_to
-                else None
-            )
-        except SetupError as setup_error:
-            return _report_failure(str(setup_error))
-        service = _unit_settings_for_up(
-            member_dir,
-            executable,
-            (backup_setup or backup_setup_module.load_backup_config(member_dir)).url,
+    try:
+        if up_options := _parse_up_flags(options.command):
+            return _run_for_up(options.action, up_options)
+        return _run_for_flags(options.action, options.command)
+    except (SetupError, OSError) as error:
+        return _report_failure(str(error))
+
+
+def _run_for_up(action: str, up_options: argparse.Namespace) -> int:
+    if up_options.instances is not None:
+        raise SetupError(
+            "This command cannot install `kvorum up --instances`. Write a unit with Type=exec"
+            " that runs it with all of its flags, on every machine."
         )
+    member_dir = MemberDir(up_options.data_dir or get_default_member_path(os.environ))
+    member_dir.require_mode(DirectoryMode.UP)
+    if up_options.backup_to:
+        backups = backup_setup.resolve_backup_config(member_dir, up_options.backup_to)
     else:
-        try:
-            loaded = load_config(options.command, os.environ)
-        except (ConfigError, FlagError) as error:
-            return _report_failure(f"A member cannot start with these settings: {error}")
-        if not isinstance(loaded, ResolvedConfig):
-            return _report_failure(
-                "Cannot install the service: with these flags, kvorum would exit without starting"
-                " a member."
-            )
-        service = _unit_settings_from_config(loaded.config, [executable, *options.command])
-        required_files += _list_configured_files(loaded.config)
+        backups = backup_setup.load_backup_config(member_dir)
+    # As at the member's start, so that the service gets no login that the saved one replaces.
+    use_credentials(backups.variables)
+    service = _unit_settings_for_up(member_dir, backups)
     unit = render_unit(service, str(_get_secrets_path()))
-    if options.action == "show":
+    if action == "show":
         sys.stdout.write(unit)
         return 0
-    if sys.platform != "linux":
-        return _report_failure("`kvorum service install` requires Linux with systemd.")
-    if member_dir is not None and not member_dir.has_member:
-        return _report_failure(
+    _require_linux()
+    if not member_dir.has_member:
+        raise SetupError(
             f"There is no member in {member_dir.path}. First run `kvorum up` as root in a terminal:"
             " it prints a password and a join command, which should not end up in a log. If the"
             f" member is in another directory, run: {DIR_ENV_VAR}=DIR kvorum service install"
         )
-    paths = map(Path, required_files)
-    owner = service.owner
-    unreadable = (
-        find_not_world_readable(paths) if owner is None else find_unreadable_path(paths, owner)
+    _require_readable(
+        service, _list_store_files(service.secrets | backups.variables) if backups.url else []
     )
-    if unreadable:
-        return _report_failure(
+    if up_options.backup_to:
+        backup_setup.save_backup_config(member_dir, backups, print)
+        print("If the service is already running, restart it: systemctl restart kvorum")
+    else:
+        _warn_of_temporary_login(backups.url)
+    return _install_unit(unit, service.secrets)
+
+
+def _run_for_flags(action: str, flags: list[str]) -> int:
+    try:
+        loaded = load_config(flags, os.environ)
+    except (ConfigError, FlagError) as error:
+        raise SetupError(f"A member cannot start with these settings: {error}") from None
+    if not isinstance(loaded, ResolvedConfig):
+        raise SetupError(
+            "Cannot install the service: with these flags, kvorum would exit without starting"
+            " a member."
+        )
+    config = loaded.config
+    service = _unit_settings_from_config(config, [_get_executable(), *flags])
+    unit = render_unit(service, str(_get_secrets_path()))
+    if action == "show":
+        sys.stdout.write(unit)
+        return 0
+    _require_linux()
+    files = [value for name, value in vars(config).items() if name.endswith("_file")]
+    _require_readable(
+        service, files + (_list_store_files(service.secrets) if config.backup_to else [])
+    )
+    _warn_of_temporary_login(config.backup_to)
+    return _install_unit(unit, service.secrets)
+
+
+def _get_executable() -> str:
+    return str(Path(sys.argv[0]).absolute())
+
+
+def _require_linux() -> None:
+    if sys.platform != "linux":
+        raise SetupError("`kvorum service install` requires Linux with systemd.")
+
+
+def _list_store_files(variables: Mapping[str, str]) -> list[str]:
+    return [variables.get(name, "") for name in store_variables.PATH_VARIABLES]
+
+
+def _require_readable(service: SystemdUnitSettings, files: Iterable[str]) -> None:
+    """Raise `SetupError` unless the service's user can read Kvorum, and those of these files that
+    exist. systemd itself makes the files in its state directory readable."""
+    existing = [os.path.abspath(path) for path in files if path and os.path.exists(path)]
+    program = [service.command[0], str(Path(sys.executable).resolve()), __file__]
+    paths = map(Path, program + [path for path in existing if not is_in_state_dir(path)])
+    owner = _UNPRIVILEGED_UID if service.owner is None else service.owner
+    if unreadable := find_unreadable_path(paths, owner):
+        raise SetupError(
             f"The service's user cannot read {unreadable}. Install Kvorum in a directory that all"
             " users can read, such as /opt/kvorum. Move private keys to the member's directory, or"
             " allow the service's user to read them."
         )
-    if member_dir is not None and backup_setup is not None:
-        backup_setup_module.save_backup_config(member_dir, backup_setup, print)
-        print("If the service is already running, restart it: systemctl restart kvorum")
-    return _install_unit(unit, service.secrets)
+
+
+def _warn_of_temporary_login(backup_to: str) -> None:
+    if backup_to and (note := describe_temporary_login(backup_to)):
+        print(note)
 
 
 def _install_unit(unit: str, secrets: Mapping[str, str]) -> int:
     try:
         _write_secrets(secrets)
-        UNIT_PATH.write_text(unit)
+        UNIT_PATH.write_text(unit, "utf-8")
         subprocess.run(["systemctl", "daemon-reload"], check=True)
         subprocess.run(START_COMMAND, check=True)
     except OSError as error:
@@ -126,7 +161,7 @@ def _install_unit(unit: str, secrets: Mapping[str, str]) -> int:
         )
     except subprocess.CalledProcessError as error:
         return _report_failure(
-            f"Created {UNIT_PATH}, but this command failed: {shlex.join(error.cmd)}"
+            f"Created {UNIT_PATH}, but this command failed: {format_command(*error.cmd)}"
         )
     print(
         f"The member now runs under systemd, as {UNIT_PATH}. To check it: systemctl status kvorum"
@@ -173,18 +208,19 @@ def _parse_up_flags(command: list[str]) -> argparse.Namespace | None:
 
 
 def _unit_settings_for_up(
-    member_dir: MemberDir, executable: str, backup_to: str
+    member_dir: MemberDir, backups: backup_setup.BackupSetup
 ) -> SystemdUnitSettings:
-    archive = _get_archive_dir(backup_to)
+    archive = _get_archive_dir(backups.url)
+    variables = _read_environment(backups.url)
     # Omit the flags of `up`: they are only for the first start, and a join token is a secret.
     return SystemdUnitSettings(
-        [executable, "up"],
+        [_get_executable(), "up"],
         writable_dirs=[member_dir.path],
         required_paths=[member_dir.config_file, member_dir.data_dir],
         owner=_choose_service_uid([member_dir.path], archive),
         archive_dir=archive,
         variables={DIR_ENV_VAR: member_dir.path},
-        secrets=_filter_environment(os.environ),
+        secrets={name: value for name, value in variables.items() if name not in backups.variables},
     )
 
 
@@ -206,7 +242,7 @@ def _unit_settings_from_config(config: ServerConfig, command: list[str]) -> Syst
         owner=owner,
         archive_dir=archive,
         variables={},
-        secrets=_filter_environment(os.environ),
+        secrets=_read_environment(config.backup_to),
         # Omit a directory that the service's user cannot enter.
         working_dir="" if owner is None and find_not_world_readable([Path(cwd)]) else cwd,
     )
@@ -238,20 +274,16 @@ def _choose_service_uid(directories: list[str], archive: str) -> int | None:
     return None if owned_dir is None else os.stat(_find_existing_ancestor(owned_dir)).st_uid
 
 
-def _filter_environment(environ: Mapping[str, str]) -> dict[str, str]:
-    return {
+def _read_environment(backup_to: str) -> dict[str, str]:
+    """Return the variables that the service takes from the terminal."""
+    variables = {
         name: value
-        for name, value in sorted(environ.items())
-        if name.startswith(ENV_PREFIXES) and name != DIR_ENV_VAR
+        for name, value in sorted(os.environ.items())
+        if (name.startswith(ENV_PREFIXES) and name != DIR_ENV_VAR)
+        or (name in store_variables.MACHINE_VARIABLES and value)
     }
-
-
-def _list_configured_files(config: ServerConfig) -> list[str]:
-    """Return the files in the settings, except for those that systemd makes readable for the
-    service's user."""
-    configured = (value for name, value in vars(config).items() if name.endswith("_file"))
-    paths = [os.path.abspath(path) for path in configured if path and os.path.exists(path)]
-    return [path for path in paths if not is_in_state_dir(path)]
+    lasting = store_variables.read_lasting_from_environment(backup_to)
+    return store_variables.make_paths_absolute(variables) | lasting
 
 
 def _get_secrets_path() -> Path:
@@ -260,11 +292,10 @@ def _get_secrets_path() -> Path:
 
 def _write_secrets(variables: Mapping[str, str]) -> None:
     path = _get_secrets_path()
-    with suppress(FileNotFoundError):
-        path.unlink()
     if variables:
-        with open(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "w") as file:
-            file.write(render_environment_file(variables))
+        write_private_file(str(path), render_environment_file(variables))
+    else:
+        path.unlink(missing_ok=True)
 
 
 def find_not_world_readable(paths: Iterable[Path]) -> Path | None:
