@@ -10,7 +10,7 @@ from kvorum.cli.framework.argparser import Command, Flag
 from kvorum.cli.framework.helptext import format_flag_default, format_flag_label
 from kvorum.cli.server.proxy_commands import build_root_command
 from kvorum.cli.server.systemd_install import build_service_parser
-from kvorum.cli.up.main import build_parser as build_up_parser
+from kvorum.cli.up.flags import build_parser as build_up_parser
 from kvorum.cli.utl.main import ROOT_COMMAND as KVORUMUTL
 from scripts.reference.common import format_table, to_markdown
 

@@ -143,7 +143,7 @@ def test_member_follows_changed_default_route_address(
     If the member advertises an address that the machine never had, that address is assumed to
     belong to a NAT gateway and is kept.
     """
-    from kvorum.cli.up import main
+    from kvorum.cli.up import flags, member_files
 
     member_dir, port = MemberDir(str(tmp_path)), find_free_port_pair()
     addresses = default_settings.choose_addresses(f"127.0.0.1:{port}", "192.0.2.7", "", tls=False)
@@ -157,7 +157,7 @@ def test_member_follows_changed_default_route_address(
     if recorded_suffix is not None:
         write_private_file(member_dir.address_file, f"192.0.2.7{recorded_suffix}\n")
     monkeypatch.setattr(main, "detect_default_host", lambda: "127.0.0.3")
-    main.prepare_member_dir(member_dir, main.build_parser().parse_args([]))
+    member_files.prepare_member_dir(member_dir, flags.build_parser().parse_args([]))
     assert ("192.0.2.7" not in read_text_or_empty(member_dir.config_file)) == should_move
     assert (
         f"n1=http://127.0.0.3:{port + 1}" in read_text_or_empty(member_dir.config_file)

@@ -14,7 +14,8 @@ from typing import Any
 import pytest
 
 from kvorum.cli.up.bootstrap import discard_incomplete_bootstrap
-from kvorum.cli.up.main import build_parser, prepare_member_dir
+from kvorum.cli.up.flags import build_parser
+from kvorum.cli.up.member_files import prepare_member_dir
 from kvorum.client.blocking.transport import Transport
 from kvorum.common.private_files import read_text_or_empty, write_private_file
 from kvorum.provisioning.admin_access import AdminConnectionSettings

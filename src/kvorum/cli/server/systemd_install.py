@@ -202,7 +202,7 @@ def _parse_up_flags(command: list[str]) -> argparse.Namespace | None:
         command = ["up", *command]
     if command[:1] not in ([], ["up"]):
         return None
-    from kvorum.cli.up.main import build_parser
+    from kvorum.cli.up.flags import build_parser
 
     return build_parser().parse_args(command[1:])
 

@@ -2,6 +2,7 @@
 tokens.
 
 It chooses the settings that a careful operator would choose, writes them to files, and then starts
-the member like ``kvorum --config-file``. `bootstrap` creates the first member, `join` adds the
-others, and `finish_setup` runs once a member has started. The rest is in `kvorum.provisioning`.
+the member like ``kvorum --config-file``. `member_files` decides what to do: `bootstrap` creates
+the first member, and `join` adds the others. `finish_setup` runs once a member has started. The
+rest is in `kvorum.provisioning`.
 """

@@ -73,7 +73,7 @@ def discard_incomplete_bootstrap(member_dir: MemberDir) -> None:
                 os.unlink(path)
         # Delete the draft last. After an interruption, it shows that the rest must be deleted, too.
         # An access file without a draft means that the machine has begun to join
-        # (see `main.prepare_member_dir`).
+        # (see `prepare_member_dir`).
         os.unlink(member_dir.draft_config_file)
 
 

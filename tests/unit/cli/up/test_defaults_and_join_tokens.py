@@ -7,7 +7,7 @@ import os
 import pytest
 
 from kvorum.cli.up.finish_setup import describe_fault_tolerance, expects_more_members
-from kvorum.cli.up.main import build_parser
+from kvorum.cli.up.flags import build_parser
 from kvorum.config.cluster_settings import MAX_QUOTA_BYTES, choose_quota_bytes
 from kvorum.provisioning.default_settings import (
     choose_addresses,
