@@ -115,7 +115,7 @@ def test_reset_returns_to_values_of_new_store(tmp_path: Path, mode: str) -> None
         result = run_cli_tool(
             ["kvorumctl", "config", *args], BASE_ENV | {"KVORUM_DIR": str(tmp_path)}
         )
-        assert not result.stderr
+        assert result.code == 0, result
         return result.stdout
 
     if mode == "local":

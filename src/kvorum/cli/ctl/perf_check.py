@@ -200,7 +200,7 @@ async def _clean_up_test_keys(
                 DEFRAGMENT, pb.DefragmentRequest(), _CLEANUP_TIMEOUT_SECONDS, at=endpoint
             )
             await connections.transport.run(operation)
-            sys.stdout.write(f'Defragmented "{escape_for_terminal(endpoint)}"\n')
+            sys.stdout.write(f'Defragmented "{escape_for_terminal(str(endpoint))}"\n')
 
 
 async def _fetch_total_memory(invocation: Invocation, connections: ClusterConnections) -> float:
