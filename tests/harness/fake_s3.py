@@ -8,6 +8,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
+from html import escape
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from typing import Final
 from urllib.parse import parse_qsl, unquote, urlsplit
@@ -22,6 +23,7 @@ class FakeS3(ThreadingHTTPServer):
         super().__init__(("127.0.0.1", 0), Request)
         self.objects: dict[str, bytes] = {}
         self.parts: dict[int, bytes] = {}
+        self.page_size = 1000
         self.received_bytes = 0
         self.bytes_per_second = 0
         """The speed of each connection, if it is limited."""
@@ -76,6 +78,27 @@ class Request(BaseHTTPRequestHandler):
             self.wfile.write(chunk := body[start : start + _CHUNK_BYTES])
             self._pace(len(chunk))
 
+    def _list(self, bucket: str, query: dict[str, str]) -> str:
+        prefix, rows = query.get("prefix", ""), dict[str, str]()
+        for name, data in sorted(self.server.objects.items()):
+            key = name.removeprefix(bucket)
+            if not key.startswith(prefix):
+                continue
+            if "delimiter" in query and (end := key.find("/", len(prefix)) + 1):
+                key = key[:end]
+                rows[key] = f"<CommonPrefixes><Prefix>{escape(key)}</Prefix></CommonPrefixes>"
+            else:
+                rows[key] = (
+                    f"<Contents><Key>{_escape_key(key)}</Key><Size>{len(data)}</Size>"
+                    "<LastModified>2026-01-01T00:00:00.000Z</LastModified></Contents>"
+                )
+        after = query.get("continuation-token") or query.get("start-after", "")
+        keys, size = [key for key in rows if key > after], self.server.page_size
+        body = "".join(rows[key] for key in keys[:size])
+        if keys[size:]:
+            body += f"<NextContinuationToken>{_escape_key(keys[size - 1])}</NextContinuationToken>"
+        return f'<ListBucketResult xmlns="urn:s3">{body}</ListBucketResult>'
+
     def _handle(self) -> None:
         if self.server.intercept(self):
             return
@@ -98,7 +121,7 @@ class Request(BaseHTTPRequestHandler):
             del objects[name]
             self._respond(204)
         elif "list-type" in query:
-            self._respond(200, b"<ListBucketResult></ListBucketResult>")
+            self._respond(200, self._list(f"{name.rstrip('/')}/", query).encode())
         elif name not in objects:
             self._respond(404)
         elif match := re.fullmatch(r"bytes=(\d+)-(\d+)", self.headers.get("Range", "")):
@@ -108,6 +131,10 @@ class Request(BaseHTTPRequestHandler):
             self._respond(200, objects[name])
 
     do_DELETE = do_GET = do_HEAD = do_POST = do_PUT = _handle
+
+
+def _escape_key(key: str) -> str:
+    return re.sub(r"[\x00-\x1f]", lambda match: f"&#x{ord(match[0]):x};", escape(key))
 
 
 @contextmanager

@@ -16,8 +16,14 @@ from functools import cached_property
 from io import BytesIO
 from itertools import islice
 from pathlib import Path
-from typing import IO, TYPE_CHECKING, Any, Final, NamedTuple
+from typing import IO, TYPE_CHECKING, Any, Final
 
+from kvorum.backup.bucket_listing import (
+    LIST_PAGE_SIZE,
+    StoredObjectInfo,
+    list_directories,
+    list_objects,
+)
 from kvorum.backup.compression_encryption import (
     create_private_file,
     decrypt_file,
@@ -37,8 +43,6 @@ if TYPE_CHECKING:
 
 _READ_CHUNK_BYTES: Final = 64 << 10
 """The least bytes to read at a time. If the connection breaks, only that chunk is read again."""
-_LIST_PAGE_SIZE: Final = 500
-"""Number of names to process without a pause. This takes a few milliseconds."""
 _MAX_DEPTH: Final = 3
 """Number of directories above a backup: those of its cluster, timeline and kind."""
 _CLUSTER_ID_PATTERN: Final = re.compile(r"[0-9a-f]{16}", re.ASCII)
@@ -49,15 +53,6 @@ _TEMPORARY_DIRECTORY: Final = "tmp"
 """Where the files of a ``file://`` archive are written before they get their names."""
 _TEMPORARY_FILE_SECONDS: Final = 86400
 """The age at which a file in that directory counts as left behind."""
-
-
-class StoredObjectInfo(NamedTuple):
-    """An object as listed by the store. ``time`` is when the store received it, by the store's
-    clock."""
-
-    name: str
-    size: int
-    time: float
 
 
 class Archive:
@@ -112,14 +107,11 @@ class Archive:
 
     async def list_cluster_ids(self) -> list[int]:
         """Return the ids of the clusters that have backups in this archive."""
-        import obstore
-
         with self._wrap_store_errors("cannot be listed"):
             if self._directory is not None:
                 names = await asyncio.to_thread(_list_subdirectories, self._directory)
             else:
-                listing = await obstore.list_with_delimiter_async(self._store)
-                names = [prefix.rpartition("/")[2] for prefix in listing["common_prefixes"]]
+                names = await list_directories(self._store)
         return sorted(int(name, 16) for name in names if _CLUSTER_ID_PATTERN.fullmatch(name))
 
     async def list_object_pages(
@@ -127,24 +119,15 @@ class Archive:
     ) -> AsyncIterator[list[StoredObjectInfo]]:
         """List everything in a directory, a few hundred objects at a time. Names up to ``after``
         are left out."""
-        import obstore
-
         with self._wrap_store_errors("cannot be listed"):
             if self._directory is not None:
                 files = _walk_local_files(self._directory, directory)
                 files = (info for info in files if info.name > after)
-                while batch := await asyncio.to_thread(
-                    lambda: list(islice(files, _LIST_PAGE_SIZE))
-                ):
+                while batch := await asyncio.to_thread(lambda: list(islice(files, LIST_PAGE_SIZE))):
                     yield batch
                 return
-            async for page in obstore.list(
-                self._store, f"{directory}/", offset=after or None, chunk_size=_LIST_PAGE_SIZE
-            ):
-                yield [
-                    StoredObjectInfo(meta["path"], meta["size"], meta["last_modified"].timestamp())
-                    for meta in page
-                ]
+            async for page in list_objects(self._store, directory, after):
+                yield page
 
     async def has_object(self, name: str) -> bool:
         """Whether an object exists. Raises ArchiveAccessError if the archive does not respond."""

@@ -10,7 +10,8 @@ from collections.abc import Collection, Iterable
 from operator import attrgetter
 from typing import Final, NamedTuple
 
-from kvorum.backup.archive import Archive, StoredObjectInfo
+from kvorum.backup.archive import Archive
+from kvorum.backup.bucket_listing import StoredObjectInfo
 from kvorum.backup.object_names import (
     DIGEST_AND_SIGNER,
     ENCRYPTED_SUFFIX,

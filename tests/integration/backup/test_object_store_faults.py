@@ -21,11 +21,13 @@ from kvorum.backup.object_names import (
     BackupObject,
     BackupObjectKind,
     generate_timeline_name,
+    parse_object_name,
 )
 from kvorum.backup.signing import NO_KEY
 from tests.harness.certificates import CertificateAuthority
 from tests.harness.fake_s3 import FakeS3, Request, run_fake_s3
 from tests.harness.free_ports import free_port
+from tests.harness.s3_server import ProxiedS3Bucket
 
 URL = "s3://bucket/prod"
 BACKUP = BackupObject(1, generate_timeline_name(5), BackupObjectKind.FULL, 7, 5)
@@ -172,6 +174,68 @@ def test_refusals_are_explained(s3: FakeS3) -> None:
     assert "Set AWS_REGION" in get_listing_error()
 
 
+ODD_ENDS = ["/", "//x", "/./x", "/../x", "/..", "/Icon\r", "/z\x01", "/\x00", "\x1b", "/<&>", "/é"]
+
+
+async def list_names(archive: Archive, after: str) -> list[tuple[str, int]]:
+    pages = [page async for page in archive.list_object_pages(f"{1:016x}", after)]
+    return [(one.name, one.size) for page in pages for one in page if parse_object_name(one.name)]
+
+
+@pytest.mark.parametrize("root", ["prod/", ""])
+def test_odd_keys_neither_fail_a_listing_nor_hide_backups(s3: FakeS3, seed: int, root: str) -> None:
+    rng = random.Random(seed)
+    names = sorted(BACKUP._replace(last=last).with_new_name().name for last in range(12))
+    s3.objects = {f"/bucket/{root}{name}": b"data" for name in [*names, f"{2:016x}/x"]}
+    archive, s3.page_size = Archive(f"s3://bucket/{root}"), rng.randint(8, 30)
+    for ends in (["/"], ODD_ENDS):  # the library itself accepts the first
+        for end in ends:
+            parts = (root + rng.choice(names)).split("/")
+            for depth in range(1, len(parts) + 1):
+                s3.objects[f"/bucket/{'/'.join(parts[:depth])}{end}"] = b""
+        skipped = rng.randrange(4)
+        listed = asyncio.run(list_names(archive, names[skipped - 1] if skipped else ""))
+        assert listed == [(name, 4) for name in names[skipped:]]
+        assert asyncio.run(archive.list_cluster_ids()) == [1, 2]
+
+
+@pytest.mark.slow
+def test_real_server_accepts_the_signature_of_a_listing(
+    s3_bucket: ProxiedS3Bucket, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def reject_page(*_: object, **__: object) -> None:
+        raise ValueError("contained empty path segment")
+
+    archive = Archive(s3_bucket.url)
+    first, second = sorted(save(archive, tmp_path).name for _ in range(2))
+    monkeypatch.setattr("obstore.list", reject_page)
+    monkeypatch.setattr("obstore.list_with_delimiter_async", reject_page)
+    assert asyncio.run(archive.list_cluster_ids()) == [1]
+    assert asyncio.run(list_names(archive, first)) == [(second, 9)]
+
+
+def test_failure_behind_an_odd_key_is_not_an_empty_listing(s3: FakeS3) -> None:
+    s3.objects["/bucket/prod//notes"] = b""
+    for status, error in ((403, "Forbidden"), (200, "not a listing")):
+        s3.intercept = lambda request, status=status: (
+            "X-Amz-Signature" in request.path and request.refuse(status, "No")
+        )
+        assert get_listing_error().endswith(error)
+
+
+def test_odd_key_in_another_kind_of_store_is_named(
+    s3: FakeS3, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("GOOGLE_BASE_URL", f"http://127.0.0.1:{s3.server_port}")
+    monkeypatch.setenv("GOOGLE_ALLOW_HTTP", "true")
+    monkeypatch.setenv("GOOGLE_BEARER_TOKEN", "token")
+    monkeypatch.setenv("GCE_METADATA_HOST", f"127.0.0.1:{s3.server_port}")
+    monkeypatch.setenv("GCE_METADATA_IP", f"127.0.0.1:{s3.server_port}")
+    s3.objects["/bucket/prod/Icon\r"] = b""
+    with pytest.raises(ArchiveAccessError, match=r"'prod/Icon\\r' has a name .* delete it$"):
+        asyncio.run(Archive("gs://bucket/prod").list_cluster_ids())
+
+
 def test_private_ca(s3: FakeS3, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("AWS_ENDPOINT_URL", f"https://127.0.0.1:{s3.server_port}")
     assert "does not use TLS" in get_listing_error()
@@ -182,6 +246,8 @@ def test_private_ca(s3: FakeS3, tmp_path: Path, monkeypatch: pytest.MonkeyPatch)
         assert "unknown CA. Set AWS_CA_BUNDLE" in get_listing_error()
         monkeypatch.setenv("AWS_CA_BUNDLE", authority.ca_file)
         save(Archive(URL), tmp_path)
+        server.objects["/bucket/prod//notes"] = b""
+        assert asyncio.run(Archive(URL).list_cluster_ids()) == [1]
         monkeypatch.setenv("AWS_ENDPOINT_URL", f"https://localhost:{server.server_port}")
         assert "not valid: NotValidForName." in get_listing_error()
 
