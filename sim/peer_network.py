@@ -414,6 +414,9 @@ class SimTransport:
     def runs_etcd(self, member: MemberID) -> bool:
         return False
 
+    def runs_kvorum(self, member: MemberID) -> bool:
+        return True
+
     def on_peer_connected(self, member: MemberID) -> None:
         """Mark a peer as active when its first message arrives, or when messages resume after a
         timeout."""

@@ -148,6 +148,9 @@ class FakePeerTransport:
     def runs_etcd(self, member: MemberID) -> bool:
         return False
 
+    def runs_kvorum(self, member: MemberID) -> bool:
+        return True
+
     def active_since(self, member: MemberID) -> float | None:
         if member not in self.peers or not self._network.can_reach(member, self._id):
             return None

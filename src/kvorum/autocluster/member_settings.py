@@ -70,7 +70,4 @@ def apply_overrides(settings: Mapping[str, Any], overrides: Mapping[str, Any]) -
         del result["client-transport-security"]
     if "log-outputs" in overrides:
         result["enable-log-rotation"] = False  # it requires a file
-    result |= overrides
-    if overrides.get("feature-gates"):  # of two values for a gate, the last one counts
-        result["feature-gates"] = f"{settings['feature-gates']},{overrides['feature-gates']}"
-    return result
+    return result | dict(overrides)

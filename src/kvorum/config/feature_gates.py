@@ -32,7 +32,9 @@ FEATURE_GATES: Final[Mapping[str, FeatureGate]] = {
         FeatureGate("CompactHashCheck", "ALPHA", "compare the members' hashes after compactions"),
         FeatureGate("FastLeaseKeepAlive", "BETA", "renew known leases without waiting"),
         FeatureGate("InitialCorruptCheck", "ALPHA", "compare data with other members at startup"),
-        FeatureGate("LeaseCheckpoint", "ALPHA", "replicate the remaining lease times"),
+        FeatureGate(
+            "LeaseCheckpoint", "ALPHA", "use etcd's lease checkpoints; if unset, Kvorum's own"
+        ),
         FeatureGate("LeaseCheckpointPersist", "ALPHA", "store the remaining lease times on disk"),
         FeatureGate("PriorityRequest", "ALPHA", "has no effect in Kvorum"),
         FeatureGate("SetMemberLocalAddr", "ALPHA", "connect to members from a fixed local address"),
@@ -57,13 +59,18 @@ class FeatureGates:
 
     def is_enabled(self, name: str) -> bool:
         """Whether a feature is enabled. Raises KeyError for a gate that does not exist."""
+        explicit = self.get_explicit_value(name)
+        return FEATURE_GATES[name].default if explicit is None else explicit
+
+    def get_explicit_value(self, name: str) -> bool | None:
+        """Return what was set for a gate, by its name or by its stage, or None if nothing was."""
         if name in self.overrides:
             return self.overrides[name]
         gate = FEATURE_GATES[name]
         switch = next((s for s, stage in _STAGE_SWITCHES.items() if stage == gate.stage), "")
         if name not in _STAGE_SWITCHES and switch in self.overrides:
             return self.overrides[switch]
-        return gate.default
+        return None
 
     def __str__(self) -> str:
         return ",".join(f"{name}={str(on).lower()}" for name, on in sorted(self.overrides.items()))

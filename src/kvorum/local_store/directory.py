@@ -128,6 +128,7 @@ class StoreDirectory(MemberDir):
             initial_cluster_token=self.id,
             listen_client_urls=f"unix://{CLIENT_SOCKET}",
             autopilot=True,
+            feature_gates="LeaseCheckpoint=false",  # `deadline_file` is more exact
             quota_backend_bytes=cluster_settings.choose_quota_bytes(
                 shutil.disk_usage(self.path).total
             ),

@@ -143,8 +143,6 @@ def build_member_settings(
         "initial-advertise-peer-urls": str(addresses.peer_advertise_url),
         # etcd ignores unknown keys in this file, so it can still use it.
         "autopilot": True,
-        # Otherwise, each change of leader would give all leases their full time again.
-        "feature-gates": "LeaseCheckpoint=true",
         "log-outputs": [member_dir.log_file],
         "enable-log-rotation": True,
         "log-rotation-config-json": _LOG_ROTATION,

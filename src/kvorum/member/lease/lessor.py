@@ -23,6 +23,7 @@ from kvorum.common.metrics.definitions import LeaseMetrics
 from kvorum.common.metrics.types import MetricRegistry
 from kvorum.common.sorting import sort_in_batches
 from kvorum.common.types import LeaseID
+from kvorum.member.lease.checkpoint_codec import CheckpointEpoch, decode_checkpoint
 from kvorum.member.lease.expiry_queue import LeaseDeadlineQueue
 from kvorum.member.lease.record_codec import decode_record, encode_record, encode_record_key
 
@@ -91,10 +92,10 @@ class LessorLimits(NamedTuple):
 class Lease:
     """One lease. Times are in seconds.
 
-    ``ttl`` is the full duration. ``remaining`` is the time left at the last checkpoint, or 0 if
-    there was none. Only the primary uses ``expiry`` (when the lease expires) and ``queued_expiry``
-    (when the expiry queue checks it next). Invariant: until the lease has expired,
-    ``queued_expiry`` is not after ``expiry``.
+    ``ttl`` is the full duration. ``remaining`` is the time left at the last checkpoint, 0 if there
+    was none, or negative for one of Kvorum's own (``checkpoint_codec.py``). Only the primary uses
+    ``expiry`` (when the lease expires) and ``queued_expiry`` (when the expiry queue checks it
+    next). Invariant: until the lease has expired, ``queued_expiry`` is not after ``expiry``.
     """
 
     def __init__(self, id: LeaseID, ttl: int, remaining: int = 0) -> None:
@@ -112,7 +113,7 @@ class Lease:
         return self.remaining if self.remaining > 0 else self.ttl
 
     def has_checkpoint(self) -> bool:
-        return self.remaining > 0 or self.has_pending_checkpoint
+        return self.remaining != 0 or self.has_pending_checkpoint
 
     def is_renewable(self, now: float) -> bool:
         return self.expiry > now and not self.is_ending
@@ -124,7 +125,7 @@ class Lessor:
     Args:
         put: stores a record in the bucket ``lease``, given its key and value.
         delete: deletes the record with a given key.
-        checkpoints: the feature gate LeaseCheckpoint.
+        checkpoints: whether checkpoints become due while this member is the primary.
         persist: whether checkpoints are stored. This requires the feature gate
         LeaseCheckpointPersist, or a cluster version of at least 3.6.
     """
@@ -143,6 +144,10 @@ class Lessor:
         self.primary = False
         self.on_extended: Callable[[Lease], None] | None = None
         """Called on the primary when a grant or a renewal has set a lease's expiry time."""
+        self.logged_epoch: CheckpointEpoch | None = None
+        """The last epoch in the log that this process has applied."""
+        self.has_stray_checkpoint = False
+        """Set if a checkpoint of this primary has reached a new lease with the same ID."""
         self._extended_until = 0.0  # when the extension from `promote` ends
         self._put = put
         self._delete = delete
@@ -262,6 +267,9 @@ class Lessor:
         lease = self._leases.get(id)
         if self.primary and lease is not None and lease.is_renewable(now):
             self._refresh_expiry(lease, now)
+            if self._checkpoints_enabled:
+                # A checkpoint right behind the reset in the log would survive the renewal.
+                self._schedule_checkpoint(lease, now)
 
     def _refresh_expiry(self, lease: Lease, now: float) -> None:
         """Set the new expiry time of a renewed lease."""
@@ -334,6 +342,7 @@ class Lessor:
         """Become the primary, at the time ``now``.
 
         Every lease gets the time left at its last checkpoint, or otherwise its full duration.
+        Kvorum's own checkpoints count only after `resume_checkpoints`.
         ``extend``, which is the election timeout, is added to this because leases could not be
         renewed for a while, and because the previous leader may still be renewing them.
         """
@@ -420,6 +429,20 @@ class Lessor:
         if lease.effective_ttl() > interval:
             self._checkpoint_times.set(lease.id, now + interval)
 
+    def resume_checkpoints(self, epoch: int) -> bool:
+        """Take back the time that `promote` gave leases beyond their checkpoints of this epoch.
+        Return whether there are any such checkpoints."""
+        has_checkpoints = False
+        for lease in self._leases.values():
+            if lease.remaining >= 0:
+                continue
+            lease_epoch, seconds = decode_checkpoint(lease.remaining)
+            if lease_epoch == epoch:
+                has_checkpoints = True
+                if not lease.renewed:
+                    self.set_expiry(lease.id, min(lease.expiry, self._extended_until + seconds))
+        return has_checkpoints
+
     def take_due_checkpoints(self, now: float) -> list[tuple[LeaseID, int]]:
         """Return the leases that need a checkpoint now, with their remaining seconds, rounded up.
 
@@ -450,10 +473,16 @@ class Lessor:
         """
         lease = self._leases.get(id)
         if lease is None:
+            if id == NO_LEASE and remaining < 0:
+                self.logged_epoch = CheckpointEpoch(*decode_checkpoint(remaining))
             return
+        if self.primary and remaining < 0 and not lease.has_pending_checkpoint:
+            self.has_stray_checkpoint = True
+        # Kvorum's own checkpoint must not return after a restart, even after a downgrade to 3.5.
+        should_persist = lease.remaining < 0 or self._should_persist()
         lease.remaining = remaining
         lease.has_pending_checkpoint = False
-        if self._should_persist():
+        if should_persist:
             self._put(encode_record_key(id), encode_record(id, lease.ttl, remaining))
         if self.primary:
             self._checkpointed.append(lease)

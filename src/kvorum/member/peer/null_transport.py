@@ -26,4 +26,7 @@ class NullTransport:
     def runs_etcd(self, member: MemberID) -> bool:
         return False
 
+    def runs_kvorum(self, member: MemberID) -> bool:
+        return False
+
     async def close(self) -> None: ...

@@ -191,6 +191,10 @@ class RaftHttpTransport:
         peer = self.peers.get(member)
         return peer is not None and peer.state.is_kvorum is False
 
+    def runs_kvorum(self, member: MemberID) -> bool:
+        peer = self.peers.get(member)
+        return peer is not None and peer.state.is_kvorum is True
+
     async def close(self) -> None:
         """Stop exchanging messages with all members. Streams that peers have opened here are ended
         cleanly, so that the listener, which is closed next, does not have to wait for them."""

@@ -55,6 +55,9 @@ class Transport(Protocol):
     def runs_etcd(self, member: MemberID) -> bool:
         """Return whether the member ran etcd when it last opened a stream. False if unknown."""
 
+    def runs_kvorum(self, member: MemberID) -> bool:
+        """Return whether the member ran Kvorum when it last opened a stream. False if unknown."""
+
     async def close(self) -> None:
         """Stop exchanging messages with all members. Queued messages are dropped."""
 

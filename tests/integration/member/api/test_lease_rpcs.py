@@ -258,7 +258,7 @@ async def test_renewal_outlasts_old_checkpoint_without_feature_gate(tmp_path: Pa
 
 
 @async_test
-async def test_no_checkpoint_is_written_without_feature_gate(tmp_path: Path) -> None:
+async def test_renewal_without_checkpoint_writes_nothing(tmp_path: Path) -> None:
     async with run_embedded_member(tmp_path, **FAST_ELECTION_SETTINGS) as (member, client):
         await client.call(LEASE_GRANT, ID=7, TTL=500)
         before = member.server.consensus.applier.index

@@ -1,4 +1,4 @@
-"""Tests for revoking expired leases in batches and checkpointing long-lived leases."""
+"""Tests for revoking expired leases in batches."""
 
 from __future__ import annotations
 
@@ -17,12 +17,11 @@ from tests.harness.lessor_helpers import apply_lease_grant
 class LeaseExpiryHarness:
     """A primary lessor and a real proposer. The test decides when proposals are applied."""
 
-    def __init__(self, *, checkpoints: bool = False) -> None:
+    def __init__(self) -> None:
         self.lessor = Lessor(
             lambda key, value: None,
             lambda key: None,
             limits=LessorLimits(min_ttl=1),
-            checkpoints=checkpoints,
         )
         self.lessor.promote(0.0, 0.0)
         self.proposer = Proposer(
@@ -33,7 +32,7 @@ class LeaseExpiryHarness:
         self.expiry = ExpiredLeaseRevoker(
             self.lessor,
             self.proposer,
-            checkpoints_enabled=checkpoints,
+            propose_checkpoints=Mock(),
             get_principal=lambda: ANONYMOUS,
             leadership=Mock(),
             spawn=Mock(),
@@ -93,18 +92,3 @@ def test_failed_revocation_is_retried_and_not_counted() -> None:
     harness.expiry.revoke_expired(1.0 + harness.lessor.limits.retry_interval)
     assert harness.apply_revocations() == [1]
     assert harness.expiry.expired_count == 1
-
-
-def test_checkpoints_record_remaining_ttl() -> None:
-    harness = LeaseExpiryHarness(checkpoints=True)
-    harness.grant_leases(2, ttl=1000)
-    harness.expiry.revoke_expired(299.0)
-    assert harness.proposer.take_batch() == []
-    harness.expiry.revoke_expired(300.0)
-    (entry,) = harness.proposer.take_batch()
-    proposal = harness.proposer.pop_pending(entry.local.id)
-    assert proposal is not None
-    assert proposal.kind == "lease_checkpoint"
-    remaining = [(c.ID, c.remaining_TTL) for c in proposal.request.checkpoints]
-    assert sorted(remaining) == [(1, 700), (2, 700)]
-    proposal.caller.reply(b"")

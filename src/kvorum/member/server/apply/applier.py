@@ -47,6 +47,8 @@ class Applier:
     ) -> None:
         self.index = Index(0)
         self.term = Term(0)
+        self.previous_term = Term(0)
+        """The term of the entry before the last leader's first one, or 0 if that is unknown."""
         self.conf_state = ConfState()
         self.conf_changed = False
         """Whether ``conf_state`` has changed since it was last written to the backend."""
@@ -226,6 +228,8 @@ class Applier:
             # An empty entry is the first one of a new leader (Raft paper, section 8), so all
             # entries of earlier terms have now been applied.
             self._machine.batch.new_terms.append(entry.term)
+            if entry.term != self.term:
+                self.previous_term = self.term
         return None
 
     def _error_to_outcome(self, error: EtcdError) -> Any:

@@ -1,6 +1,6 @@
 """Periodic maintenance.
 
-- `lease_expiry` revokes expired leases.
+- `lease_expiry` revokes expired leases, and `lease_checkpoints` logs the remaining time of others.
 - `autocompact` decides when to compact, and `compaction` deletes the old revisions.
 - `defragment` shrinks the database file.
 - `nospace_alarm` raises the alarm when the quota is exceeded.

@@ -1,4 +1,4 @@
-"""Revokes expired leases, and logs the remaining time of long leases (lease checkpoints).
+"""Revokes expired leases.
 
 Only the leader does this. It proposes to revoke a lease, and every member deletes the lease and its
 keys when it applies that entry.
@@ -13,7 +13,7 @@ from typing import Final
 from kvorum.common.types import LeaseID, Principal, Term
 from kvorum.member.lease.lessor import Lessor
 from kvorum.member.server.consensus.applied_feed import AppliedBatch
-from kvorum.member.server.consensus.proposer import CallbackCaller, NullCaller, Proposer
+from kvorum.member.server.consensus.proposer import CallbackCaller, Proposer
 from kvorum.member.server.leadership.tracker import LeaderTracker
 from kvorum.member.server.task_manager import TaskCoroutine
 from kvorum.pb import etcdserverpb as pb
@@ -58,16 +58,16 @@ class LeaseExpiryClockStarter:
 
 @dataclass(eq=False, repr=False)
 class ExpiredLeaseRevoker:
-    """Proposes revocations and checkpoints for the leases that the lessor returns.
+    """Proposes revocations for the leases that the lessor returns.
 
     The owner calls `expire_leases` every `EXPIRY_INTERVAL_SECONDS` seconds. ``expired_count``
     counts the revoked leases. ``get_principal`` returns the principal for the revocations, because
-    they are authorized like client requests.
+    they are authorized like client requests. ``propose_checkpoints`` is called after each check.
     """
 
     lessor: Lessor
     proposer: Proposer
-    checkpoints_enabled: bool
+    propose_checkpoints: Callable[[float], None]
     get_principal: Callable[[], Principal]
     leadership: LeaderTracker
     spawn: Callable[[TaskCoroutine], object]
@@ -106,8 +106,7 @@ class ExpiredLeaseRevoker:
             self._due = list(self.lessor.take_expired(now, EXPIRY_BATCH_SIZE))
             self._due.reverse()
         self._propose_revocations()
-        if self.checkpoints_enabled:
-            self._propose_checkpoints(now)
+        self.propose_checkpoints(now)
 
     def on_demoted(self) -> None:
         """Forget which leases have expired, because this member is no longer the leader, and the
@@ -137,16 +136,3 @@ class ExpiredLeaseRevoker:
             # have renewed the lease. (etcd does forward it.)
             self.proposer.propose("lease_revoke", request, caller, leader_only=True)
         self._proposing = False
-
-    def _propose_checkpoints(self, now: float) -> None:
-        """Propose to log the remaining time of long leases, so that a new leader does not give them
-        their full time again."""
-        due = self.lessor.take_due_checkpoints(now)
-        if due:
-            request = pb.LeaseCheckpointRequest(
-                checkpoints=[
-                    pb.LeaseCheckpoint(ID=i, remaining_TTL=remaining) for i, remaining in due
-                ]
-            )
-            # If this is lost, the next checkpoint will contain more recent times.
-            self.proposer.propose("lease_checkpoint", request, NullCaller(), leader_only=True)

@@ -52,6 +52,8 @@ class ManifestData(NamedTuple):
     """The fault for which the database was replaced at ``last_repair``."""
     last_repair: float = 0.0
     last_scrub: float = 0.0
+    lease_epoch: list[int] | None = None
+    """The last `CheckpointEpoch` that this member has applied."""
 
 
 class DataDirManifest:

@@ -110,6 +110,7 @@ def subscribe_to_applied_batches(
             clock=clock,
             extend_seconds=deps.config.election_timeout / 1000,
         ),
+        maintenance.lease_checkpoints,
         maintenance.compactions,
         maintenance.settings,
         components.peers.list,

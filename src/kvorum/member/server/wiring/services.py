@@ -39,6 +39,7 @@ from kvorum.member.server.versions.cluster_version import (
 from kvorum.member.server.versions.downgrade import DowngradeManager
 from kvorum.member.server.versions.manager import VersionManager
 from kvorum.member.server.wiring.dependencies import ServerDependencies
+from kvorum.member.server.wiring.lease_checkpoints import make_lease_checkpointer
 
 
 def make_maintenance_components(
@@ -54,11 +55,11 @@ def make_maintenance_components(
     critical_tasks = events.tasks.create_group(on_failure=events.on_fatal_error)
     slow_steps = SlowStepTracker(loop.time)
     metrics = ApplyMetricsRecorder(telemetry, config.warning_apply_duration, slow_steps)
-    checkpoints_enabled = config.feature_gates.is_enabled("LeaseCheckpoint")
+    checkpointer = make_lease_checkpointer(deps, state, consensus)
     expiry = ExpiredLeaseRevoker(
         state.lessor,
         proposer,
-        checkpoints_enabled=checkpoints_enabled,
+        propose_checkpoints=checkpointer.propose_due_checkpoints,
         get_principal=state.auth.get_internal_principal,
         leadership=leadership,
         spawn=spawn,
@@ -94,6 +95,7 @@ def make_maintenance_components(
         ),
         index_flush=IndexFlusher(state.store, critical_tasks.spawn, events.maybe_resume_apply),
         lease_expiry=expiry,
+        lease_checkpoints=checkpointer,
         snapshots=_make_snapshotter(deps, state, consensus, peers, metrics),
         publisher=AttributePublisher(
             name=config.name,

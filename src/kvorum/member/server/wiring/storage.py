@@ -82,8 +82,8 @@ def make_member_state(
         lambda key, value: backend.put("lease", key, value),
         lambda key: backend.delete("lease", key),
         limits=LessorLimits(min_ttl=_compute_min_lease_ttl(config)),
-        checkpoints=config.feature_gates.is_enabled("LeaseCheckpoint"),
-        persist=lambda: _should_persist_lease_checkpoints(config, cluster),
+        checkpoints=config.feature_gates.get_explicit_value("LeaseCheckpoint") is not False,
+        persist=lambda: should_persist_lease_checkpoints(config, cluster),
         metrics=deps.telemetry.lease,
     )
     store, alarms = Store(backend), AlarmStore(backend)
@@ -138,7 +138,7 @@ def make_member_state(
     )
 
 
-def _should_persist_lease_checkpoints(config: ServerConfig, cluster: RaftCluster) -> bool:
+def should_persist_lease_checkpoints(config: ServerConfig, cluster: RaftCluster) -> bool:
     """Whether lease checkpoints are stored in the backend. Members before 3.6 do not store them,
     and the databases of all members must be equal, so this depends on the cluster version."""
     version = tuple(int(part) for part in (cluster.version or "0").split("."))
