@@ -183,9 +183,10 @@ class Delete(_RangeOp):
 
 class Scan(Get):
     """For the recipes: read the keys of a range without their values, and count them all. Keys are
-    sorted by name, or ``by_creation``. With ``created_by``, newer ones are left out."""
+    sorted by name, or ``by_creation``. With ``created_by``, newer ones are left out. Only
+    ``with_values``, the keys are sure to have their leases."""
 
-    __slots__ = ("by_creation", "created_by", "limit", "reverse")
+    __slots__ = ("by_creation", "created_by", "limit", "reverse", "with_values")
 
     def __init__(
         self,
@@ -197,6 +198,7 @@ class Scan(Get):
         reverse: bool = False,
         by_creation: bool = False,
         created_by: int = 0,
+        with_values: bool = False,
     ) -> None:
         """``prefix`` ends with a slash. ``start`` and ``end`` narrow the range down."""
         super().__init__(start=start or prefix, end=end or prefix.removesuffix("/") + "0")
@@ -204,6 +206,7 @@ class Scan(Get):
         self.reverse = reverse
         self.by_creation = by_creation
         self.created_by = created_by
+        self.with_values = with_values
 
 
 class Touch(Put[bytes]):

@@ -116,11 +116,11 @@ def test_lock_is_granted_in_fifo_order(db: Client, name: str) -> None:
 def test_lock_respects_keys_of_etcd_go_recipe(db: Client, name: str) -> None:
     """etcd's Go recipe uses timestamps in its key names."""
     lock = ReadWriteLock(db, name)
-    db.put(f"{name}/read/1766224800000000000", "")
+    db.put(f"{name}/read/1766224800000000000", "", ttl=600)
     with pytest.raises(WaitTimeout), lock.write(timeout=0):
         raise AssertionError
     with lock.read(timeout=0):
-        db.put(f"{name}/write/1766224800000000001", "")
+        db.put(f"{name}/write/1766224800000000001", "", ttl=600)
         with pytest.raises(WaitTimeout), lock.read(timeout=0):
             raise AssertionError
 

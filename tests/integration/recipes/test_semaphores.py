@@ -112,8 +112,9 @@ def test_each_caller_applies_its_own_permits(db: Client, name: str) -> None:
         with Semaphore(db, name, permits).take(timeout=HANG_SECONDS):
             pass
 
-    db.put_many({f"{name}/{number:016x}": "" for number in range(1, 12)})
-    db.put(f"{name}/{'f' * 16}", "")
+    lease = db.lease().acquire()
+    db.put_many({f"{name}/{number:016x}": "" for number in range(1, 12)}, lease=lease)
+    db.put(f"{name}/{'f' * 16}", "", lease=lease)
     with ThreadPoolExecutor(1) as pool:
         waiter = pool.submit(take, 2)
         wait_for(lambda: db.count(prefix=f"{name}/") == 13, "the waiter")

@@ -486,14 +486,12 @@ class AsyncClient(Generic[V]):
     def leaders(self, name: StrOrBytes) -> AsyncWatch[Entry | None]:
         """Return an iterator over the leaders of an election. It yields the current leader's entry,
         then each new one, and None whenever there is no leader. The entry's value is what the
-        leader passed to `lead`."""
+        leader passed to `lead`. Raises InvalidRequest if data blocks the election, as in `lock`."""
         from kvorum.client.aio.election_observer import ElectionObserver
         from kvorum.client.aio.watch import AsyncWatch
 
         view = self._view.replace(model=bytes)
-        return AsyncWatch(
-            ElectionObserver(self._transport, view, view.namespace.lock_queue_range(name))
-        )
+        return AsyncWatch(ElectionObserver(self._transport, view, name))
 
     def mirror(
         self,
@@ -586,8 +584,9 @@ class AsyncClient(Generic[V]):
         it continues. To prevent late writes, pass ``when=lock`` to `commit`, or have other stores
         reject an old ``lock.token``.
 
-        `etcdctl lock` uses the same keys and respects these locks. Do not create other keys that
-        start with the lock's name and a slash.
+        `etcdctl lock` uses the same keys and respects these locks. As in etcd, the lock waits for
+        every older key that starts with ``name + "/"``. If such a key has no lease, this raises
+        InvalidRequest instead.
         """
         from kvorum.client.aio.lock_resource import get_host_and_pid
 

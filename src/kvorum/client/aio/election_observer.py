@@ -4,20 +4,19 @@ from __future__ import annotations
 
 from kvorum.client.aio.range_cache import RangeCache
 from kvorum.client.aio.transport import Transport
-from kvorum.client.namespace import RequestRange
+from kvorum.client.lock_keys import check_has_lease
 from kvorum.client.operations.kv import SessionWithOptions
 from kvorum.client.operations.watch import PROGRESS_MARKER, WatchBatch
-from kvorum.client.results import Entry
+from kvorum.client.results import Entry, StrOrBytes
 
 
 class ElectionObserver:
     """Yields the leader's entry after each change. The leader is the candidate whose key is the
-    oldest."""
+    oldest. Raises InvalidRequest if that key has no lease."""
 
-    def __init__(
-        self, transport: Transport, view: SessionWithOptions, key_range: RequestRange
-    ) -> None:
-        self._cache = RangeCache(transport, view, key_range)
+    def __init__(self, transport: Transport, view: SessionWithOptions, name: StrOrBytes) -> None:
+        self._name = name
+        self._cache = RangeCache(transport, view, view.namespace.lock_queue_range(name))
         self._last_reported: Entry | None = None
         self.force_report = True
         """Whether to report the leader even if it has not changed."""
@@ -32,6 +31,8 @@ class ElectionObserver:
         leader = min(
             self._cache.entries.values(), key=lambda entry: entry.create_revision, default=None
         )
+        if leader is not None:
+            check_has_lease(leader, self._name)
         if leader == self._last_reported and not self.force_report:
             return [(PROGRESS_MARKER, self._cache.revision)]
         self.force_report = False

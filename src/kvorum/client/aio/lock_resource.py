@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import os
-import re
 import socket
 from collections import defaultdict
 from functools import partial
@@ -34,10 +33,11 @@ from kvorum.client.errors import (
     WaitTimeout,
 )
 from kvorum.client.lease import Lock
+from kvorum.client.lock_keys import check_has_lease, is_contender, warn_about_foreign_key
 from kvorum.client.operations.kv import SessionWithOptions
 from kvorum.client.operations.watch import PROGRESS_MARKER
 from kvorum.client.plan import DeadlineExceeded
-from kvorum.client.results import StrOrBytes
+from kvorum.client.results import Entry, StrOrBytes
 from kvorum.client.rpc_methods import IDEMPOTENT_TXN, RANGE
 from kvorum.client.txn_ops import Key
 from kvorum.client.validation import check_seconds
@@ -65,7 +65,8 @@ class LockSpec(NamedTuple):
 class LockResource(LeaseBackedResource[Lock]):
     """A position in the queue for a lock or an election, and then the lock itself. Raises
     WaitTimeout if it does not reach the front within ``timeout`` seconds; 0 checks once. Raises
-    Unavailable at the timeout, or if the client has never reached a server.
+    Unavailable at the timeout, or if the client has never reached a server. Raises InvalidRequest
+    if a key without a lease is in the way.
 
     Resources with the same ``local_locks``, which has one for each process ID, take turns: each
     joins the queue only after the previous one is closed.
@@ -138,7 +139,8 @@ class LockResource(LeaseBackedResource[Lock]):
                 self._held_local_lock = None
 
     def _build_tail_request(self, last_revision: int = 0) -> pb.RangeRequest:
-        """Return a request for the two newest keys in the queue, up to a revision."""
+        """Return a request for the two newest keys in the queue, up to a revision. It is not
+        keys-only, because their leases are needed."""
         return pb.RangeRequest(
             key=self._queue_range[0],
             range_end=self._queue_range[1],
@@ -146,10 +148,9 @@ class LockResource(LeaseBackedResource[Lock]):
             sort_order=pb.RangeRequest.DESCEND,
             sort_target=pb.RangeRequest.CREATE,
             limit=2,
-            keys_only=True,
         )
 
-    async def _join_queue(self) -> tuple[Lock, bytes | None]:
+    async def _join_queue(self) -> tuple[Lock, Entry | None]:
         """Write the key, unless an earlier attempt has already done so. No other client creates a
         key with this name. Return the lock, and the key before it in the queue."""
         raw_key = self._queue_range[0] + b"%x" % self.lease.id
@@ -168,7 +169,7 @@ class LockResource(LeaseBackedResource[Lock]):
         lock = self.lease = Lock(self.lease, key=key, raw_key=raw_key, token=token)
         if not response.succeeded:
             return lock, await self._find_predecessor(lock)
-        return lock, read.kvs[1].key if len(read.kvs) > 1 else None
+        return lock, self._view.to_entry(read.kvs[1]) if len(read.kvs) > 1 else None
 
     async def _wait_for_lock(self, deadline: float | None) -> Lock | None:
         """Join the queue, and wait until there is no older key. Return None if the lease is lost
@@ -183,15 +184,12 @@ class LockResource(LeaseBackedResource[Lock]):
                     self._join_queue, self._new_backoff()
                 )
                 while predecessor:
-                    if deadline is not None and monotonic() >= deadline:
-                        raise WaitTimeout(f"another client holds {self._name!r}")
-                    warn_about_foreign_key(
-                        predecessor.removeprefix(self._queue_range[0]), self._name
-                    )
+                    self._check_before_waiting(predecessor, deadline)
                     # Each client watches only the key before its own, as in etcd's client. If all
                     # of them watched the holder's key, its deletion would wake them all for a
                     # single lock.
-                    await self._wait_for_deletion(predecessor, deadline)
+                    raw_key = self._view.namespace.to_server_key(predecessor.key)
+                    await self._wait_for_deletion(raw_key, deadline)
                     predecessor = await self._find_predecessor(lock)
         except TimeoutError:
             if not self.is_lost:
@@ -202,6 +200,18 @@ class LockResource(LeaseBackedResource[Lock]):
         finally:
             self.on_lost = None
         return None if self.is_lost else lock
+
+    def _check_before_waiting(self, predecessor: Entry, deadline: float | None) -> None:
+        """Raise InvalidRequest if the wait would never end, and WaitTimeout if the time is up."""
+        check_has_lease(predecessor, self._name)
+        is_late = deadline is not None and monotonic() >= deadline
+        if is_contender(predecessor, self._name):
+            if is_late:
+                raise WaitTimeout(f"another client holds {self._name!r}")
+        elif is_late:
+            raise WaitTimeout(f"the key {predecessor.key!r} blocks {self._name!r}")
+        else:
+            warn_about_foreign_key(predecessor, self._name)
 
     def _schedule_deadlock_warning(self) -> asyncio.TimerHandle | None:
         """Warn if the caller seems to wait for itself. That is never certain, because a pool may
@@ -221,7 +231,7 @@ class LockResource(LeaseBackedResource[Lock]):
 
         return asyncio.get_running_loop().call_later(_DEADLOCK_WARNING_SECONDS, warn)
 
-    async def _find_predecessor(self, lock: Lock) -> bytes | None:
+    async def _find_predecessor(self, lock: Lock) -> Entry | None:
         """Return the key that precedes the lock's key in the queue. Mark the lock as lost if its
         key was deleted."""
 
@@ -237,19 +247,19 @@ class LockResource(LeaseBackedResource[Lock]):
         if own is None or (own.key, own.create_revision) != (lock.raw_key, lock.token):
             self.mark_lost("its key was deleted")
             return None
-        return response.kvs[1].key if len(response.kvs) > 1 else None
+        return self._view.to_entry(response.kvs[1]) if len(response.kvs) > 1 else None
 
     async def _wait_for_deletion(self, key: bytes, deadline: float | None) -> None:
-        """Wait until the key may have been deleted since the last check, or until the time is
-        up."""
+        """Wait until the key may have been deleted or detached from its lease since the last check,
+        or until the time is up."""
         stream = WatchStream(
             self._transport, self._view, (key, b""), after=self._revision, timeline=self._timeline
         )
-        exists = True
         try:
-            while exists:
-                batch = await stream.read(deadline)
-                exists = all(change is PROGRESS_MARKER or change.entry for change, _ in batch)
+            while True:
+                for change, _ in await stream.read(deadline):
+                    if change is not PROGRESS_MARKER and not (change.entry and change.entry.lease):
+                        return
         except (Compacted, DeadlineExceeded):
             pass
         finally:
@@ -263,12 +273,6 @@ class LockResource(LeaseBackedResource[Lock]):
                 await self._find_predecessor(lock)
         except Error as error:
             log.warning("lease %x: its key is no longer watched: %s", lock.id, error)
-
-
-def warn_about_foreign_key(suffix: bytes, name: StrOrBytes) -> None:
-    """Participants name their keys after their leases. Any other key may never go away."""
-    if not re.fullmatch(rb"-?[0-9a-f]{10,16}", suffix):
-        log.warning("%r waits for the key %r below its name, which is not its own", name, suffix)
 
 
 def get_host_and_pid() -> str:

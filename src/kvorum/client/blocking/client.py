@@ -484,12 +484,12 @@ class Client(Generic[V]):
     def leaders(self, name: StrOrBytes) -> Watch[Entry | None]:
         """Return an iterator over the leaders of an election. It yields the current leader's entry,
         then each new one, and None whenever there is no leader. The entry's value is what the
-        leader passed to `lead`."""
+        leader passed to `lead`. Raises InvalidRequest if data blocks the election, as in `lock`."""
         from kvorum.client.blocking.election_observer import ElectionObserver
         from kvorum.client.blocking.watch import Watch
 
         view = self._view.replace(model=bytes)
-        return Watch(ElectionObserver(self._transport, view, view.namespace.lock_queue_range(name)))
+        return Watch(ElectionObserver(self._transport, view, name))
 
     def mirror(
         self,
@@ -582,8 +582,9 @@ class Client(Generic[V]):
         it continues. To prevent late writes, pass ``when=lock`` to `commit`, or have other stores
         reject an old ``lock.token``.
 
-        `etcdctl lock` uses the same keys and respects these locks. Do not create other keys that
-        start with the lock's name and a slash.
+        `etcdctl lock` uses the same keys and respects these locks. As in etcd, the lock waits for
+        every older key that starts with ``name + "/"``. If such a key has no lease, this raises
+        InvalidRequest instead.
         """
         from kvorum.client.aio.lock_resource import get_host_and_pid
 

@@ -4,23 +4,18 @@ from __future__ import annotations
 
 from kvorum.client.aio import election_observer
 from kvorum.client.blocking.transport import Transport
-from kvorum.client.namespace import RequestRange
 from kvorum.client.operations.kv import SessionWithOptions
 from kvorum.client.operations.watch import WatchBatch
-from kvorum.client.results import Entry
+from kvorum.client.results import Entry, StrOrBytes
 
 
 class ElectionObserver:
     """Yields the leader after each change. The client's thread reads it when the next one is
     requested."""
 
-    def __init__(
-        self, transport: Transport, view: SessionWithOptions, key_range: RequestRange
-    ) -> None:
+    def __init__(self, transport: Transport, view: SessionWithOptions, name: StrOrBytes) -> None:
         self._background = transport.background
-        self._observer = election_observer.ElectionObserver(
-            self._background.transport, view, key_range
-        )
+        self._observer = election_observer.ElectionObserver(self._background.transport, view, name)
 
     def start(self) -> int:
         return self._background.run(self._observer.start)

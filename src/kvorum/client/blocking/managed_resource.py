@@ -187,7 +187,7 @@ class Mutex(ManagedResource[Lock]):
     def contenders(self) -> list[str]:
         """Return the holder, and then the waiters, in order. Each is ``"host pid"`` for a lock,
         or the candidate's value for an election. Of those who share a lock object, only the first
-        is listed."""
+        is listed. Raises InvalidRequest if data without a lease is below the name."""
         return self._transport.run(list_contenders(self._spec.view, self._spec.name))
 
 

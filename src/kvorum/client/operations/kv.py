@@ -18,6 +18,7 @@ from kvorum.client.errors import (
     Restored,
     Unavailable,
 )
+from kvorum.client.lock_keys import check_has_lease
 from kvorum.client.namespace import KeyNamespace, RequestRange, key_to_bytes, key_to_str
 from kvorum.client.operations.shared_leases import (
     SharedLeasePool,
@@ -209,11 +210,14 @@ def get(
 
 
 def list_contenders(view: SessionWithOptions, name: StrOrBytes) -> Plan[list[str]]:
-    """Return the values in the queue of a lock or an election, starting with the oldest."""
+    """Return the values in the queue of a lock or an election, starting with the oldest. Raises
+    InvalidRequest if a key there has no lease."""
     key, end = view.namespace.lock_queue_range(name)
     response = yield from view.read_range(pb.RangeRequest(key=key, range_end=end))
-    queue = sorted(response.kvs, key=lambda pair: pair.create_revision)
-    return [pair.value.decode(errors="replace") for pair in queue]
+    queue = sorted(map(view.to_entry, response.kvs), key=lambda entry: entry.create_revision)
+    for entry in queue:
+        check_has_lease(entry, name)
+    return [entry.raw.decode(errors="replace") for entry in queue]
 
 
 def put(

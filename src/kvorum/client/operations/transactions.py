@@ -132,7 +132,8 @@ def _build_request_op(view: SessionWithOptions, op: TxnOp[Any]) -> pb.RequestOp:
         key, end = view.namespace.resolve_range(**selector)  # type: ignore[arg-type]
         read = pb.RangeRequest(key=key, range_end=end)
         if isinstance(op, Scan):
-            read.keys_only, read.limit, read.max_create_revision = True, op.limit, op.created_by
+            read.keys_only = not op.with_values
+            read.limit, read.max_create_revision = op.limit, op.created_by
             read.sort_order = read.DESCEND if op.reverse else read.NONE
             read.sort_target = read.CREATE if op.by_creation else read.KEY
         return pb.RequestOp(request_range=read)

@@ -45,8 +45,7 @@ class AsyncBarrier:
     counting after ``ttl`` seconds, and another can take its place.
 
     A party can also die just after it was released. The others do not notice, so use a ``timeout``
-    when you wait for it later. A barrier can have up to 128 parties. Do not create other keys that
-    start with ``name + "/"``.
+    when you wait for it later. A barrier can have up to 128 parties.
     """
 
     def __init__(self, db: AsyncClient[Any], name: str, parties: int) -> None:
@@ -76,7 +75,7 @@ class AsyncBarrier:
             )
             if number is not None:
                 return number
-            key = f"{self._name}/{lease.id:x}"
+            key = self._make_key(lease.id)
             arrivals[:] = [(key, await context.retry_while_unavailable(context.db.revision))]
             await context.create_leased_key(key, lease)
             return await self._wait_for_release(key, context)
@@ -123,7 +122,7 @@ class AsyncBarrier:
         always notices that there are enough. Return the state of the keys after that."""
         while True:
             state = await context.commit(Get(prefix=f"{self._name}/"))
-            ready = [entry for entry in state.found.values() if entry.value == _WAITING_VALUE]
+            ready = [entry for entry in state.found.values() if self._is_waiting_party(entry)]
             if len(ready) < self._parties:
                 return state
             oldest = sorted(ready, key=lambda entry: entry.create_revision)[: self._parties]
@@ -132,6 +131,14 @@ class AsyncBarrier:
             # Several parties may notice at the same time that enough are waiting. Only the first
             # can number the keys, because they have then changed for the others.
             await context.commit(*puts, when=oldest)
+
+    def _is_waiting_party(self, entry: Entry) -> bool:
+        """Data and barriers with nested names can have keys below the name, too."""
+        is_party = entry.lease != 0 and entry.key == self._make_key(entry.lease)
+        return is_party and entry.value == _WAITING_VALUE
+
+    def _make_key(self, lease_id: int) -> str:
+        return f"{self._name}/{lease_id:x}"
 
     async def _wait_for_number(
         self, state: CommitResult, key: str, context: RecipeCallContext

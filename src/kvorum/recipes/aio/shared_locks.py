@@ -6,10 +6,20 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext, suppress
 from functools import partial
 from math import inf
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
-from kvorum.client import AsyncClient, CommitResult, Compacted, Get, Key, Lease, LeaseLost, Put
-from kvorum.client.aio.lock_resource import warn_about_foreign_key
+from kvorum.client import (
+    AsyncClient,
+    CommitResult,
+    Compacted,
+    Entry,
+    Get,
+    Key,
+    Lease,
+    LeaseLost,
+    Put,
+)
+from kvorum.client.lock_keys import check_has_lease, is_contender, warn_about_foreign_key
 from kvorum.client.txn_ops import Scan
 from kvorum.client.validation import check_int, check_nonempty_str
 from kvorum.recipes.aio.call_context import RecipeCallContext, check_client_type
@@ -36,7 +46,7 @@ class AsyncSemaphore:
 
     Each process applies its own number of `permits` to all holders, so you can change it at any
     time. A holder that freezes for longer than ``ttl`` may continue without its permit; `Claim`
-    explains how to prevent late writes. Do not create other keys that start with ``name + "/"``.
+    explains how to prevent late writes.
     """
 
     def __init__(self, db: AsyncClient[Any], name: str, permits: int) -> None:
@@ -60,16 +70,13 @@ class AsyncSemaphore:
 
         This keeps waiting through outages. After one that lasts longer than `ttl`, the process
         continues at the end of the queue.
+
+        Every older key that starts with ``name + "/"`` counts as a holder. If such a key has no
+        lease, this raises InvalidRequest.
         """
-        prefix = f"{self._name}/"
+        keys = _QueueKeys(self._name, own=f"{self._name}/", blockers=f"{self._name}/")
         return _acquire_in_order(
-            self._db,
-            prefix,
-            prefix,
-            permits=self._permits,
-            ttl=ttl,
-            timeout=timeout,
-            on_lost=on_lost,
+            self._db, keys, permits=self._permits, ttl=ttl, timeout=timeout, on_lost=on_lost
         )
 
 
@@ -81,15 +88,14 @@ class AsyncReadWriteLock:
         async with files.read():
             ...
         async with files.write(timeout=60) as claim:
-            await db.commit(Put("files/newest", "7"), when=claim)
+            await db.commit(Put("newest-file", "7"), when=claim)
 
     Processes get the lock in the order in which they requested it, so readers cannot keep a writer
     waiting forever. If a holder dies, its lock is released after ``ttl`` seconds. Go's ``RWMutex``
     for etcd uses the same keys, and respects these locks.
 
     A holder that freezes for longer than ``ttl`` may continue without the lock; `Claim` explains
-    how to prevent late writes. A reader that also requests the write lock waits for itself. Do not
-    create other keys that start with ``name + "/"``.
+    how to prevent late writes. A reader that also requests the write lock waits for itself.
     """
 
     def __init__(self, db: AsyncClient[Any], name: str) -> None:
@@ -105,10 +111,8 @@ class AsyncReadWriteLock:
     ) -> AbstractAsyncContextManager[Claim]:
         """Wait until no writer is ahead in the queue, and hold the lock for reading while the
         ``async with`` block runs. The arguments and errors are those of `AsyncSemaphore.take`."""
-        own_prefix, blocker_prefix = f"{self._name}/read/", f"{self._name}/write/"
-        return _acquire_in_order(
-            self._db, own_prefix, blocker_prefix, ttl=ttl, timeout=timeout, on_lost=on_lost
-        )
+        keys = _QueueKeys(self._name, own=f"{self._name}/read/", blockers=f"{self._name}/write/")
+        return _acquire_in_order(self._db, keys, ttl=ttl, timeout=timeout, on_lost=on_lost)
 
     def write(
         self,
@@ -119,28 +123,32 @@ class AsyncReadWriteLock:
     ) -> AbstractAsyncContextManager[Claim]:
         """Wait until nobody is ahead in the queue, and hold the lock for writing while the
         ``async with`` block runs. The arguments and errors are those of `AsyncSemaphore.take`."""
-        own_prefix, blocker_prefix = f"{self._name}/write/", f"{self._name}/"
-        return _acquire_in_order(
-            self._db, own_prefix, blocker_prefix, ttl=ttl, timeout=timeout, on_lost=on_lost
-        )
+        keys = _QueueKeys(self._name, own=f"{self._name}/write/", blockers=f"{self._name}/")
+        return _acquire_in_order(self._db, keys, ttl=ttl, timeout=timeout, on_lost=on_lost)
+
+
+class _QueueKeys(NamedTuple):
+    name: str
+    own: str
+    """The prefix of the caller's key."""
+    blockers: str
+    """The prefix of the keys that it waits for."""
 
 
 @asynccontextmanager
 async def _acquire_in_order(
     db: AsyncClient[Any],
-    own_prefix: str,
-    blocker_prefix: str,
+    keys: _QueueKeys,
     *,
     permits: int = 0,
     ttl: int,
     timeout: float | None,  # noqa: ASYNC109
     on_lost: Callable[[], object] | None,
 ) -> AsyncIterator[Claim]:
-    """Join the queue with a key under the prefix ``own_prefix``, and wait until fewer than
-    ``permits`` keys under ``blocker_prefix`` are older than that key. A lock has no permits,
-    and waits until there is none."""
-    context = RecipeCallContext(db, f"a queue position in {own_prefix!r}", timeout)
-    position = _Position(context, own_prefix, blocker_prefix, permits or 1)
+    """Join the queue, and wait until fewer than ``permits`` blockers are older than the caller's
+    key. A lock has no permits, and waits until there is none."""
+    context = RecipeCallContext(db, f"a queue position in {keys.own!r}", timeout)
+    position = _Position(context, keys, permits or 1)
     # Without turns, a thousand tasks would each renew a lease while they wait.
     async with (
         context.take_turn(permits) if permits else nullcontext(),
@@ -153,10 +161,10 @@ class _Position:
     """A place in the queue. Only the first waiters watch all keys. The others watch the one before
     their own, which is deleted, or written again when its owner has advanced far enough."""
 
-    def __init__(self, context: RecipeCallContext, own: str, blockers: str, permits: int) -> None:
+    def __init__(self, context: RecipeCallContext, keys: _QueueKeys, permits: int) -> None:
         self._context = context
-        self._own_prefix = own
-        self._blockers = blockers
+        self._name, self._own_prefix, self._blockers = keys
+        self._reported_keys: set[str] = set()
         self._permits = permits
         self._front = permits + _WATCHING_WAITERS if permits > 1 else 0
         """With up to this many older keys, a waiter watches all. With a single permit, nobody has
@@ -164,7 +172,9 @@ class _Position:
 
     async def wait(self, lease: Lease) -> Claim:
         context, key = self._context, Key(f"{self._own_prefix}{lease.id:x}")
-        scan = partial(Scan, self._blockers, self._front + 2, reverse=True, by_creation=True)
+        scan = partial(
+            Scan, self._blockers, self._front + 2, reverse=True, by_creation=True, with_values=True
+        )
         state = await context.commit(
             Put(key, "", lease=lease), scan(), Get(key), when=key.missing, otherwise=Get(key)
         )
@@ -178,13 +188,24 @@ class _Position:
                 raise LeaseLost(f"the queue position was lost: {key}")
             self._entry, is_current = state.found[key], False
             # Newest first
-            older = {name: None for name, e in state.found.items() if e.create_revision < created}
+            older = {name: e for name, e in state.found.items() if e.create_revision < created}
+            self._check_blockers(older)
             self._must_signal |= 0 < self._front <= len(older)
             with suppress(Compacted):  # some keys may have been deleted: check again
                 if await context.retry_while_unavailable(partial(self._advance, older, state)):
                     return Claim(lease, self._entry)
 
-    async def _advance(self, older: dict[str, None], state: CommitResult) -> bool:
+    def _check_blockers(self, older: dict[str, Entry]) -> None:
+        """Raise InvalidRequest for a key without a lease. That also applies if a permit is free,
+        because the key would take one forever."""
+        for key, entry in older.items():
+            check_has_lease(entry, self._name)
+            must_wait = len(older) >= self._permits
+            if must_wait and not is_contender(entry, self._name) and key not in self._reported_keys:
+                self._reported_keys.add(key)
+                warn_about_foreign_key(entry, self._name)
+
+    async def _advance(self, older: dict[str, Entry], state: CommitResult) -> bool:
         """Return True when it is this waiter's turn, or False if the keys must be read again."""
         context, after = self._context, state.revision
         await self._signal(len(older))
@@ -193,7 +214,6 @@ class _Position:
         context.check_deadline()
         if len(older) > self._front:
             predecessor = next(iter(older))
-            warn_about_foreign_key(predecessor.rpartition("/")[2].encode(), self._blockers)
             async with context.db.watch(predecessor, after=after) as changes:
                 seconds = state.counts[0] * _POLL_SECONDS_PER_KEY if self._front else inf
                 await context.poll_event(changes, seconds)
@@ -201,12 +221,14 @@ class _Position:
         async with context.db.watch(prefix=self._blockers, after=after) as changes:
             while len(older) >= self._permits:
                 change = await context.wait_for_event(changes)
-                # New keys are behind this one in the queue, so only deletions matter.
+                # New keys are behind this one in the queue, so they do not matter.
                 if change.entry is None:
                     if change.key == self._entry.key:
                         return False
                     older.pop(change.key, None)
                     await self._signal(len(older))
+                elif change.key in older:
+                    check_has_lease(change.entry, self._name)
         return True
 
     async def _signal(self, older: int) -> None:

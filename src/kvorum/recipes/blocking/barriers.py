@@ -47,8 +47,7 @@ class Barrier:
     counting after ``ttl`` seconds, and another can take its place.
 
     A party can also die just after it was released. The others do not notice, so use a ``timeout``
-    when you wait for it later. A barrier can have up to 128 parties. Do not create other keys that
-    start with ``name + "/"``.
+    when you wait for it later. A barrier can have up to 128 parties.
     """
 
     def __init__(self, db: Client[Any], name: str, parties: int) -> None:
@@ -76,7 +75,7 @@ class Barrier:
             number = self._find_missed_release(*arrivals[-1], context, ttl) if arrivals else None
             if number is not None:
                 return number
-            key = f"{self._name}/{lease.id:x}"
+            key = self._make_key(lease.id)
             arrivals[:] = [(key, context.retry_while_unavailable(context.db.revision))]
             context.create_leased_key(key, lease)
             return self._wait_for_release(key, context)
@@ -122,7 +121,7 @@ class Barrier:
         always notices that there are enough. Return the state of the keys after that."""
         while True:
             state = context.commit(Get(prefix=f"{self._name}/"))
-            ready = [entry for entry in state.found.values() if entry.value == _WAITING_VALUE]
+            ready = [entry for entry in state.found.values() if self._is_waiting_party(entry)]
             if len(ready) < self._parties:
                 return state
             oldest = sorted(ready, key=lambda entry: entry.create_revision)[: self._parties]
@@ -131,6 +130,14 @@ class Barrier:
             # Several parties may notice at the same time that enough are waiting. Only the first
             # can number the keys, because they have then changed for the others.
             context.commit(*puts, when=oldest)
+
+    def _is_waiting_party(self, entry: Entry) -> bool:
+        """Data and barriers with nested names can have keys below the name, too."""
+        is_party = entry.lease != 0 and entry.key == self._make_key(entry.lease)
+        return is_party and entry.value == _WAITING_VALUE
+
+    def _make_key(self, lease_id: int) -> str:
+        return f"{self._name}/{lease_id:x}"
 
     def _wait_for_number(self, state: CommitResult, key: str, context: RecipeCallContext) -> int:
         """Wait until this party's key has a number."""

@@ -23,8 +23,8 @@ class Counter:
     happen one after another and need two requests each, so a counter is made for up to a few
     hundred per second.
 
-    The number is stored as text in the key ``name + "/value"``, which you can watch. Do not create
-    other keys that start with ``name + "/"``.
+    The number is stored as text in the key ``name + "/value"``, which you can watch. The counter
+    also writes ``name + "/writer"``.
     """
 
     def __init__(self, db: Client[Any], name: str) -> None:

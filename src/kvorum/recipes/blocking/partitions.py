@@ -23,6 +23,7 @@ from kvorum.client import (
     LeaseLost,
     Put,
 )
+from kvorum.client.lock_keys import check_has_lease
 from kvorum.client.validation import check_int, check_nonempty_str
 from kvorum.recipes.blocking.call_context import RecipeCallContext, check_client_type
 from kvorum.recipes.claim_types import Partition
@@ -49,7 +50,7 @@ class Partitions:
 
     A worker that freezes for longer than ``ttl`` may continue without its partitions; `Claim`
     explains how to prevent late writes. All workers must use the same `count`, which can be up to
-    1,024. Do not create other keys that start with ``name + "/"``.
+    1,024.
     """
 
     def __init__(self, db: Client[Any], name: str, count: int) -> None:
@@ -78,10 +79,10 @@ class Partitions:
         context = RecipeCallContext.without_waiting(self._db, f"a share of {self._name!r}", timeout)
 
         def register_worker(lease: Lease) -> PartitionAssignment:
-            prefix = f"{self._name}/workers/"
-            context.create_leased_key(f"{prefix}{lease.id:x}", lease, str(self._count))
-            workers = (context.commit(Get(prefix=prefix))).found.values()
-            for worker in sorted(workers, key=lambda entry: entry.create_revision):
+            key = _make_worker_key(self._name, lease.id)
+            context.create_leased_key(key, lease, str(self._count))
+            state = context.commit(Get(prefix=f"{self._name}/workers/"))
+            for worker in _list_workers(self._name, state):
                 if worker.lease == lease.id:
                     break  # later workers check for themselves
                 if worker.text != str(self._count):
@@ -118,7 +119,8 @@ class PartitionAssignment:
         If the worker has no partition, this waits for one, and raises WaitTimeout after `timeout`
         seconds; by default, it waits indefinitely. Raises LeaseLost if the worker's lease was lost.
         After an error, continue only with partitions that are still ``held``. Raises RuntimeError
-        while another call is running.
+        while another call is running, and InvalidRequest if data occupies a partition's key, such
+        as ``name + "/owners/0"``.
         """
         if self._in_use.locked():
             raise RuntimeError("another thread or task is rebalancing: let each one call join()")
@@ -131,8 +133,12 @@ class PartitionAssignment:
         )
         while True:
             self._release_excess(context)
-            state = context.commit(Get(prefix=f"{self._name}/"))
+            state = context.commit(
+                Get(prefix=f"{self._name}/owners/"), Get(prefix=f"{self._name}/workers/")
+            )
             owners = {n: state.found.get(self._make_owner_key(n)) for n in range(self._count)}
+            for owner in filter(None, owners.values()):
+                check_has_lease(owner, self._name)
             owned = {
                 n: entry for n, entry in owners.items() if entry and entry.lease == self._lease.id
             }
@@ -158,10 +164,9 @@ class PartitionAssignment:
     def _compute_share(self, state: CommitResult) -> int:
         """Return how many partitions this worker should have. The oldest workers get the
         remainder. Raises LeaseLost if it is no longer one of the workers."""
-        workers = [e for key, e in state.found.items() if key.startswith(f"{self._name}/workers/")]
+        workers = _list_workers(self._name, state)
         # A worker with a different count is about to be rejected.
-        workers = [entry for entry in workers if entry.text == str(self._count)]
-        leases = [entry.lease for entry in sorted(workers, key=lambda e: e.create_revision)]
+        leases = [entry.lease for entry in workers if entry.text == str(self._count)]
         if not self._lease.held or self._lease.id not in leases:
             self._update_partitions({})
             raise LeaseLost(f"this worker has lost its partitions of {self._name!r}")
@@ -196,3 +201,14 @@ class PartitionAssignment:
         """Wait until a worker has joined or left, or a partition has changed hands."""
         with context.db.watch(prefix=f"{self._name}/", after=after) as changes:
             context.wait_for_event(changes)
+
+
+def _make_worker_key(name: str, lease_id: int) -> str:
+    return f"{name}/workers/{lease_id:x}"
+
+
+def _list_workers(name: str, state: CommitResult) -> list[Entry]:
+    """Return the workers' keys, oldest first, without any data that has the same prefix."""
+    leased = [entry for entry in state.found.values() if entry.lease]
+    workers = [entry for entry in leased if entry.key == _make_worker_key(name, entry.lease)]
+    return sorted(workers, key=lambda entry: entry.create_revision)

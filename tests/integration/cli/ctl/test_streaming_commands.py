@@ -238,6 +238,15 @@ def test_losing_lock_terminates_its_command(
     assert "was lost" in result.error
 
 
+@pytest.mark.parametrize("line", ["lock blocked -- true", "elect blocked p"])
+def test_data_below_the_name_is_reported(runner: EtcdctlAndKvorumctlRunner, line: str) -> None:
+    """etcdctl would wait forever."""
+    runner.run_command("put blocked/data 1")
+    result = runner.start_command(line).wait_for_exit()
+    assert result.code == 1
+    assert "the key 'blocked/data' would block" in result.error
+
+
 def test_lease_keep_alive_renews_until_interrupted(runner: EtcdctlAndKvorumctlRunner) -> None:
     lease = runner.run_command("lease grant 5").out.split()[1]
     pair = runner.start_both(f"lease keep-alive {lease.decode()}")

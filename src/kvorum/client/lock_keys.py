@@ -1,0 +1,45 @@
+"""Tells the keys of a lock's contenders from other keys below its name.
+
+etcd's protocol counts every key there as a contender. Skipping some would let this client take a
+lock that another kind of client holds, so other keys are reported instead.
+
+The keys must come from a watch or a read with values: etcd 3.7 omits leases from keys-only reads.
+"""
+
+from __future__ import annotations
+
+import logging
+import re
+from typing import TYPE_CHECKING, Any, Final
+
+from kvorum.client.errors import InvalidRequest
+from kvorum.client.namespace import key_to_bytes, key_to_str
+
+if TYPE_CHECKING:
+    from kvorum.client.results import Entry, StrOrBytes
+
+log: Final = logging.getLogger("kvorum.client")
+
+
+def check_has_lease(entry: Entry[Any], name: StrOrBytes) -> None:
+    """Raise InvalidRequest if a key below the name has no lease, because it would never leave."""
+    if not entry.lease:
+        text = key_to_str(key_to_bytes(name))
+        raise InvalidRequest(
+            f"the key {entry.key!r} would block {text!r} forever, because it is below that name and"
+            " has no lease: move or delete the key, or choose a name with no data below it"
+        )
+
+
+def is_contender(entry: Entry[Any], name: StrOrBytes) -> bool:
+    """Whether a key below the name is named after its lease, or belongs to a read-write lock. Go's
+    ``RWMutex`` names its keys after the time."""
+    suffix = entry.key.removeprefix(key_to_str(key_to_bytes(name)) + "/")
+    return bool(re.fullmatch(f"{entry.lease:x}|(read|write)/-?[0-9a-f]{{10,}}", suffix))
+
+
+def warn_about_foreign_key(entry: Entry[Any], name: StrOrBytes) -> None:
+    """Explain a wait for data with a TTL, or for the holder of a lock with a nested name."""
+    log.warning(
+        "%r waits until the key %r is deleted, because it is below that name", name, entry.key
+    )
