@@ -31,7 +31,7 @@ check: docs ## Check style, types, imports and documentation (WITHOUT=mypyc save
 	$(BIN)/basedpyright
 	$(BIN)/lint-imports
 	$(BIN)/python scripts/ui/check_types_and_vendor.py
-	$(if $(filter mypyc,$(WITHOUT)),,KVORUM_COMPILE=1 $(BIN)/python packages/server/setup.py --quiet translate)
+	$(if $(filter mypyc,$(WITHOUT)),,KVORUM_COMPILE=1 $(BIN)/python setup.py --quiet translate)
 fix: $(VENV)/.ready ## Format the code, and fix what ruff can fix
 	$(BIN)/ruff check --fix .
 	$(BIN)/ruff format .
@@ -142,11 +142,11 @@ install = { $(BIN)/uv pip install --quiet --python $(BIN)/python --constraint re
 ifdef INSTALLED
 $(VENV)/.runs $(VENV)/.ready $(VENV)/.compiled: ;
 else
-$(VENV)/.runs: pyproject.toml setup.py packages/server/pyproject.toml requirements.lock
+$(VENV)/.runs: pyproject.toml setup.py requirements.lock
 	@echo "Installing Kvorum in $(VENV). This takes about 15 seconds."
 	@test -x $(BIN)/pip -a -x $(BIN)/python || $(PYTHON) -m venv --clear $(VENV) # another Python would break an existing one
 	@$(PIP) uv
-	@export KVORUM_COMPILE=0; $(call install,-e . -e packages/server)
+	@export KVORUM_COMPILE=0; $(call install,-e '.[server]')
 	@$(BIN)/python -m compileall -q -j0 src/kvorum
 	@touch $@
 $(VENV)/.ready: $(VENV)/.runs
@@ -155,8 +155,8 @@ $(VENV)/.ready: $(VENV)/.runs
 	@# Otherwise, each of pytest's workers would create the same bytecode.
 	@for part in unit integration; do $(PYTEST) --collect-only tests/$$part >/dev/null & done; wait
 	@touch $@
-$(VENV)/.compiled: $(VENV)/.ready packages/server/setup.py $(shell find src/kvorum -name '*.py')
-	@$(BIN)/python packages/server/setup.py --quiet build_ext --inplace
+$(VENV)/.compiled: $(VENV)/.ready setup.py $(shell find src/kvorum -name '*.py')
+	@$(BIN)/python setup.py --quiet build_ext --inplace
 	@$(BIN)/python -m compileall -q -j0 src/kvorum
 	@test ! -e src/kvorum/_compiled.txt || touch $@ # after a fallback to the sources, try again next time
 endif

@@ -1,43 +1,352 @@
-"""Builds ``kvorum``, the client. The server is built in ``packages/server/``.
+"""Builds ``kvorum``, and compiles its performance-critical modules with mypyc.
 
-This file only contains the settings that must be computed. The rest are in pyproject.toml.
+If compiling is impossible or fails, the build falls back to pure Python. With ``KVORUM_COMPILE=1``
+it fails instead, and with ``KVORUM_COMPILE=0`` it does not try. At run time,
+``src/kvorum/compiled_modules.py`` chooses between the compiled and the pure Python modules.
 """
 
 from __future__ import annotations
 
+import gc
+import io
+import os
 import sys
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import redirect_stdout
 from pathlib import Path
-from runpy import run_path
+from shutil import rmtree, which
+from sysconfig import get_config_var, get_path
+from typing import Any, ClassVar
 
-from setuptools import setup
+from setuptools import Command, Extension, setup
+from setuptools.command.build_ext import build_ext
+from setuptools.command.build_py import build_py
 
 ROOT = Path(__file__).resolve().parent
-SERVER_DIR = ROOT / "packages/server"
-"""Its name must not contain a hyphen. pip would read it as NAME-VERSION, and keep the first wheel
-in its cache forever."""
+PACKAGE_DIR = ROOT / "src" / "kvorum"
 
+SERVER_REQUIREMENTS = [
+    "bcrypt>=4.0",
+    "caio>=0.11.2,<0.13; sys_platform == 'linux'",
+    "cryptography>=42",
+    "dnspython>=2.4",
+    "google-crc32c>=1.6",  # the wheel of 1.5 for Python 3.11 falls back to pure Python
+    "httptools>=0.6.4",  # 0.6.2 still accepts folded headers
+    "lmdb>=3.0",
+    "lz4>=4.3",
+    "protobuf>=4.25",  # the client also works with older versions
+    "PyJWT>=2.11",  # older versions accept a key with the wrong curve
+    "PyYAML>=6.0",
+    "rich>=13.7",
+    "sortedcontainers>=2.4",
+    # Older versions close a socket twice if connecting is canceled.
+    "uvloop>=0.23; sys_platform != 'win32'",
+    "wsproto>=1.3,<2",
+]
 
-def get_server_requirement() -> str:
-    """Return the requirement for the server that matches this client.
+EXTRAS = {
+    "server": SERVER_REQUIREMENTS,
+    "backup": [*SERVER_REQUIREMENTS, "obstore>=0.12", "pyrage>=1.2.1", "zstandard>=0.22"],
+    "celery": ["celery>=5.5,<5.7"],  # the broker relies on private names
+    "tracing": ["opentelemetry-exporter-otlp-proto-grpc>=1.27", "opentelemetry-sdk>=1.27"],
+    "typed": ["msgspec>=0.18"],
+}
+"""No extra may name Kvorum itself, because an installer could look for that name in an index."""
 
-    In a git checkout, the requirement points to the server's directory, so that ``pip install
-    '.[server]'`` works. In a release, which is built from an sdist, it pins the server to the same
-    version as the client.
-    """
-    if (SERVER_DIR / "pyproject.toml").exists() and "sdist" not in sys.argv:
-        source = f" @ {SERVER_DIR.as_uri()}"
-    else:
-        source = "==" + run_path(str(ROOT / "src" / "kvorum" / "version.py"))["VERSION"]
-    return f"kvorum-server{source} ; sys_platform != 'win32'"
+COMPILED_MODULES = {
+    "common": "fair_queue key_ranges sorting step_timer",
+    "common/metrics": "definitions types",
+    "http2/client": "connection",
+    "http2/core": (
+        "call_deadlines connection_timeouts endpoint frames grpc_framing grpc_headers"
+        " header_block_assembler header_validation hpack limits stream stream_states"
+    ),
+    "http2/server": (
+        "budget_shares call call_memory connection grpc_method http1 http_dispatcher http_messages"
+        " http_stream inprocess_call input_scheduler memory_budget request_headers server"
+        " server_context upload_admission"
+    ),
+    "member/api/gateway": (
+        "body_writer gateway incremental_decode incremental_encode jsonpb responses"
+    ),
+    "member/api/http": "service",
+    "member/api/rpc": "kv kv_observer range_stream unary watch",
+    "member/auth": "range_perms",
+    "member/backend": (
+        "backend derived_index_file disk_thread large_record_cache read_view readahead reader"
+        " record_cache record_compression row_checksums write_buffer"
+    ),
+    "member/lease": "expiry_queue lessor",
+    "member/mvcc": "kv_codec revision store store_reader",
+    "member/mvcc/index": "count_history disk_index key_index layered_index memtable",
+    "member/mvcc/watch": (
+        "event_batch hub interval_tree large_revision postponed_watchers progress_scheduler"
+        " response_encoding stream types unsynced_watchers watcher_group"
+    ),
+    "member/peer": (
+        "frame_decoder http_connection message_codec msgapp_codec peers rafthttp stream_reader"
+        " stream_writer transport_context"
+    ),
+    "member/raft": (
+        "codec core election entry_size follower heartbeat log membership message_validation"
+        " progress protobuf_wire quorum rawnode read_index read_only replication step tracker"
+        " types"
+    ),
+    "member/server": "event_dispatcher",
+    "member/server/apply": "applier entry_validation state_machine v2request",
+    "member/server/authn": "authenticator",
+    "member/server/cluster": "transport_callbacks",
+    "member/server/consensus": (
+        "applied_feed inbox linearizable_reads message_filter outbox proposer raftnode"
+        " request_codec"
+    ),
+    "member/server/disk": "aio_fsync wal_writer",
+    "member/server/kv": (
+        "key_access permissions quota range_requests request_parser request_types response_header"
+        " txn txn_compares validate"
+    ),
+    "member/server/leadership": "late_heartbeats",
+    "member/server/observability": "apply_metrics watch_latency",
+    "member/server/repair": "log_loss",
+    "member/server/repair/compare": "checkpoints",
+    "member/server/responses": "chunked_reads latency_metrics responder",
+    "member/server/sidecar": "activity_reporter call_sampler revision_authors sampling",
+    "member/wal": "decoder encoder log reader record seek",
+    "pb": "canonical_reader field_count varint wire_encoding",
+}
+"""The modules to compile, which are those on the hot path for requests. A module is left out if it
+defines a class that is subclassed elsewhere (``raft.storage``)."""
 
-
-setup(
-    cmdclass={"build_py": run_path(str(SERVER_DIR / "distributions.py"))["FilteredBuildPyCommand"]},
-    extras_require={
-        "server": [get_server_requirement()],
-        "backup": [get_server_requirement(), "obstore>=0.12", "pyrage>=1.2.1", "zstandard>=0.22"],
-        "celery": ["celery>=5.5,<5.7"],  # the broker relies on private names
-        "tracing": ["opentelemetry-exporter-otlp-proto-grpc>=1.27", "opentelemetry-sdk>=1.27"],
-        "typed": ["msgspec>=0.18"],
-    },
+LENIENT_MYPY_FLAGS = (
+    "--config-file=",
+    "--strict",
+    "--no-site-packages",
+    "--ignore-missing-imports",
+    "--allow-subclassing-any",
+    "--follow-imports=silent",
+    "--no-warn-return-any",
+    "--no-warn-unused-ignores",
 )
+"""Flags that hide Kvorum's dependencies from mypy. When pip builds a wheel, the dependencies are
+not installed. Hiding them in every other build as well ensures that the tests run the same machine
+code as users do. Full type checking is left to ``make check``."""
+
+FAST_BUILD_OPTIONS: dict[str, Any] = {"opt_level": "1", "debug_level": "0"}
+"""-O1 halves the build time. It is sufficient because most of the speedup from compiling comes from
+cheaper function calls. Omitting debug information cuts the build time by another 20%, and profilers
+can still show function names."""
+
+DIRECT_CALL_FLAGS = ("-fvisibility=hidden", "-fno-plt")
+"""Without these, every call between compiled functions goes through the dynamic linker's table."""
+
+UNIT_BYTES = 1 << 20
+"""How much generated C to compile at once. Larger units would only need more memory."""
+
+MAX_COMPILERS = 4
+"""Each needs memory, and a small container can see all cores of a large machine."""
+
+MYPY_REQUIREMENT = "mypy==2.4.1"
+"""This must match the version in requirements.lock, because mypy versions differ in which code they
+accept."""
+
+RUNTIME_PATCHES = {
+    # Formatting an integer of 2**62 or more leaks it. Most member and cluster IDs are that large.
+    b"PyObject_Str(CPyTagged_AsObject(": b"PyObject_Str(CPyTagged_LongAsObject(",
+    # Python 3.12 deprecates throw() with three arguments. If an application turns warnings into
+    # errors, the warning would replace the cancellation of a compiled coroutine.
+    b"(_m, type, value, traceback, NULL)": b"(_m, value, NULL)",
+}
+"""Fixes for bugs in the runtime of that version."""
+
+COMPILE_MODE = "0" if sys.platform == "win32" else os.environ.get("KVORUM_COMPILE", "")
+"""Only the client runs on Windows."""
+
+
+def main() -> None:
+    if COMPILE_MODE not in ("", "0", "1"):
+        raise SystemExit(f"KVORUM_COMPILE must be 0 or 1, not {COMPILE_MODE!r}")
+    os.chdir(ROOT)
+    commands: dict[str, type[Command]] = {
+        "build_py": CleanBuildPyCommand,
+        "build_ext": BuildExtensionsCommand,
+        "translate": MypycCheckCommand,
+    }
+    # The build backend runs egg_info to find out which additional build requirements to install.
+    needs_mypy = "egg_info" in sys.argv and COMPILE_MODE != "0" and not _find_missing_build_tool()
+    requirements = [MYPY_REQUIREMENT] if needs_mypy else []
+    setup(
+        ext_modules=_generate_extensions(),
+        cmdclass=commands,
+        extras_require=EXTRAS,
+        setup_requires=requirements,
+    )
+
+
+def _generate_extensions() -> list[Extension]:
+    translates = "translate" in sys.argv
+    builds = {"build_ext", "bdist_wheel", "editable_wheel"}.intersection(sys.argv)
+    if COMPILE_MODE == "0" or not (builds or translates):
+        return []
+    missing = "" if translates else _find_missing_build_tool()
+    if missing:
+        _report_compile_failure(f"missing {missing}")
+        return []
+    if builds:
+        _tell_user(
+            "Compiling Kvorum. This takes about 2 minutes on 2 cores. If you only need the client"
+            " or tests, set KVORUM_COMPILE=0 to skip it."
+        )
+    paths = [
+        str((PACKAGE_DIR / directory / f"{name}.py").relative_to(ROOT))
+        for directory, names in COMPILED_MODULES.items()
+        for name in names.split()
+    ]
+    output = io.StringIO()
+    try:
+        from mypyc.build import mypycify
+
+        gc.disable()  # garbage collection would take a sixth of the time and free very little
+        with redirect_stdout(output):
+            return list(
+                mypycify(
+                    [*LENIENT_MYPY_FLAGS, *paths],
+                    **FAST_BUILD_OPTIONS,
+                    multi_file=True,
+                    group_name="kvorum",
+                )
+            )
+    except (Exception, SystemExit) as error:
+        _report_compile_failure(f"mypyc: {error}\n{output.getvalue()}")
+        return []
+
+
+def _patch_mypyc_runtime(extensions: list[Extension]) -> None:
+    """Apply `RUNTIME_PATCHES` to the copy of mypyc's runtime in the build directory."""
+    for extension in extensions:
+        for path in map(Path, extension.sources):
+            if path.name == "misc_ops.c":
+                source = path.read_bytes()
+                for old, new in RUNTIME_PATCHES.items():
+                    source = source.replace(old, new)
+                path.write_bytes(source)
+
+
+def _combine_modules(sources: list[str]) -> list[str]:
+    """Return fewer source files with the same content. Each module includes the declarations of all
+    others, which take longer to parse than a small module takes to compile."""
+    modules = [Path(source) for source in sources if "__native_kvorum___" in source]
+    units: dict[Path, str] = {}
+    total_bytes = 0
+    for module in modules:
+        unit = module.with_name(f"unit{total_bytes // UNIT_BYTES}.c")
+        units[unit] = f'{units.get(unit, "")}#include "{module.name}"\n'
+        total_bytes += module.stat().st_size
+    for unit, text in units.items():
+        unit.write_text(text)
+    return [*map(str, units), *(source for source in sources if Path(source) not in modules)]
+
+
+def _find_missing_build_tool() -> str:
+    """Return the name of a missing build tool, or an empty string if nothing is missing. Without
+    this check, the build would run for a minute before failing."""
+    compiler = (os.environ.get("CC") or get_config_var("CC") or "cc").split()[0]
+    if which(compiler) is None:
+        return f"C compiler ({compiler})"
+    header = Path(get_path("include"), "Python.h")
+    return "" if header.exists() else f"{header}: install the Python headers (python3-dev)"
+
+
+def _report_compile_failure(reason: str) -> None:
+    if COMPILE_MODE == "1":
+        raise SystemExit(f"cannot compile: {reason}")
+    _tell_user(f"Kvorum cannot be compiled, so it will be slower: {reason}")
+
+
+def _tell_user(message: str) -> None:
+    """Print to the terminal if there is one, because installers hide the output of a build."""
+    try:
+        with open(os.open("/dev/tty", os.O_WRONLY), "w") as terminal:
+            print(f"\n{message}", file=terminal)
+    except OSError:
+        print(message, file=sys.stderr)
+
+
+class MypycCheckCommand(Command):
+    """Checks that mypyc accepts the code, without compiling C. `_generate_extensions` does the
+    work."""
+
+    user_options: ClassVar[list[tuple[str, str, str]]] = []
+
+    def initialize_options(self) -> None: ...
+    def finalize_options(self) -> None: ...
+    def run(self) -> None: ...
+
+
+class CleanBuildPyCommand(build_py):
+    """Starts from an empty directory, because setuptools would package the files of an earlier
+    build, including its compiled modules."""
+
+    def run(self) -> None:
+        if not self.editable_mode:
+            rmtree(self.build_lib, ignore_errors=True)
+        super().run()
+
+
+class BuildExtensionsCommand(build_ext):
+    """Builds all extensions or none, because a partial build cannot be imported."""
+
+    def run(self) -> None:
+        try:
+            self._remove_stale_extensions()
+            super().run()
+        except Exception as error:
+            self.extensions = []
+            self._remove_stale_extensions()
+            _report_compile_failure(str(error))
+            return
+        if self.inplace and self.extensions:
+            sys.path.insert(0, str(PACKAGE_DIR.parent))
+            from kvorum import compiled_modules
+
+            (PACKAGE_DIR / compiled_modules.STAMP_FILE).write_text(
+                compiled_modules.format_build_stamp(PACKAGE_DIR)
+            )
+
+    def build_extensions(self) -> None:
+        """Build on several cores.
+
+        setuptools only parallelizes across extensions. One extension contains nearly all source
+        files, so compile its files in parallel too.
+        """
+        _patch_mypyc_runtime(self.extensions)
+        if sys.platform == "linux":
+            for extension in self.extensions:
+                extension.extra_compile_args = [*extension.extra_compile_args, *DIRECT_CALL_FLAGS]
+        self.parallel = cores = min(os.cpu_count() or 1, MAX_COMPILERS)
+        compile_serially = self.compiler.compile
+        with ThreadPoolExecutor(cores) as pool:
+
+            def compile_in_parallel(sources: list[str], **options: Any) -> list[str]:
+                units = _combine_modules(sources)
+                results = pool.map(lambda unit: compile_serially([unit], **options), units)
+                return [path for objects in results for path in objects]
+
+            self.compiler.compile = compile_in_parallel
+            super().build_extensions()
+
+    def _remove_stale_extensions(self) -> None:
+        """Remove extensions left by earlier builds.
+
+        In the checkout, remove all of them so that old and new code never mix. In the build
+        directory, remove only the extensions that are no longer part of the build.
+        """
+        build_dir = Path(self.build_lib)
+        expected = {build_dir / self.get_ext_filename(module.name) for module in self.extensions}
+        stale = set(build_dir.rglob("*.so")) - expected
+        if self.inplace:
+            stale.update(PACKAGE_DIR.parent.rglob("*.so"), PACKAGE_DIR.glob("_compiled.*"))
+        for path in stale:
+            path.unlink()
+
+
+main()

@@ -33,16 +33,13 @@ DIST_DIR: Final = ROOT / "dist"
 WORK_DIR: Final = ROOT / "build" / "release"
 LOCK_FILE: Final = ROOT / "requirements.lock"
 VERSION: Final[str] = run_path(str(ROOT / "src" / "kvorum" / "version.py"))["VERSION"]
-CLIENT_WHEEL: Final = DIST_DIR / f"kvorum-{VERSION}-py3-none-any.whl"
-SERVER_WHEEL: Final = DIST_DIR / f"kvorum_server-{VERSION}-py3-none-any.whl"
-SERVER_SDIST: Final = DIST_DIR / f"kvorum_server-{VERSION}.tar.gz"
+PURE_WHEEL: Final = DIST_DIR / f"kvorum-{VERSION}-py3-none-any.whl"
+SDIST: Final = DIST_DIR / f"kvorum-{VERSION}.tar.gz"
 ETCD3_WHEEL: Final = DIST_DIR / f"kvorum_etcd3-{VERSION}-py3-none-any.whl"
 
 FALLBACK_UPGRADE_COMMIT: Final = "fe4f4b86"
 """The commit that the upgrade test uses as the old version if no release has been tagged yet."""
 MAX_CLIENT_DEPENDENCIES: Final = 3
-MAX_CLIENT_BYTES: Final = 5_000_000
-"""The maximum installed size of the client, including dependencies and bytecode."""
 
 EXCLUDED_ENV_VARS: Final = (
     "PYTHONPATH",
@@ -80,7 +77,7 @@ def build_native_wheel() -> None:
 
 
 def check_distributions() -> None:
-    """Validate the metadata, and check that each source file is in exactly one distribution."""
+    """Validate the metadata, and check that each wheel has exactly the project's files."""
     run_command(
         ensure_tool("twine"),
         "check",
@@ -89,44 +86,29 @@ def check_distributions() -> None:
         *DIST_DIR.glob("*.tar.gz"),
     )
     sources = {path.relative_to("src").as_posix() for path in list_project_files("src/kvorum")}
-    client = list_wheel_files(CLIENT_WHEEL)
-    for wheel in sorted(DIST_DIR.glob("kvorum_server-*.whl")):
-        server = list_wheel_files(wheel)
-        require(not client & server, f"Also in {wheel.name}: {sorted(client & server)}")
-        compiled = {name for name in server if name.endswith(".so")}
+    for wheel in sorted(DIST_DIR.glob("kvorum-*.whl")):
+        files = list_wheel_files(wheel)
+        compiled = {name for name in files if name.endswith(".so")}
         require(
-            bool(compiled) == (wheel != SERVER_WHEEL),
-            f"{wheel.name} has {len(compiled)} .so files.",
+            bool(compiled) == (wheel != PURE_WHEEL), f"{wheel.name} has {len(compiled)} .so files."
         )
-        mismatched = (client | server) ^ (sources | compiled | {"kvorum/_server.txt"})
-        require(
-            not mismatched,
-            f"Missing or unexpected in the client or {wheel.name}: {sorted(mismatched)}",
-        )
+        mismatched = files ^ (sources | compiled)
+        require(not mismatched, f"Missing or unexpected in {wheel.name}: {sorted(mismatched)}")
     sources = {
         path.relative_to("packages/etcd3/src").as_posix()
         for path in list_project_files("packages/etcd3/src")
     }
     mismatched = list_wheel_files(ETCD3_WHEEL) ^ sources
     require(not mismatched, f"Missing or unexpected in {ETCD3_WHEEL.name}: {sorted(mismatched)}")
-    with zipfile.ZipFile(CLIENT_WHEEL) as wheel:
-        metadata = wheel.read(f"kvorum-{VERSION}.dist-info/METADATA").decode()
-    pin = f"Requires-Dist: kvorum-server=={VERSION};"
-    require(pin in metadata, f"{CLIENT_WHEEL.name} does not require the server of its own version.")
 
 
 def check_installation() -> None:
-    """Check that the client is small and that no package pulls in unneeded dependencies."""
+    """Check that no package pulls in unneeded dependencies."""
     [site_packages] = install_in_new_venv("client", "kvorum").glob("lib/*/site-packages")
     dependencies = sorted(
         path.stem for path in site_packages.glob("*.dist-info") if "kvorum" not in path.name
     )
-    size = sum(path.stat().st_size for path in site_packages.rglob("*") if path.is_file())
-    print(f"The client takes {size / 1e6:.1f} MB, with {', '.join(dependencies)}.")
-    require(
-        len(dependencies) <= MAX_CLIENT_DEPENDENCIES and size <= MAX_CLIENT_BYTES,
-        "The client is too large.",
-    )
+    require(len(dependencies) <= MAX_CLIENT_DEPENDENCIES, f"The client needs {dependencies}.")
     run_command(
         install_in_new_venv("etcd3", "kvorum-etcd3") / "bin" / "python", "-c", "import etcd3"
     )
@@ -136,7 +118,7 @@ def check_installation() -> None:
     # No version satisfies this constraint, so pip fails if anything requires mypy.
     constraints_file.write_text("mypy<0\n")
     constraints = (f"--constraint={constraints_file}", f"--build-constraint={constraints_file}")
-    sdists = DIST_DIR.glob("*.tar.gz")
+    sdists = (f"{SDIST}[server]", *DIST_DIR.glob("kvorum_etcd3-*.tar.gz"))
     options = ("--no-cache-dir", *constraints, f"--constraint={LOCK_FILE}")
     run_pip(venv, "install", *options, *sdists, KVORUM_COMPILE="0")
     run_command(venv / "bin" / "kvorum", "--version")
@@ -144,8 +126,8 @@ def check_installation() -> None:
 
 def write_sboms() -> None:
     """Write a CycloneDX bill of materials for each distribution, with the locked dependencies."""
-    for name in ("kvorum", "kvorum-server", "kvorum-etcd3"):
-        requirement = "kvorum[server]" if name == "kvorum-server" else name
+    for name in ("kvorum", "kvorum-etcd3"):
+        requirement = "kvorum[server]" if name == "kvorum" else name
         path = DIST_DIR / f"{name.replace('-', '_')}-{VERSION}.cdx.json"
         options = ("--output-reproducible", f"--output-file={path}")
         run_command(
@@ -178,17 +160,17 @@ def check_compiled_build_reproducible() -> None:
 
 
 def run_client_tests() -> None:
-    """Test the client against a real etcd, with only the client's wheel installed."""
-    python = create_pytest_venv("portable", CLIENT_WHEEL)
+    """Test the client against a real etcd, without the server's libraries."""
+    python = create_pytest_venv("portable", PURE_WHEEL)
     with run_etcd() as endpoint:
         run_command(python, "-m", "pytest", "tests/e2e/portable", ETCDCTL_ENDPOINTS=endpoint)
 
 
 def run_macos_tests() -> None:
-    """Test the pure server wheel on macOS. On Linux, the tests simulate macOS."""
+    """Test the server in the pure wheel on macOS. On Linux, the tests simulate macOS."""
     options = ("--noconftest", "--override-ini=addopts=--import-mode=importlib")
     run_command(
-        create_pytest_venv("macos", CLIENT_WHEEL, SERVER_WHEEL),
+        create_pytest_venv("macos", f"{PURE_WHEEL}[server]"),
         "-m",
         "pytest",
         *options,
@@ -232,10 +214,8 @@ def run_test_suite() -> None:
 
 def run_cibuildwheel() -> None:
     """Compile this architecture's wheels in containers, and check that one is reproducible."""
-    command = (ensure_tool("cibuildwheel"), SERVER_SDIST)
-    # Testing the server wheel requires the client, which is not on PyPI yet. Inside the container,
-    # the host's file system is mounted at /host.
-    env = {"CIBW_BEFORE_TEST": f"pip install /host{CLIENT_WHEEL}", **get_reproducible_build_env()}
+    command = (ensure_tool("cibuildwheel"), SDIST)
+    env = get_reproducible_build_env()
     run_command(*command, f"--output-dir={DIST_DIR}", **env)
     first = capture_output(*command, "--print-build-identifiers").split()[0]
     with temporary_rebuild_dirs() as (_, output):
@@ -275,8 +255,7 @@ WORKFLOW_ONLY_JOBS: Final = {
     "alpine": "test the client on Alpine (needs a container engine)",
     "macos": "test the server on a real Mac",
     "attest": "sign the provenance and the bills of materials (needs GitHub)",
-    "publish-server": "upload kvorum-server (needs a PyPI account)",
-    "publish-client": "upload kvorum (needs a PyPI account)",
+    "publish-kvorum": "upload kvorum (needs a PyPI account)",
     "publish-etcd3": "upload kvorum-etcd3 (needs a PyPI account)",
     "publish-image": "push the container image (needs GitHub)",
     "announce": "create the release page (needs GitHub)",
@@ -320,8 +299,8 @@ def build_sdists_and_pure_wheels(sources: Path, output: Path) -> None:
 
 
 def build_compiled_wheel(directory: Path, output: Path) -> Path:
-    """Compile the server's sdist, and tag the wheel with the oldest glibc that it works with."""
-    run_build("--wheel", unpack_sdist(SERVER_SDIST, directory), directory, KVORUM_COMPILE="1")
+    """Compile the sdist, and tag the wheel with the oldest glibc that it works with."""
+    run_build("--wheel", unpack_sdist(SDIST, directory), directory, KVORUM_COMPILE="1")
     [wheel] = directory.glob("*.whl")
     auditwheel = ensure_tool("auditwheel")
     path = f"{auditwheel.parent}{os.pathsep}{os.environ['PATH']}"  # auditwheel needs patchelf
@@ -429,8 +408,7 @@ def install_in_new_venv(name: str, requirement: str, *, with_pip: bool = False) 
         "download",
         f"--dest={packages}",
         f"--constraint={LOCK_FILE}",
-        CLIENT_WHEEL,
-        SERVER_WHEEL,
+        f"{PURE_WHEEL}[server]",
     )
     links = (f"--find-links={packages}", f"--find-links={DIST_DIR}")
     run_pip(venv, "install", "--no-index", *links, f"{requirement}=={VERSION}")
@@ -443,12 +421,12 @@ def create_test_venv(name: str) -> Path:
     return venv
 
 
-def create_pytest_venv(name: str, *wheels: Path) -> Path:
-    """Create an environment with pytest and these wheels, and return its interpreter. This works on
-    all platforms."""
+def create_pytest_venv(name: str, requirement: str | Path) -> Path:
+    """Create an environment with pytest and this requirement, and return its interpreter. This
+    works on all platforms."""
     venv = create_venv(name, with_pip=True)
     python = venv / ("Scripts/python.exe" if os.name == "nt" else "bin/python")
-    packages = (*wheels, "pytest", "pytest-asyncio", "pytest-timeout")
+    packages = (requirement, "pytest", "pytest-asyncio", "pytest-timeout")
     run_command(python, "-m", "pip", "install", "--quiet", f"--constraint={LOCK_FILE}", *packages)
     return python
 
@@ -516,7 +494,7 @@ def main() -> None:
     for name in selected or LOCAL_STEPS:
         print(f"== {name}: {STEPS[name].__doc__}")
         needs_files = name not in ("version", "build", "image")
-        require(CLIENT_WHEEL.exists() or not needs_files, "Run the step `build` first.")
+        require(PURE_WHEEL.exists() or not needs_files, "Run the step `build` first.")
         start = time.monotonic()
         try:
             STEPS[name]()

@@ -1,4 +1,4 @@
-"""Tests the compiled wheels with the oldest and the newest versions that Kvorum supports.
+"""Tests the compiled wheel with the oldest and the newest versions that Kvorum supports.
 
 Each environment is built in a temporary directory, which is kept if something fails. If root starts
 this script, the tests run as the user nobody. Set KVORUM_COMPILE=0 to test without compiling.
@@ -23,7 +23,6 @@ from packaging.requirements import Requirement
 from scripts.release import copy_sources, require
 
 PYTHON_VERSIONS: Final = {"oldest": "3.11", "newest": "3.14"}
-PROJECTS: Final = (".", "packages/server")
 SLOW_TESTS: Final = ["tests/e2e/up/test_runtime_dependencies.py", "tests/e2e/celery"]
 UV: Final = Path(sys.executable).with_name("uv")
 COMPILE_MODE: Final = os.environ.get("KVORUM_COMPILE") or "1"
@@ -53,16 +52,12 @@ def find_python(environment: str) -> str:
     return path
 
 
-def read_dependencies(wheels: list[Path]) -> list[Requirement]:
-    """Return the libraries that the wheels and their extras require. If two wheels require the same
-    library, the later one counts."""
-    requirements = (
-        Requirement(line)
-        for distribution in distributions(path=list(map(str, wheels)))
-        for line in distribution.requires or ()
-    )
-    by_name = {requirement.name: requirement for requirement in requirements}
-    return [by_name[name] for name in by_name if not name.startswith("kvorum")]
+def read_dependencies(wheel: Path) -> list[Requirement]:
+    """Return the libraries that the wheel and its extras require. If an extra requires a newer
+    version than the client, the extra counts."""
+    [distribution] = distributions(path=[str(wheel)])
+    requirements = map(Requirement, distribution.requires or ())
+    return list({requirement.name: requirement for requirement in requirements}.values())
 
 
 def pin_to_lower_bound(requirement: Requirement) -> str:
@@ -77,12 +72,11 @@ def run_uv(sources: Path, *arguments: str | Path, stdin: str = "") -> str:
 
 
 def install(environment: str, python: str, sources: Path) -> None:
-    """Build the wheels, and install them in ``.venv`` with their dependencies and the tools."""
+    """Build the wheel, and install it in ``.venv`` with its dependencies and the tools."""
     run_uv(sources, "venv", "--quiet", "--seed", f"--python={python}")
-    for project in PROJECTS:
-        run_uv(sources, "build", "--no-build-logs", "--wheel", "--out-dir=dist", project)
-    wheels = sorted(sources.glob("dist/*.whl"))
-    dependencies = read_dependencies(wheels)
+    run_uv(sources, "build", "--no-build-logs", "--wheel", "--out-dir=dist")
+    [wheel] = sources.glob("dist/*.whl")
+    dependencies = read_dependencies(wheel)
     if environment == "oldest":
         pins = "\n".join(map(pin_to_lower_bound, dependencies))
     else:
@@ -95,7 +89,7 @@ def install(environment: str, python: str, sources: Path) -> None:
     run_uv(sources, "pip", "compile", *options, "-", stdin=pins)
     # With hard links, giving the files to the test user would also change uv's cache.
     options = ("--quiet", "--link-mode=copy", "--requirements=requirements.lock")
-    run_uv(sources, "pip", "install", *options, *wheels)
+    run_uv(sources, "pip", "install", *options, wheel)
 
 
 def run_tests(sources: Path, pytest_args: list[str]) -> bool:

@@ -193,56 +193,39 @@ jobs:
       - id: sbom
         run: |
           {
-            echo "client=$(echo dist/kvorum-*.cdx.json)"
-            echo "server=$(echo dist/kvorum_server-*.cdx.json)"
+            echo "kvorum=$(echo dist/kvorum-*.cdx.json)"
             echo "etcd3=$(echo dist/kvorum_etcd3-*.cdx.json)"
           } >> "$GITHUB_OUTPUT"
       - uses: actions/attest-sbom@v3
         with:
           subject-path: dist/kvorum-*.whl
-          sbom-path: ${{ steps.sbom.outputs.client }}
-      - uses: actions/attest-sbom@v3
-        with:
-          subject-path: dist/kvorum_server-*.whl
-          sbom-path: ${{ steps.sbom.outputs.server }}
+          sbom-path: ${{ steps.sbom.outputs.kvorum }}
       - uses: actions/attest-sbom@v3
         with:
           subject-path: dist/kvorum_etcd3-*.whl
           sbom-path: ${{ steps.sbom.outputs.etcd3 }}
 
-  # The server comes first: once the client is on PyPI, `pip install 'kvorum[server]'` must work.
-  publish-server:
-    name: Publish kvorum-server
+  publish-kvorum:
+    name: Publish kvorum
     needs: attest
     runs-on: ubuntu-24.04
-    environment: pypi-server
+    environment: pypi-kvorum
     permissions: &pypi
       id-token: write # PyPI trusts this workflow, so there is no password
     steps:
       - *all
-      - run: rm dist/*.cdx.json dist/kvorum-* dist/kvorum_etcd3-*
-      - uses: pypa/gh-action-pypi-publish@release/v1
-
-  publish-client:
-    name: Publish kvorum
-    needs: publish-server
-    runs-on: ubuntu-24.04
-    environment: pypi-client
-    permissions: *pypi
-    steps:
-      - *all
-      - run: rm dist/*.cdx.json dist/kvorum_server-* dist/kvorum_etcd3-*
+      - run: rm dist/*.cdx.json dist/kvorum_etcd3-*
       - uses: pypa/gh-action-pypi-publish@release/v1
 
   publish-etcd3:
     name: Publish kvorum-etcd3
-    needs: publish-client
+    needs: publish-kvorum
     runs-on: ubuntu-24.04
     environment: pypi-etcd3
     permissions: *pypi
     steps:
       - *all
-      - run: rm dist/*.cdx.json dist/kvorum-* dist/kvorum_server-*
+      - run: rm dist/*.cdx.json dist/kvorum-*
       - uses: pypa/gh-action-pypi-publish@release/v1
 
   publish-image:

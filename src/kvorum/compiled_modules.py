@@ -1,13 +1,13 @@
 """Decides whether this process runs the compiled modules or their source.
 
-The modules that handle every request (listed in ``packages/server/setup.py``) can be
+The modules that handle every request (listed in ``setup.py``) can be
 compiled by mypyc. Their source files are next to the compiled files, have the same behavior, and
 are used instead:
 
 - if ``KVORUM_NO_EXTENSIONS`` is set, for debugging, tracing or trying out a change;
 - in a checkout, if any source file has changed since the build. Otherwise, old compiled modules
   would run together with new source;
-- if the installed server, which has the compiled files, has a different version than the client.
+- if an earlier installation has left its compiled files behind.
 """
 
 from __future__ import annotations
@@ -18,8 +18,7 @@ import sys
 from importlib.machinery import FileFinder, SourceFileLoader
 from typing import TYPE_CHECKING, Final
 
-from kvorum.server_install_check import get_installed_server_version, is_server_from_wheel
-from kvorum.version import VERSION
+from kvorum.server_install_check import has_leftover_server, is_server_from_wheel
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -67,10 +66,7 @@ def select_compiled_or_source() -> None:
 
     Call this before importing any module that may be compiled.
     """
-    version = get_installed_server_version()
-    if version is None:  # nothing is compiled
-        return
-    if os.environ.get("KVORUM_NO_EXTENSIONS") or version != VERSION or is_build_stale():
+    if os.environ.get("KVORUM_NO_EXTENSIONS") or has_leftover_server() or is_build_stale():
         sys.path_hooks.insert(0, _make_source_finder)
         # Python may have scanned this directory already, and caches the result.
         sys.path_importer_cache.pop(_PACKAGE_DIR, None)

@@ -1,8 +1,4 @@
-"""The entry points of the three commands.
-
-They are installed with the client, although the commands are part of the server. That way they can
-explain how to install it, and pipx finds them.
-"""
+"""The entry points of the three commands, which first check that the server can run."""
 
 from __future__ import annotations
 

@@ -1,61 +1,63 @@
-"""Checks that the client distribution works without the server, and that its error messages explain
-how to install the server."""
+"""Checks that the client works without the server's libraries, and that error messages explain how
+to install them."""
 
 from __future__ import annotations
 
+import ast
 import re
 import shutil
 import subprocess
 import sys
 import tomllib
+from importlib.metadata import packages_distributions
 from pathlib import Path
-from runpy import run_path
 
 import grimp
 import pytest
+from packaging.requirements import Requirement
+from packaging.utils import canonicalize_name
 
+from kvorum.server_install_check import SERVER_LIBRARIES
 from kvorum.version import VERSION
 from tests.harness.user_project import ROOT
 
-PACKAGE_DIR = ROOT / "src" / "kvorum"
-SERVER_DIR = ROOT / "packages" / "server"
 ETCD3_DIR = ROOT / "packages" / "etcd3"
-is_client_file = run_path(str(SERVER_DIR / "distributions.py"))["is_client_file"]
-
-GUARDED_MODULES = {"kvorum.embed", "kvorum.entry_points", "kvorum.testing"}
-"""Client modules that check whether the server is installed before they import it."""
-
-INSTALL_HINT = "In your clone of Kvorum, run: pip install '.[server]'"
-
-
-def module_to_path(module: str) -> Path:
-    path = Path(*module.split(".")[1:])
-    return path / "__init__.py" if (PACKAGE_DIR / path).is_dir() else path.with_suffix(".py")
+INSTALL_HINT = "install Kvorum with the extra `server`, as in: pip install '.[server]'"
+MISSING_LIBRARY = (
+    "needs the Kvorum server, but its library bcrypt is missing."
+    f" To get all of them, {INSTALL_HINT}"
+)
 
 
-def test_client_distribution_contains_every_module_it_imports() -> None:
-    graph = grimp.build_graph("kvorum", cache_dir=None)
-    missing = [
-        f"{module} imports {imported}"
-        for module in graph.modules - GUARDED_MODULES
-        if is_client_file(module_to_path(module))
-        for imported in {*graph.find_modules_directly_imported_by(module), module.rsplit(".", 1)[0]}
-        if not is_client_file(module_to_path(imported))
-    ]
-    assert missing == []
+def test_client_imports_no_library_of_the_server() -> None:
+    graph = grimp.build_graph("kvorum", include_external_packages=True, cache_dir=None)
+    for module in ("kvorum", "kvorum.embed"):  # these load the server only when it is used
+        for imported in graph.find_modules_directly_imported_by(module):
+            graph.remove_import(importer=module, imported=imported)
+    for package in ("kvorum.client", "kvorum.recipes", "kvorum.integrations"):
+        imported = graph.find_upstream_modules(package, as_package=True)
+        # The client needs this one only for unusual certificates.
+        assert imported.intersection(SERVER_LIBRARIES) <= {"cryptography"}, package
+
+
+def test_check_covers_every_library_of_the_server() -> None:
+    names = packages_distributions()
+    checked = {canonicalize_name(name) for module in SERVER_LIBRARIES for name in names[module]}
+    setup = (ROOT / "setup.py").read_text()
+    [listed] = re.findall(r"(?ms)^SERVER_REQUIREMENTS = (.*?^\])", setup)
+    required = {canonicalize_name(Requirement(line).name) for line in ast.literal_eval(listed)}
+    assert checked == required - {"caio", "protobuf"}  # caio is only for Linux
 
 
 def test_wheels_are_built_with_the_locked_versions() -> None:
-    pins = re.findall(r'"(mypy==.*)"', (SERVER_DIR / "setup.py").read_text())
+    pins = re.findall(r'"(mypy==.*)"', (ROOT / "setup.py").read_text())
     assert pins
-    for project in (ROOT, SERVER_DIR, ETCD3_DIR):
+    for project in (ROOT, ETCD3_DIR):
         pins += tomllib.loads((project / "pyproject.toml").read_text())["build-system"]["requires"]
     assert set(pins) <= set((ROOT / "requirements.lock").read_text().splitlines())
 
 
 def test_distributions_and_helm_chart_use_current_version() -> None:
-    server = tomllib.loads((SERVER_DIR / "pyproject.toml").read_text())
-    assert f"kvorum=={VERSION}" in server["project"]["dependencies"]
     etcd3 = tomllib.loads((ETCD3_DIR / "pyproject.toml").read_text())["project"]
     assert (etcd3["version"], etcd3["dependencies"]) == (VERSION, [f"kvorum=={VERSION}"])
     assert f"appVersion: {VERSION}\n" in (ROOT / "deploy" / "helm" / "Chart.yaml").read_text()
@@ -63,12 +65,9 @@ def test_distributions_and_helm_chart_use_current_version() -> None:
 
 @pytest.fixture
 def client_install(tmp_path: Path) -> Path:
-    """A directory with the client's files, as pip would install them."""
-    for path in PACKAGE_DIR.rglob("*.*"):
-        file = path.relative_to(PACKAGE_DIR)
-        if is_client_file(file) and path.suffix not in (".pyc", ".so"):
-            (tmp_path / "kvorum" / file).parent.mkdir(parents=True, exist_ok=True)
-            shutil.copy(path, tmp_path / "kvorum" / file)
+    """A directory in whose `sitecustomize.py` the server's libraries are hidden."""
+    hide = f"import sys; sys.modules.update(dict.fromkeys({SERVER_LIBRARIES}))"
+    (tmp_path / "sitecustomize.py").write_text(hide)
     return tmp_path
 
 
@@ -77,7 +76,7 @@ def run_failing_python(client_install: Path, *arguments: str) -> str:
     result = subprocess.run(
         [sys.executable, "-B", *arguments],
         cwd=client_install,
-        env={"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"},
+        env={"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1", "PYTHONPATH": str(client_install)},
         capture_output=True,
         text=True,
         check=False,
@@ -103,9 +102,7 @@ def test_command_without_server_prints_install_hint(client_install: Path, comman
     output = run_failing_python(
         client_install, "-c", f"from kvorum.entry_points import {command}; {command}()"
     )
-    assert (
-        output == f"This command needs the Kvorum server, which is not installed. {INSTALL_HINT}\n"
-    )
+    assert output == f"This command {MISSING_LIBRARY}\n"
 
 
 @pytest.mark.slow
@@ -114,15 +111,13 @@ def test_embed_reports_missing_server_only_when_used(client_install: Path) -> No
         client_install, "-c", "from kvorum import *; Client; print('imported'); embed.run"
     )
     assert output.startswith("imported\n")
-    assert output.endswith(
-        f"embed.run needs the Kvorum server, which is not installed. {INSTALL_HINT}\n"
-    )
+    assert output.endswith(f"embed.run {MISSING_LIBRARY}\n")
 
 
 @pytest.mark.slow
 def test_factory_reports_missing_server(client_install: Path) -> None:
     output = run_failing_python(client_install, "-c", "from kvorum.testing import Factory")
-    assert output.endswith(f"needs the Kvorum server, which is not installed. {INSTALL_HINT}\n")
+    assert output.endswith(f"{MISSING_LIBRARY}\n")
 
 
 @pytest.mark.slow
@@ -133,21 +128,16 @@ def test_missing_server_fails_only_tests_that_use_fixtures(client_install: Path)
     output = run_failing_python(
         client_install, "-m", "pytest", "-p", "kvorum.testing.pytest_plugin", "test_it.py"
     )
-    assert (
-        f"\nThis fixture needs the Kvorum server, which is not installed. {INSTALL_HINT}\n"
-        in output
-    )
+    assert f"\nThis fixture {MISSING_LIBRARY}\n" in output
     assert "1 passed, 1 error" in output
 
 
 @pytest.mark.slow
-def test_server_version_mismatch_is_rejected(client_install: Path) -> None:
-    (client_install / "kvorum" / "_server.txt").write_text("0.9.0")
-    (client_install / "kvorum" / "common" / "key_ranges.so").write_text(
-        "compiled from other sources"
-    )
+def test_files_of_separate_server_are_never_loaded(tmp_path: Path) -> None:
+    ignored = shutil.ignore_patterns("*.so", "__pycache__", "ui")
+    package = shutil.copytree(ROOT / "src/kvorum", tmp_path / "kvorum", ignore=ignored)
+    (package / "_server.txt").write_text(VERSION)
+    (package / "common" / "key_ranges.so").write_text("compiled from other sources")
     script = "import kvorum.client, kvorum.entry_points; kvorum.entry_points.kvorum()"
-    assert (
-        f"its version is 0.9.0 and the client's is {VERSION}. {INSTALL_HINT}"
-        in run_failing_python(client_install, "-c", script)
-    )
+    output = run_failing_python(tmp_path, "-c", script)
+    assert output.endswith(f"Run `pip uninstall kvorum-server kvorum`, then {INSTALL_HINT}\n")

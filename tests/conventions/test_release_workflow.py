@@ -50,5 +50,4 @@ def test_publish_jobs_depend_on_all_test_jobs() -> None:
         assert any("if" in WORKFLOW_JOBS[name] for name in {job} | get_prerequisite_jobs(job)), (
             f"{job} runs without a tag"
         )
-    assert "publish-server" in get_prerequisite_jobs("publish-client")
-    assert "publish-client" in get_prerequisite_jobs("publish-etcd3")
+    assert "publish-kvorum" in get_prerequisite_jobs("publish-etcd3")

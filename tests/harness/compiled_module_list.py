@@ -1,4 +1,4 @@
-"""Reads and edits the list of compiled modules in packages/server/setup.py."""
+"""Reads and edits the list of compiled modules in setup.py."""
 
 from __future__ import annotations
 
@@ -10,9 +10,7 @@ from tests.harness.user_project import ROOT
 
 def list_compiled_modules() -> list[Path]:
     """Return the source paths of the compiled modules, relative to the repository root."""
-    modules = ast.literal_eval(
-        _find_module_list((ROOT / "packages/server/setup.py").read_text()).value
-    )
+    modules = ast.literal_eval(_find_module_list((ROOT / "setup.py").read_text()).value)
     return [
         Path("src/kvorum", directory, f"{name}.py")
         for directory, names in modules.items()

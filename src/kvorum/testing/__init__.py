@@ -21,7 +21,7 @@ if TYPE_CHECKING:
     from kvorum.testing.fork_server_client import MemberError
     from kvorum.testing.members import Cluster, Factory, Member
 else:
-    # These classes come with the server, but pytest imports this package even without it.
+    # These classes need the server's libraries, but pytest imports this package even without them.
     def __getattr__(name):
         if name not in __all__:  # Python then looks for a submodule
             raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

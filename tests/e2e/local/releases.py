@@ -21,13 +21,6 @@ def create_release(directory: Path, version: str = kvorum.__version__) -> Path:
         shutil.copy(library, packages)
     (packages / "dependencies.pth").write_text("\n".join(site.getsitepackages()))
     if version != kvorum.__version__:
-        # The check that both distributions have one version would fail.
-        (packages / "kvorum" / "server_install_check.py").write_text(
-            (source / "server_install_check.py")
-            .read_text()
-            .replace("import VERSION", "import VERSION as _")
-            + f"\nVERSION = {kvorum.__version__!r}\n"
-        )
         with (packages / "kvorum" / "version.py").open("a") as file:
             print(f"VERSION = {version!r}", file=file)
     return directory / "bin" / "python"

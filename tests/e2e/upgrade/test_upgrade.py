@@ -77,14 +77,12 @@ class InstalledRelease(NamedTuple):
 
 
 def install_release(wheels: Path, directory: Path) -> InstalledRelease:
-    [client] = wheels.glob("kvorum-*.whl")
-    release = InstalledRelease(
-        client.name.split("-")[1], directory / "packages", directory / "venv"
-    )
-    [server] = wheels.glob("kvorum_server-*-any.whl")
+    [pure] = wheels.glob("kvorum-*-any.whl")
+    release = InstalledRelease(pure.name.split("-")[1], directory / "packages", directory / "venv")
+    server = wheels.glob("kvorum_server-*-any.whl")  # earlier commits have a wheel for the server
     download = (sys.executable, "-m", "pip", "download", f"--dest={release.package_dir}")
-    run_command(*download, f"{client}[backup]", server)
-    for compiled in wheels.glob("kvorum_server-*linux*.whl"):
+    run_command(*download, f"{pure}[backup]", *server)
+    for compiled in wheels.glob("kvorum*linux*.whl"):
         shutil.copy(compiled, release.package_dir)
     run_command(sys.executable, "-m", "venv", "--without-pip", release.venv)
     release.install(release)
@@ -319,12 +317,8 @@ def test_each_release_restores_the_backups_of_the_other(
 def test_pip_upgrades_and_downgrades_in_place(
     releases: tuple[InstalledRelease, InstalledRelease], tmp_path: Path
 ) -> None:
-    """Switch releases by following the instructions in docs/operations/upgrades.md.
-
-    Between releases, a file can move from the client distribution to the server distribution, or
-    vice versa. Such a file must still exist after pip has run, and no files from the replaced
-    release should remain.
-    """
+    """Switch releases by following the instructions in docs/operations/upgrades.md. No files of the
+    replaced release may remain."""
     old, new = releases
     installation = old._replace(venv=tmp_path)
     run_command(sys.executable, "-m", "venv", "--without-pip", installation.venv)

@@ -79,7 +79,7 @@ def test_version_imports_few_modules(tmp_path: Path) -> None:
     )
     result = run_program(Path(sys.executable), "-c", code, cwd=tmp_path)
     assert result.stdout.splitlines()[-1] == (
-        "['kvorum.version', 'kvorum.server_install_check', 'kvorum.compiled_modules', "
+        "['kvorum.server_install_check', 'kvorum.compiled_modules', 'kvorum.version', "
         "'kvorum.cli', 'kvorum.cli.server', "
         "'kvorum.common', 'kvorum.common.stdio', 'kvorum.cli.server.main', "
         "'kvorum.common.buildinfo']"
