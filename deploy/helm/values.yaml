@@ -20,8 +20,9 @@ auth:
   rootPassword: "" # generated if this and existingSecret are empty. After a change, restart the pods
   existingSecret: ""
   existingSecretPasswordKey: password
-tls:
-  existingSecret: "" # a Secret with tls.crt and tls.key. If empty, clients use plain HTTP
+tls: # for clients. Set one of these
+  existingSecret: "" # a Secret with tls.crt and tls.key
+  plainHttp: false # whether clients send their passwords and data unencrypted
 backup:
   to: "" # such as s3://bucket/prefix. Requires clusterSecret.existingSecret
   restoreFrom: "" # the archive to restore if all volumes are empty, usually the same one

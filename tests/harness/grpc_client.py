@@ -103,12 +103,19 @@ class RpcFailedError(Exception):
 class GrpcClient:
     """A thread-safe gRPC connection, using TLS if ``credentials`` is set."""
 
-    def __init__(self, endpoint: str, credentials: grpc.ChannelCredentials | None = None) -> None:
+    def __init__(
+        self,
+        endpoint: str,
+        credentials: grpc.ChannelCredentials | None = None,
+        *,
+        server_name: str = "",
+    ) -> None:
         self.endpoint = endpoint
         if credentials is None:
             self._channel = grpc.insecure_channel(endpoint, options=_CHANNEL_OPTIONS)
         else:
-            self._channel = grpc.secure_channel(endpoint, credentials, options=_CHANNEL_OPTIONS)
+            name = [("grpc.ssl_target_name_override", server_name)] if server_name else []
+            self._channel = grpc.secure_channel(endpoint, credentials, [*_CHANNEL_OPTIONS, *name])
         self._calls: dict[str, Callable[..., bytes]] = {}
 
     def wait_connected(self, timeout: float = HANG_SECONDS) -> GrpcClient:

@@ -12,19 +12,30 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
+import grpc
 import yaml
 
 from kvorum.pb import etcdserverpb as pb
 from tests.harness.grpc_client import AUTHENTICATE, RANGE, GrpcClient
 from tests.harness.polling import wait_for
 from tests.harness.user_project import ROOT
-from tests.kubelet.namespace import TIMEOUT_SECONDS, Namespace
+from tests.kubelet.namespace import TIMEOUT_SECONDS, Namespace, get_certificate_file
 
 MAX_PAUSE_SECONDS: Final = 3.0
 
 
 class NotServingError(Exception):
     """Raised when a pod does not respond, or responds with an error."""
+
+
+def uses_tls(pod: Any) -> bool:
+    return any(volume["name"] == "tls" for volume in pod["spec"]["volumes"])
+
+
+def connect(pod: Any) -> GrpcClient:
+    certificate = get_certificate_file(pod["metadata"]["namespace"]).read_bytes()
+    credentials = grpc.ssl_channel_credentials(certificate) if uses_tls(pod) else None
+    return GrpcClient(f"{pod['status']['podIP']}:2379", credentials, server_name="kvorum")
 
 
 def read_keys(pod: Any, password: str) -> Any:
@@ -41,7 +52,7 @@ def read_keys(pod: Any, password: str) -> Any:
             raise NotServingError(pod["metadata"]["name"], *error)
         return body
 
-    with GrpcClient(f"{pod['status']['podIP']}:2379") as client:
+    with connect(pod) as client:
         if password:
             login = call(AUTHENTICATE.path, pb.AuthenticateRequest(name="root", password=password))
             metadata.append(("token", pb.AuthenticateResponse.FromString(login).token))
@@ -111,6 +122,11 @@ class Writer:
         self._target, self._home = target, home or target
         self._pauses: dict[str, float] = {}
         variables = {"ETCDCTL_ENDPOINTS": f"kvorum.{target.name}:2379"}
+        if uses_tls(target.list_pods()[0]):
+            variables = {
+                "ETCDCTL_ENDPOINTS": f"https://kvorum.{target.name}:2379",
+                "ETCDCTL_CACERT": "/etc/kvorum-ca/ca.crt",
+            }
         if password := target.read_password():
             variables["ETCDCTL_USER"] = f"root:{password}"
         pod = yaml.safe_load((ROOT / "examples/kubernetes_client.yaml").read_text())

@@ -19,6 +19,12 @@ from tests.kubelet.node import API_PROXY_PORT, NODE_VARIABLE
 
 TIMEOUT_SECONDS: Final = 300
 KVORUM_PODS: Final = "app.kubernetes.io/name=kvorum"
+TLS_VALUE: Final = "tls.existingSecret=kvorum-tls"
+PLAIN_HTTP_VALUE: Final = "tls.plainHttp=true"
+
+
+def get_certificate_file(namespace: str) -> Path:
+    return Path(os.environ[NODE_VARIABLE], namespace, "tls.crt")
 
 
 class Namespace:
@@ -34,6 +40,8 @@ class Namespace:
             (self.directory / folder).symlink_to(ROOT / folder)
         self.run(f"kubectl create namespace {name}")
         self.run(f"kubectl config set-context --current --namespace={name}")
+        for command in read_command_blocks("operations/helm.md", "Create a certificate")[0]:
+            self.run(command.replace(".default", f".{name}"))
 
     def run(self, command: str) -> str:
         """Run a shell command, check that it succeeds, and return its output."""
@@ -55,8 +63,8 @@ class Namespace:
         """Run a block of commands from a section of the documentation."""
         return "".join(map(self.run, read_command_blocks(page, title)[block]))
 
-    def install(self, values: str) -> str:
-        return self.run(f"helm install kvorum deploy/helm --set {values} --wait")
+    def install(self, values: str, *, tls: str = TLS_VALUE) -> str:
+        return self.run(f"helm install kvorum deploy/helm --set {tls},{values} --wait")
 
     def upgrade(self, values: str) -> None:
         options = "--reuse-values --wait --timeout 15m"

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import json
 import secrets
-import shutil
 import sys
 import time
 from collections.abc import Iterator
@@ -19,7 +18,6 @@ from urllib.request import urlopen
 
 import pytest
 
-from tests.harness.certificates import CertificateAuthority
 from tests.harness.polling import wait_for
 from tests.harness.s3_server import S3_ACCESS_KEY, S3_SECRET_KEY
 from tests.kubelet.checks import (
@@ -32,7 +30,7 @@ from tests.kubelet.checks import (
     read_keys,
 )
 from tests.kubelet.isolation import NODE_IP
-from tests.kubelet.namespace import Namespace
+from tests.kubelet.namespace import PLAIN_HTTP_VALUE, TLS_VALUE, Namespace
 from tests.kubelet.node import DNS_CACHE_SECONDS, S3_PORT
 
 ANY_PORT = "http://127.0.0.1:0"
@@ -72,7 +70,7 @@ def test_resize(namespace: Namespace) -> None:
 def test_rollbacks_with_helm_3(namespace: Namespace) -> None:
     helm = Path(sys.executable).with_name("helm")
     upgrade = f"{helm} upgrade kvorum deploy/helm --reuse-values --set"
-    namespace.run(f"{helm} install kvorum deploy/helm --wait")
+    namespace.run(f"{helm} install kvorum deploy/helm --set {TLS_VALUE} --wait")
     namespace.run(f"{upgrade} clusterSecret.existingSecret=kvorum-cluster --wait")
     namespace.run(f"{helm} rollback kvorum --wait")
     with Writer(namespace) as writer, writer.during("failed growth"):
@@ -112,17 +110,11 @@ def read_quotas(namespace: Namespace) -> set[float]:
 
 
 def test_client_tls(namespace: Namespace) -> None:
-    ca = CertificateAuthority(namespace.directory)
-    pair = ca.issue("kvorum", ["kvorum", f"*.kvorum-headless.{namespace.name}.svc.cluster.local"])
-    shutil.copy(pair.cert, namespace.directory / "tls.crt")
-    shutil.copy(pair.key, namespace.directory / "tls.key")
-    notes = namespace.follow("Use TLS for clients")
+    notes = namespace.install("replicaCount=3")
     outputs = [namespace.run(line) for line in notes.splitlines() if line.startswith("    kubectl")]
     assert outputs[-1] == namespace.read_password()
-    namespace.run("sed s/http:/https:/ examples/kubernetes_client.yaml | kubectl apply -f -")
-    namespace.run("kubectl wait pod/client --for=condition=Ready --timeout=5m")
-    namespace.run(f'kubectl exec client -- sh -c \'echo "$0" > /data/ca\' "$(cat {ca.ca_file})"')
-    etcdctl = "etcdctl --cacert=/data/ca --dial-timeout=30s"
+    namespace.follow("Connect an application")
+    etcdctl = "etcdctl --dial-timeout=30s"
     members = json.loads(namespace.run(f"kubectl exec client -- {etcdctl} member list -w json"))
     for url in ("https://kvorum:2379", *(one["clientURLs"][0] for one in members["members"])):
         put = f"ETCDCTL_ENDPOINTS={url} {etcdctl} put greeting hello"
@@ -187,7 +179,9 @@ def test_reinstall(namespace: Namespace) -> None:
         for values in ("replicaCount=1", "fullnameOverride=other"):
             with pytest.raises(AssertionError, match="no member would use it"):
                 namespace.install(values)
-        namespace.run("helm install kvorum deploy/helm --set replicaCount=1,create=false")
+        namespace.run(
+            f"helm install kvorum deploy/helm --set {TLS_VALUE},replicaCount=1,create=false"
+        )
         assert_pods_keep_waiting(namespace, 1, "majority")
         namespace.upgrade("replicaCount=3")
         assert_one_cluster(namespace, 3, keys)
@@ -215,7 +209,7 @@ def test_shrink_to_one(namespace: Namespace) -> None:
     namespace.follow("Install")
     keys = put_key(namespace, "key")
     with assert_never_empty(namespace):
-        namespace.run("helm upgrade kvorum deploy/helm --set members=1,create=false")
+        namespace.run("helm upgrade kvorum deploy/helm --reuse-values --set members=1,create=false")
         with pytest.raises(AssertionError, match="may still be members"):
             namespace.upgrade("replicaCount=1")
         namespace.run("kubectl rollout status statefulset/kvorum")
@@ -233,8 +227,8 @@ def test_shrink_to_one(namespace: Namespace) -> None:
 def test_two_namespaces(namespace: Namespace) -> None:
     """Without passwords, only the names keep a client away from the cluster in its namespace."""
     with closing(Namespace(f"{namespace.name}-other")) as other:
-        other.install("auth.enabled=false")
-        namespace.install("auth.enabled=false")
+        other.install("auth.enabled=false", tls=PLAIN_HTTP_VALUE)
+        namespace.install("auth.enabled=false", tls=PLAIN_HTTP_VALUE)
         with Writer(namespace, home=other) as writer, writer.during("restart"):
             namespace.upgrade("podAnnotations.restart=once")
         own, foreign = (read_keys(one.list_pods()[0], "") for one in (namespace, other))

@@ -39,6 +39,15 @@
 {{- fail "auth.existingSecretPasswordKey requires auth.existingSecret" }}
 {{- end }}
 
+{{- with .Values.tls }}
+{{- if and .existingSecret .plainHttp }}
+{{- fail "set either tls.existingSecret or tls.plainHttp, not both" }}
+{{- end }}
+{{- if not (or .existingSecret .plainHttp) }}
+{{- fail "clients would send their passwords and data unencrypted: set tls.existingSecret to a Secret with a certificate, and connect with https://. If clients of this release already use http://, or the network is encrypted, set tls.plainHttp=true instead" }}
+{{- end }}
+{{- end }}
+
 {{- with .Values.auth }}
 {{- if and .rootPassword .existingSecret }}
 {{- fail "set either auth.rootPassword or auth.existingSecret, not both" }}
@@ -60,6 +69,9 @@
 {{- end }}
 {{- end }}
 
+{{- if hasKey .Values.config "client-transport-security" }}
+{{- fail "remove config.client-transport-security, and use tls.existingSecret" }}
+{{- end }}
 {{- range $key, $_ := include "kvorum.listeners" . | fromYaml }}
 {{- if hasKey $.Values.config $key }}
 {{- fail (printf "remove config.%s, because the chart sets it" $key) }}

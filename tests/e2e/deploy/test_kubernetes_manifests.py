@@ -19,6 +19,7 @@ STATIC_MANIFEST: Final = ROOT / "deploy" / "kubernetes.yaml"
 HELM: Final = Path(sys.executable).with_name("helm")
 KUBERNETES_VERSIONS: Final = ("1.30", "1.37")
 OWN_SECRETS: Final = "clusterSecret.existingSecret=kvorum-cluster,auth.existingSecret=kvorum-root"
+TLS_VALUES: Final = {"tls": {"existingSecret": "kvorum-tls"}}
 
 Manifests = dict[str, Any]
 
@@ -32,10 +33,14 @@ def parse_manifests(text: str) -> Manifests:
 
 
 def render(
-    settings: str = "", *, values: object = None, release: str = "kvorum", chart: Path = CHART
+    settings: str = "",
+    *,
+    values: dict[str, Any] | None = None,
+    release: str = "kvorum",
+    chart: Path = CHART,
 ) -> Manifests:
     command = [str(HELM), "template", release, str(chart), f"--set={settings}", "--values=-"]
-    text = yaml.safe_dump(values or {})
+    text = yaml.safe_dump(TLS_VALUES | (values or {}))
     result = subprocess.run(command, input=text, capture_output=True, text=True, check=False)
     assert result.returncode == 0, result.stderr
     return parse_manifests(result.stdout)
@@ -113,7 +118,22 @@ def test_chart_works_as_dependency(tmp_path: Path) -> None:
     parent = tmp_path / "shop"
     subprocess.run([HELM, "create", parent], check=True)
     shutil.copytree(CHART, parent / "charts" / "kvorum")
-    assert {"Service/shop", "Service/shop-kvorum"} <= render(release="shop", chart=parent).keys()
+    manifests = render(values={"kvorum": TLS_VALUES}, release="shop", chart=parent)
+    assert {"Service/shop", "Service/shop-kvorum"} <= manifests.keys()
+
+
+def get_config(manifests: Manifests) -> Any:
+    return yaml.safe_load(manifests["ConfigMap/kvorum"]["data"]["config.yaml"])
+
+
+def test_clients_use_plain_http_only_by_choice() -> None:
+    assert get_config(render())["listen-client-urls"].startswith("https://")
+    plain = render(values={"tls": {"plainHttp": True}})
+    assert get_config(plain)["listen-client-urls"].startswith("http://")
+    # With --reuse-values, a release that was installed without the value does not get its default.
+    for tls in ({}, {"plainHttp": None}):
+        with pytest.raises(AssertionError, match=r"already use http://.* tls\.plainHttp=true"):
+            render(values={"tls": tls})
 
 
 def test_large_number_in_values_file_stays_whole() -> None:
@@ -128,6 +148,8 @@ def test_large_number_in_values_file_stays_whole() -> None:
         ("replicaCount=2", "1, 3 or 5 members"),
         ("members=5", "replicaCount of at least 5"),
         ("auth.rootPassword=a,auth.existingSecret=b", "not both"),
+        ("tls.plainHttp=true", "tls.plainHttp, not both"),
+        ("config.client-transport-security.cert-file=a", "use tls.existingSecret"),
         ("backup.existingSecret=a", "without backup.to"),
         ("backup.to=file:///data/backups", "must be a bucket"),
         ("backup.to=s3://b", "require clusterSecret.existingSecret"),
