@@ -146,6 +146,14 @@ def test_choice_of_authentication_is_kept(
             },
             "cannot be combined with client certificates",
         ),
+        (
+            ["--instances=a:2479"],
+            {
+                "listen-client-urls": "http://0.0.0.0:2379",
+                "client-transport-security": {"cert-file": "tls.crt", "key-file": "tls.key"},
+            },
+            "would send their passwords unencrypted",
+        ),
         (["--instances="], {}, "instances is empty"),
         (["--instances=a", "--secret-file=x"], {}, "in either KVORUM_SECRET or --secret-file"),
         (["--instances=a"], {"quota": 1}, "unknown setting quota"),
@@ -157,3 +165,11 @@ def test_unusable_arguments_are_refused(
 ) -> None:
     start(host := machines("a"), *flags, config=config)
     host.wait_for_line(error)
+
+
+def test_setting_in_environment_is_not_ignored(machines: SimulatedHostFactory) -> None:
+    host = machines("a")
+    host.env |= {"ETCD_BACKUP_TO": "file:///backups", "ETCD_DATA_DIR": "/data/data"}
+    start(host, f"--instances=127.0.0.1:{find_free_port_range(3)}", "--members=1", config={})
+    host.wait_for_line("ETCD_BACKUP_TO has no effect with --instances. Unset it")
+    assert host.process.wait(TIMEOUT_SECONDS) != 0

@@ -48,6 +48,7 @@ class Instance:
         self._configured_cluster = ""
         self._is_stopping = False
         try:
+            _refuse_setting_variables()
             self._options = _build_options(member_dir, args)
             _check_application_listener(self._options, has_auth=not args.no_auth)
             if args.listen_probes:
@@ -61,8 +62,6 @@ class Instance:
         handler.setFormatter(logging.Formatter("%(asctime)s %(levelname)s %(message)s"))
         log.setLevel(logging.INFO)
         log.propagate = False
-        for name in sorted(_list_setting_variables() & os.environ.keys()):
-            log.warning("%s has no effect with --instances: use --config-file", name)
         for signum in STOP_SIGNALS:
             signal.signal(signum, self._on_signal)
         with api.run_instance(self._options, wait=False) as db:
@@ -128,9 +127,15 @@ def _build_options(member_dir: MemberDir, args: argparse.Namespace) -> JoinOptio
     )
 
 
-def _list_setting_variables() -> set[str]:
+def _refuse_setting_variables() -> None:
+    """The member would ignore them, and so run without the backups or checks that they ask for."""
     names = {f"ETCD_{setting.name.upper().replace('-', '_')}" for setting in all_settings()}
-    return names - {"ETCD_DATA_DIR"}  # the container image sets it for plain members
+    names.remove("ETCD_DATA_DIR")  # the container image sets it for plain members
+    if found := sorted(name for name in names if os.environ.get(name)):
+        raise SetupError(
+            f"{found[0]} has no effect with --instances. Unset it, and use a flag of `kvorum up`"
+            " or --config-file instead."
+        )
 
 
 def _check_application_listener(options: JoinOptions, *, has_auth: bool) -> None:
@@ -143,6 +148,11 @@ def _check_application_listener(options: JoinOptions, *, has_auth: bool) -> None
                 " instances to other ports, as in --instances web1:2479,web2:2479,web3:2479."
             )
     tls = options.overrides.get("client-transport-security") or {}
+    if url.scheme == "http" and any(tls.values()):
+        raise SetupError(
+            f"client-transport-security has no effect on {url}, so clients would send their"
+            " passwords unencrypted. Use https in listen-client-urls."
+        )
     if not has_auth and (tls.get("trusted-ca-file") or tls.get("client-cert-auth")):
         raise SetupError(
             "--no-auth cannot be combined with client certificates, because the instances' own port"
