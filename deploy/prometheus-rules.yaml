@@ -1,11 +1,11 @@
 # Alerts for Kvorum and etcd members, based on the metrics they share. tests/e2e/deploy/alerts.yaml triggers each alert.
-# Rules that use `up` identify members by their scrape job, which must have "kvorum" or "etcd" in its name.
+# A target counts as a member if it has reported a member's metrics within a week, or by the name of its job.
 # docs/operations/monitoring.md says what to do about each alert.
 groups:
   - name: kvorum
     rules:
       - alert: KvorumMemberDown
-        expr: up{job=~".*(kvorum|etcd).*"} == 0
+        expr: (up{job=~".*(kvorum|etcd).*"} or up and on (job, instance) max_over_time(etcd_server_has_leader[1w])) == 0
         for: 2m
         labels: { severity: warning }
         annotations:
@@ -13,7 +13,7 @@ groups:
           description: The cluster can survive fewer failures. Start the member, or replace it.
 
       - alert: KvorumMajorityLost
-        expr: sum by (job) (up{job=~".*(kvorum|etcd).*"}) <= count by (job) (up{job=~".*(kvorum|etcd).*"}) / 2
+        expr: avg by (job) (up{job=~".*(kvorum|etcd).*"} or up and on (job, instance) max_over_time(etcd_server_has_leader[1w])) <= 0.5
         for: 1m
         labels: { severity: critical }
         annotations:
@@ -98,7 +98,7 @@ groups:
           description: NOSPACE means that the quota is exceeded and writes are rejected. CORRUPT means that the members' data differs, so replace the corrupt member.
 
       - alert: KvorumFileDescriptorsShort
-        expr: process_open_fds{job=~".*(kvorum|etcd).*"} / process_max_fds > 0.8
+        expr: process_open_fds / process_max_fds > 0.8 and on (job, instance) etcd_server_has_leader
         for: 5m
         labels: { severity: warning }
         annotations:

@@ -31,6 +31,24 @@ tests:
           - labels: ALERTS{alertname="KvorumMajorityLost", alertstate="firing", job="etcd", severity="critical"}
             value: 1
 
+  - name: members are recognized in a job with any name
+    interval: 1m
+    input_series:
+      - { series: 'up{job="pods", instance="n1"}', values: 1 0x20 }
+      - { series: 'etcd_server_has_leader{job="pods", instance="n1"}', values: 1 stale }
+      - { series: 'up{job="pods", instance="web1"}', values: 0x20 }
+      - { series: 'up{job="pods", instance="web2"}', values: 1x20 }
+      - { series: 'process_open_fds{job="pods", instance="web2"}', values: 90x20 }
+      - { series: 'process_max_fds{job="pods", instance="web2"}', values: 100x20 }
+    promql_expr_test:
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 15m
+        exp_samples:
+          - labels: ALERTS{alertname="KvorumMemberDown", alertstate="firing", instance="n1", job="pods", severity="warning"}
+            value: 1
+          - labels: ALERTS{alertname="KvorumMajorityLost", alertstate="firing", job="pods", severity="critical"}
+            value: 1
+
   - name: what a member reports about itself
     interval: 1m
     input_series:
@@ -51,10 +69,10 @@ tests:
       - { series: 'etcd_server_quota_backend_bytes{instance="well"}', values: 10x30 }
       - { series: 'etcd_debugging_server_alarms{instance="ill", server_id="1", alarm_type="NOSPACE"}', values: 1x30 }
       - { series: 'etcd_debugging_server_alarms{instance="well", server_id="2", alarm_type="NOSPACE"}', values: 0x30 }
-      - { series: 'process_open_fds{job="kvorum", instance="ill"}', values: 90x30 }
-      - { series: 'process_max_fds{job="kvorum", instance="ill"}', values: 100x30 }
-      - { series: 'process_open_fds{job="kvorum", instance="well"}', values: 10x30 }
-      - { series: 'process_max_fds{job="kvorum", instance="well"}', values: 100x30 }
+      - { series: 'process_open_fds{instance="ill"}', values: 90x30 }
+      - { series: 'process_max_fds{instance="ill"}', values: 100x30 }
+      - { series: 'process_open_fds{instance="well"}', values: 10x30 }
+      - { series: 'process_max_fds{instance="well"}', values: 100x30 }
       - { series: 'kvorum_server_failures_total{instance="ill"}', values: 0x20 1x10 }
       - { series: 'kvorum_disk_free_bytes{instance="ill"}', values: 17x30 }
       - { series: 'kvorum_disk_free_bytes{instance="well"}', values: 15x30 }
