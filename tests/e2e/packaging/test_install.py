@@ -231,7 +231,7 @@ def test_installation_from_git_can_be_repeated(tmp_path: Path, tool: str) -> Non
         installation.use_uv_projects()
         installation.run("uv", "init", "--bare")
     [command] = read_commands(f"With {tool}")
-    installation.run("sh", "-c", command.replace(GIT_URL, origin.as_uri()))
+    installation.run("sh", "-c", command.replace(GIT_URL, f"file://localhost{origin}"))
 
     if tool == "uv":
         rmtree(project / ".venv")
