@@ -59,10 +59,11 @@ class Entry(Generic[V_co]):
         return self.raw.decode()
 
     def json(self) -> Any:
-        """Parse the value as JSON. Raises ValueError if it is not valid JSON."""
-        import json
+        """Parse the value as JSON. Raises ValueError if it is not valid JSON in UTF-8. A byte
+        order mark is ignored."""
+        from kvorum.client.stored_json import parse_json
 
-        return json.loads(self.raw)
+        return parse_json(self.raw)
 
 
 @dataclass(frozen=True, slots=True)

@@ -12,6 +12,7 @@ from importlib import import_module
 from typing import Any
 
 from kvorum.client.errors import InvalidValue
+from kvorum.client.stored_json import to_plain_utf8
 
 
 def require_model_library(model: Any) -> Any:
@@ -28,7 +29,7 @@ def require_model_library(model: Any) -> Any:
 def deserialize(key: str, raw: bytes, model: Any) -> Any:
     """Convert a stored value to an object. Raises InvalidValue if it does not match the model."""
     try:
-        return _decode(raw, model)
+        return _decode(to_plain_utf8(raw), model)
     except Exception as error:
         raise InvalidValue(
             f"the value of {key!r} does not match {_format_model_name(model)}: {error}"

@@ -33,6 +33,7 @@ from kvorum.integrations._startup import (
     get_log_level,
     get_startup_timeout,
 )
+from kvorum.integrations._unknown_fields import find_unknown_fields
 
 T = TypeVar("T")
 
@@ -223,7 +224,7 @@ class _LiveSettingsUpdater(MirrorUpdater):
     def _parse_entry(self, entry: Entry[Any] | None) -> Any:
         if entry is None and self._default is None:
             raise InvalidValue(f"{self._key!r} does not exist, and there is no default")
-        return entry.value if entry else self._default
+        return self._default if entry is None else _parse_settings(entry)
 
     def _on_key_changed(self, change: WatchEvent[Any]) -> None:
         try:
@@ -241,6 +242,23 @@ class _LiveSettingsUpdater(MirrorUpdater):
     def _report_invalid_value(self, error: InvalidValue) -> None:
         log.warning("keeping the previous settings: %s", error)
         self._invoke_callback(self._on_invalid, error)
+
+
+def _parse_settings(entry: Entry[Any]) -> Any:
+    """Raise InvalidValue for a misspelled field, which would reset the real one to its default.
+    Only log other unknown fields, because releases add and remove fields."""
+    value = entry.value
+    try:
+        unknown = find_unknown_fields(entry.json(), value)
+    except (ValueError, RecursionError) as error:  # the model's parser has other limits
+        raise InvalidValue(f"the value of {entry.key!r} cannot be checked: {error}") from None
+    typos = [f"{path!r} (did you mean {intended!r}?)" for path, intended in unknown if intended]
+    if typos:
+        raise InvalidValue(f"the value of {entry.key!r} has a misspelled field: {', '.join(typos)}")
+    if unknown:
+        paths = ", ".join(repr(field.path) for field in unknown)
+        log.warning("ignoring unknown fields in the settings in %r: %s", entry.key, paths)
+    return value
 
 
 @overload
@@ -277,6 +295,9 @@ def live(
     `default` applies while the key does not exist. `on_change` receives the new settings, and
     `on_invalid` the reason why a value was rejected. They work like the callbacks of a mirror.
     Entering the block raises InvalidValue if there is no valid value and no default.
+
+    A value is also rejected if an unknown field closely resembles a missing one. Other unknown
+    fields are logged.
 
     If no server responds, settings with a default start anyway, and are ``loaded`` later. Without a
     default, entering the block raises Unavailable. With a blocking client, a forked process follows
