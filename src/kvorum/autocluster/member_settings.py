@@ -3,11 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from pathlib import Path
 from typing import Any, Final
 
 from kvorum.config import ConfigError
-from kvorum.config.value_types import YamlScalar
 from kvorum.config.yaml_file import read_config_file
 from kvorum.net.urls import URL, parse_url
 from kvorum.provisioning.errors import SetupError
@@ -22,8 +20,6 @@ _RESERVED_PREFIXES: Final = (
 
 def read_overrides(path: str) -> dict[str, Any]:
     """Return the contents of a configuration file. Raises `SetupError`."""
-    from kvorum.config.go_yaml import load_first_yaml_document
-
     try:
         parsed = read_config_file(path)
     except ConfigError as error:
@@ -38,22 +34,13 @@ def read_overrides(path: str) -> dict[str, Any]:
         raise SetupError(
             f"{path}: listen-client-urls must be one URL with a port, for applications"
         )
-    document: Any = load_first_yaml_document(Path(path).read_bytes()) or {}
-    overrides: dict[str, Any] = _to_plain_values(document)
+    overrides = parsed.as_written()
     if urls:
         overrides["listen-client-urls"] = str(urls[0])
     if outputs := parsed.values.get("log-outputs"):
         # The member's process only inherits the standard error.
         overrides["log-outputs"] = ["stderr" if name == "stdout" else name for name in outputs]
     return overrides
-
-
-def _to_plain_values(value: Any) -> Any:
-    if isinstance(value, YamlScalar):
-        return value.value
-    if isinstance(value, dict):
-        return {key.lower(): _to_plain_values(item) for key, item in value.items()}
-    return list(map(_to_plain_values, value)) if isinstance(value, list) else value
 
 
 def get_application_url(overrides: Mapping[str, Any]) -> URL | None:

@@ -8,7 +8,7 @@ from typing import Any, Final, NamedTuple
 from kvorum.config.errors import ConfigError
 from kvorum.config.server_config import all_settings
 from kvorum.config.setting_spec import SettingSpec
-from kvorum.config.value_types import STRING
+from kvorum.config.value_types import STRING, YamlScalar
 
 MAX_FILE_BYTES: Final = 1 << 20
 """The maximum size of a configuration file, in bytes. etcd's sample file with all keys has 6000."""
@@ -23,6 +23,12 @@ class ParsedConfigFile(NamedTuple):
     """The top-level keys, in lower case."""
     unknown_keys: list[str]
     """Unknown keys, as dotted paths. etcd ignores them without a warning."""
+    document: dict[Any, Any]
+
+    def as_written(self) -> dict[str, Any]:
+        """Return everything in a form that can be written to another file. Keys are lowercase."""
+        plain: dict[str, Any] = _to_plain_values(self.document)
+        return plain
 
 
 def read_config_file(path: str) -> ParsedConfigFile:
@@ -50,10 +56,15 @@ def parse_config(data: bytes, path: str) -> ParsedConfigFile:
 
     try:
         document = load_first_yaml_document(data)
+    except yaml.reader.ReaderError as error:
+        raise ConfigError(
+            f"{path} is not UTF-8 text (byte {error.position}: {error.reason}). If it is UTF-16,"
+            " save it as UTF-8"
+        ) from None
     except (yaml.YAMLError, ValueError) as error:
         raise ConfigError(f"error converting YAML to JSON: {path}: {error}") from None
     if document is None:
-        return ParsedConfigFile({}, [], [])
+        return ParsedConfigFile({}, [], [], {})
     if not isinstance(document, dict):
         raise ConfigError(f"{path}: expected key-value pairs")
     # In lower case, because etcd reads the file with Go's JSON library, which ignores the case of
@@ -71,7 +82,15 @@ def parse_config(data: bytes, path: str) -> ParsedConfigFile:
         elif value is not None and not (value == "" and setting.kind is not STRING):
             # An empty value means the default, unless the setting is a string.
             values[setting.name] = _convert_yaml_value(setting, value, path)
-    return ParsedConfigFile(values, [str(key).lower() for key in document], unknown)
+    return ParsedConfigFile(values, [str(key).lower() for key in document], unknown, document)
+
+
+def _to_plain_values(value: Any) -> Any:
+    if isinstance(value, YamlScalar):
+        return value.value
+    if isinstance(value, dict):
+        return {str(key).lower(): _to_plain_values(item) for key, item in value.items()}
+    return list(map(_to_plain_values, value)) if isinstance(value, list) else value
 
 
 def _iter_parent_keys(key: str) -> Iterator[str]:
