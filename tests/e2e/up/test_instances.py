@@ -173,3 +173,19 @@ def test_setting_in_environment_is_not_ignored(machines: SimulatedHostFactory) -
     start(host, f"--instances=127.0.0.1:{find_free_port_range(3)}", "--members=1", config={})
     host.wait_for_line("ETCD_BACKUP_TO has no effect with --instances. Unset it")
     assert host.process.wait(TIMEOUT_SECONDS) != 0
+
+
+@pytest.mark.parametrize(
+    ("name", "value", "error"),
+    [
+        ("KVORUM_SECRET", f"# managed by a robot\n{CLUSTER_SECRET}", "its secret is public"),
+        ("KVORUM_ROOT_PASSWORD", "password\n", "has a line break"),
+    ],
+)
+def test_text_from_a_careless_file_is_refused(
+    machines: SimulatedHostFactory, name: str, value: str, error: str
+) -> None:
+    host = machines("a")
+    host.env[name] = value
+    start(host, "--instances=a", config={})
+    host.wait_for_line(error)

@@ -75,6 +75,10 @@ def _load_signers(
     invocation: Invocation, archives: Sequence[Archive], cluster: int, member_dir: MemberDir
 ) -> Sequence[SigningKey | None]:
     signers = load_secrets(invocation)
+    if len(signers) > len(invocation["secret-file"].split(",")):
+        # A file can stand for several secrets. Do not add keys to the archive that nobody uses.
+        published = asyncio.run(list_public_keys(archives))
+        signers = [one for one in signers if one.public_key in published] or signers
     if invocation["signing-key"]:
         signers.append(SigningKey.load(Path(invocation["signing-key"])))
     if _needs_new_key(invocation):

@@ -80,14 +80,16 @@ def load_secrets(invocation: Invocation) -> list[SigningKey]:
     keys = []
     for path in filter(None, invocation["secret-file"].split(",")):
         from kvorum.autocluster.derived_credentials import DerivedCredentials
+        from kvorum.embed.app.secret_text import list_possible_secrets
 
         try:
-            content = Path(path).read_bytes().strip()
+            secrets, warnings = list_possible_secrets(Path(path).read_bytes(), path)
         except OSError as error:
             raise CommandError(f"cannot read {path}: {error.strerror}") from None
-        if not content:
-            raise CommandError(f"{path} contains no secret", EXIT_BAD_ARGS)
-        keys.append(DerivedCredentials(content.hex()).signing_key)
+        except ValueError as error:
+            raise CommandError(str(error), EXIT_BAD_ARGS) from None
+        sys.stderr.writelines(f"Warning: {escape_for_terminal(text)}\n" for text in warnings)
+        keys += [DerivedCredentials(secret).signing_key for secret in secrets]
     return keys
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import argparse
 import logging
 import os
+import re
 import signal
 import socket
 import sys
@@ -27,6 +28,7 @@ from kvorum.config.server_config import all_settings
 from kvorum.daemon.process_setup import STOP_SIGNALS
 from kvorum.embed.app import api
 from kvorum.embed.app.ipc import JoinOptions
+from kvorum.embed.app.secret_text import read_secret_lines
 from kvorum.embed.app.supervisor import log
 from kvorum.provisioning.errors import SetupError
 from kvorum.provisioning.member_dir import MemberDir
@@ -44,6 +46,11 @@ class Instance:
         self._root_password = os.environ.pop(ROOT_PASSWORD_VARIABLE, None)
         if self._root_password is not None and (args.no_auth or not self._root_password):
             raise SetupError(f"{ROOT_PASSWORD_VARIABLE} must not be empty, or set with --no-auth.")
+        if re.search("[\ufeff\r\n]", self._root_password or ""):
+            raise SetupError(
+                f"{ROOT_PASSWORD_VARIABLE} has a line break or a byte order mark (BOM), probably"
+                " from a file. Remove it, because nobody could type this password."
+            )
         self._reason = "this instance is starting"
         self._configured_cluster = ""
         self._is_stopping = False
@@ -107,7 +114,8 @@ def _build_options(member_dir: MemberDir, args: argparse.Namespace) -> JoinOptio
             f"--instances requires a secret in either {SECRET_VARIABLE} or --secret-file."
         )
     content = os.fsencode(text) or Path(args.secret_file).read_bytes()
-    secret, *fallbacks = [line for line in content.splitlines() if line.strip()] or [b""]
+    source = args.secret_file or SECRET_VARIABLE
+    secret, *fallbacks = read_secret_lines(content, source, is_file=not text) or [b""]
     options = api.build_join_options(
         args.instances,
         secret,

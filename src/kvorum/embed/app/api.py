@@ -17,7 +17,6 @@ from collections.abc import AsyncIterator, Iterable
 from concurrent import futures
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from dataclasses import replace
-from itertools import pairwise
 from typing import Any, ClassVar, Final
 
 from kvorum.client import AsyncClient, Client
@@ -29,12 +28,10 @@ from kvorum.client.session import SharedConnectionState
 from kvorum.client.validation import check_seconds, check_str
 from kvorum.common.interpreter import can_spawn_python
 from kvorum.embed.app.ipc import HANDOVER_SECONDS, JoinOptions, LocalOptions, Options
+from kvorum.embed.app.secret_text import encode_secret
 from kvorum.embed.app.supervisor import MemberSupervisor
 
 _POLL_SECONDS: Final = 0.05
-MIN_SECRET_BYTES: Final = 20
-"""Anyone who can connect to an instance can test guesses of the secret offline."""
-MIN_SECRET_BITS: Final = 40
 """The estimate for 20 random hex digits is about 60."""
 
 
@@ -302,30 +299,10 @@ async def _run_instance_async(
             supervisor.kill_if_overdue()
 
 
-def _estimate_entropy_bits(secret: bytes) -> float:
-    """Estimate the entropy of a secret. Characters that repeat an earlier pair, or continue a
-    sequence such as ``abc``, add none. This cannot recognize words, or a secret that is public."""
-    pairs = {pair for pair in pairwise(secret) if abs(pair[1] - pair[0]) > 1}
-    return len(pairs) * math.log2(len(set(secret)))
-
-
-def _encode_secret(name: str, secret: str | bytes) -> str:
-    if not isinstance(secret, str | bytes):
-        raise TypeError(f"{name} must be text or bytes, not {type(secret).__name__}")
-    # A secret from a file often ends with a line break, and the same one from a variable does not.
-    raw = os.fsencode(secret).strip()
-    if len(raw) < MIN_SECRET_BYTES or _estimate_entropy_bits(raw) < MIN_SECRET_BITS:
-        raise ValueError(
-            f"{name} must have at least {MIN_SECRET_BYTES} random characters; generate one with:"
-            " python -c 'import secrets; print(secrets.token_urlsafe())'"
-        )
-    return raw.hex()
-
-
 def encode_fallback_secrets(secrets: Iterable[str | bytes]) -> list[str]:
     if isinstance(secrets, str | bytes) or not isinstance(secrets, Iterable):
         raise TypeError("fallback_secrets must be a list of secrets")
-    return [_encode_secret("each of fallback_secrets", secret) for secret in secrets]
+    return [encode_secret("each of fallback_secrets", secret) for secret in secrets]
 
 
 def check_archive(name: str, url: str | None) -> str:
@@ -365,7 +342,7 @@ def build_join_options(
     create: bool,
 ) -> JoinOptions:
     """Check the arguments of `join`. Raises ValueError, TypeError, InvalidRequest."""
-    encoded_secret = _encode_secret("secret", secret)
+    encoded_secret = encode_secret("secret", secret)
     if members not in (1, 3, 5):
         raise ValueError(f"members must be 1, 3 or 5, not {members!r}")
     if replace_after != math.inf and check_seconds("replace_after", replace_after) < 1:
