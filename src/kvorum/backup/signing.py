@@ -25,6 +25,7 @@ from cryptography.hazmat.primitives.serialization import (
 
 from kvorum.backup.errors import BackupError
 from kvorum.backup.object_names import SIGNATURE_LENGTH, SIGNER_LENGTH
+from kvorum.common.text_files import read_text
 
 NO_KEY: Final = ""
 """Among trusted keys, this stands for the objects without a signature."""
@@ -56,7 +57,7 @@ class SigningKey:
         """Read a private key file, as written by ``openssl genpkey -algorithm ed25519``. Raises
         BackupError."""
         try:
-            key = load_pem_private_key(path.read_bytes(), None)
+            key = load_pem_private_key(read_text(path).encode(), None)
         except OSError as error:
             raise BackupError(f"cannot read {path}: {error.strerror}") from None
         except (TypeError, ValueError, UnsupportedAlgorithm):

@@ -1,11 +1,10 @@
-"""Turns the files that people edit, and their standard input, into text."""
+"""Turns the files that people edit into text."""
 
 from __future__ import annotations
 
 import errno
 import os
 import re
-import sys
 from typing import Final
 
 UTF16_PATTERN: Final = re.compile(rb"(?:[ -~]\0){4}")
@@ -41,8 +40,3 @@ def read_text(path: str | os.PathLike[str]) -> str:
     """Return a file's text: see `decode_text`. Raises OSError."""
     with open(path, "rb") as file:
         return decode_text(file.read(), os.fspath(path))
-
-
-def read_stdin_line() -> str:
-    """Return the next line of standard input, without its end. Raises `UnreadableTextError`."""
-    return decode_text(sys.stdin.buffer.readline(), "standard input").removesuffix("\n")

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 from typing import Final
 
 from kvorum.cli.ctl.connection import (
@@ -36,6 +35,7 @@ from kvorum.client.rpc_methods import (
     USER_PASSWORD,
     USER_REVOKE,
 )
+from kvorum.common.password_files import read_password_line
 from kvorum.pb import authpb
 from kvorum.pb import etcdserverpb as pb
 
@@ -112,7 +112,7 @@ def run_user_add(invocation: Invocation) -> int:
 def _read_new_password(invocation: Invocation, name: str) -> str:
     if not invocation["interactive"]:
         # As in etcdctl, the password is the first word of the line.
-        words = sys.stdin.readline().split()
+        words = read_password_line().split()
         return words[0] if words else ""
     password = prompt_password(f"Password of {format_name(name)}: ")
     if not password:

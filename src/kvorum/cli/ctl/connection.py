@@ -13,6 +13,7 @@ from kvorum.client.blocking.transport import Transport
 from kvorum.client.plan import Endpoint
 from kvorum.client.session import SharedConnectionState
 from kvorum.client.settings import ClientSettings, parse_endpoint, parse_login
+from kvorum.common.password_files import read_password_line
 
 if TYPE_CHECKING:
     from google.protobuf.message import Message
@@ -189,7 +190,7 @@ def prompt_password(prompt: str) -> str:
     sys.stdout.write(prompt)
     sys.stdout.flush()
     if not sys.stdin.isatty():
-        line = sys.stdin.readline()
+        line = read_password_line()
     else:
         import termios
 
@@ -198,11 +199,11 @@ def prompt_password(prompt: str) -> str:
         no_echo = [*original[:3], original[3] & ~termios.ECHO, *original[4:]]
         termios.tcsetattr(terminal, termios.TCSADRAIN, no_echo)
         try:
-            line = sys.stdin.readline()
+            line = read_password_line()
         finally:
             termios.tcsetattr(terminal, termios.TCSADRAIN, original)
     sys.stdout.write("\n")
-    return line.rstrip("\r\n")
+    return line
 
 
 def encode_arg(arg: str) -> bytes:

@@ -21,6 +21,7 @@ from kvorum.cli.framework.errors import CommandError
 from kvorum.client.settings import CONNECT_TIMEOUT_SECONDS, parse_endpoint
 from kvorum.common import log
 from kvorum.common.error_hooks import on_loop_exception
+from kvorum.common.password_files import read_password_file
 from kvorum.config import ServerConfig
 from kvorum.config.tls_validation import check_tls_settings
 from kvorum.config.validation import check_largest_request_fits_budget
@@ -241,7 +242,10 @@ def _read_resolver_password(flags: Flags) -> str:
         raise CommandError("set both --resolver-user and --resolver-password-file, or neither")
     if user and not flags["resolver-prefix"]:
         raise CommandError("--resolver-user needs a --resolver-prefix")
-    return Path(file).read_text().rstrip("\r\n") if file else ""
+    password, *others = read_password_file(file) if file else [""]
+    if others:
+        raise CommandError(f"--resolver-password-file: {file} has more than one password")
+    return password
 
 
 def _build_upstream_credentials(flags: Flags) -> TlsCredentials | None:

@@ -15,6 +15,7 @@ from kvorum.client.errors import Error, OutcomeUnknown, Unavailable
 from kvorum.common.member_env_file import DIR_ENV_VAR
 from kvorum.common.shell_commands import format_command
 from kvorum.common.supervision import start_thread_with_restarts
+from kvorum.common.text_files import UnreadableTextError
 from kvorum.compiled_modules import format_compile_advice, is_build_missing
 from kvorum.daemon import process_setup
 from kvorum.provisioning.errors import SetupError
@@ -42,6 +43,8 @@ def main(argv: list[str]) -> int:
         )
     except Error as error:
         return report_failure(f"The cluster refused a request: {error}")
+    except UnreadableTextError as error:
+        return report_failure(f"{error}.")
     except OSError as error:
         return report_failure(
             f"{error.filename or member_dir.path}: {error.strerror}. Check that you can write to"

@@ -5,7 +5,6 @@ from __future__ import annotations
 import argparse
 import os
 import socket
-import sys
 from functools import partial
 from typing import Any
 
@@ -21,6 +20,7 @@ from kvorum.cli.up.flags import DEFAULT_LISTEN_ADDRESS
 from kvorum.cli.up.output import is_stdout_journal, print_line
 from kvorum.cli.up.ports import require_free_port, require_free_ports
 from kvorum.common.member_env_file import DIR_ENV_VAR, DirectoryMode
+from kvorum.common.password_files import read_password_line
 from kvorum.common.private_files import write_private_file
 from kvorum.config.resolve_defaults import detect_default_host
 from kvorum.net.urls import WILDCARD_TO_LOOPBACK
@@ -189,7 +189,7 @@ def _join_cluster(member_dir: MemberDir, args: argparse.Namespace) -> None:
 def _read_join_token(args: argparse.Namespace) -> str:
     """Return the token from --join. If that is ``-``, read it from standard input, so that neither
     other users nor the shell's history can see it."""
-    return sys.stdin.readline() if args.join == "-" else str(args.join)
+    return read_password_line() if args.join == "-" else str(args.join)
 
 
 def _build_member_settings(

@@ -164,6 +164,10 @@ def read_revoked_serials(path: str) -> frozenset[int]:
 def _read_file(path: str) -> bytes:
     try:
         with open(path, "rb") as file:
-            return file.read()
+            data = file.read()
     except OSError as error:
         raise TlsConfigError(f"open {path}: {(error.strerror or str(error)).lower()}") from error
+    if "-----BEGIN ".encode("utf-16-le") in data:
+        raise TlsConfigError(f"{path}: the file is UTF-16 text. Save it as UTF-8")
+    # Not only at the start, because a chain is often several files joined together.
+    return data.replace("\ufeff-----BEGIN ".encode(), b"-----BEGIN ")

@@ -9,10 +9,10 @@ a token that another member has issued for it.
 from __future__ import annotations
 
 import hmac
-from pathlib import Path
 from typing import Any, Final
 
 from kvorum.common.errors import Code, EtcdError
+from kvorum.common.password_files import read_password_file
 from kvorum.common.reserved_names import ADMIN_USER
 from kvorum.member.auth.store import ROOT
 from kvorum.member.server.errors import StartError
@@ -36,11 +36,11 @@ class AdminUser:
         self._passwords: list[bytes] = []
         if password_file:
             try:
-                self._passwords = Path(password_file).read_bytes().split()
+                self._passwords = [
+                    one.strip().encode() for one in read_password_file(password_file)
+                ]
             except OSError as error:
                 raise StartError(f"cannot read --admin-password-file: {error}") from None
-            if not self._passwords:
-                raise StartError(f"--admin-password-file {password_file} has no password")
 
     def is_managed(self, user: str) -> bool:
         """Whether the file has this user's passwords."""
