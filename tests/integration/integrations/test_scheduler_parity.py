@@ -310,7 +310,10 @@ def test_triggers_match_apscheduler_memory_store(
     store = KvorumJobStore(url, allow=[__name__])
     needs_name = ("cron", "calendar", "or", "and") if zone == "unnamed Berlin" else ()
     rejected = dict.fromkeys(("custom", *needs_name))
-    assert collect_run_times(store, lambda: store._mirror.wait(timeout=30)) == expected | rejected
+    assert (
+        collect_run_times(store, lambda: store._claims._mirror.wait(timeout=30))
+        == expected | rejected
+    )
 
 
 def append_to_file(path: str, value: object = None) -> None:

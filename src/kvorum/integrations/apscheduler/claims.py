@@ -1,0 +1,243 @@
+"""Claims runs, so that only one scheduler starts each, and releases them when they have ended.
+
+One transaction advances ``jobs/ID``, creates ``claims/ID/N`` with a lease and, for at least once,
+``runs/ID/N`` without one. A run without a claim is repeated.
+"""
+
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, suppress
+from datetime import UTC, datetime, timedelta
+from fnmatch import fnmatchcase
+from inspect import iscoroutinefunction
+from logging import Logger
+from time import monotonic
+from typing import Any, NamedTuple
+from urllib.parse import unquote
+
+from kvorum import Client, Delete, Entry, Error, Get, InvalidRequest, LeaseLost, Put
+from kvorum.integrations._startup import RETRY_SECONDS
+from kvorum.integrations.apscheduler.serialization import (
+    MAX_RUNS_PER_CLAIM,
+    NEXT_RUN_TIME,
+    JobSerializer,
+    get_due_timestamp,
+    parse_time,
+    to_json,
+)
+
+_CLAIM_WINDOW_SECONDS = 0.1  # time spent claiming before the claimed jobs start
+
+
+class ClaimedJobTrigger(NamedTuple):
+    """The trigger of a claimed job. It never ends, so the scheduler does not remove the job."""
+
+    trigger: Any
+    next_time: datetime | None
+
+    def get_next_fire_time(self, previous: datetime, now: datetime) -> datetime:
+        return self.next_time or now
+
+    def __str__(self) -> str:
+        return str(self.trigger)
+
+
+class RunClaimer:
+    """The claims of one scheduler, from its start to its shutdown."""
+
+    def __init__(
+        self,
+        db: Client,
+        scheduler: Any,
+        alias: str,
+        *,
+        serializer: JobSerializer,
+        at_least_once: Sequence[str],
+        ttl: int,
+        logger: Logger,
+    ) -> None:
+        self._db, self._scheduler, self._alias, self._logger = db, scheduler, alias, logger
+        self._serializer, self._at_least_once, self._ttl = serializer, at_least_once, ttl
+        self._job_cache: dict[tuple[str, int], Any] = {}  # None if invalid or already claimed
+        self._running: dict[str, Any] = {}
+        self._pending_claim: Any = None  # kept until its outcome is known
+        self._failed = False
+        self._is_saturated = False  # whether a job was skipped because its executor is busy
+        self._hooked_executors: list[Any] = []
+        self._leases = ExitStack()
+        self.is_connected = False
+
+    def connect(self) -> None:
+        db, wake = self._db, self._scheduler.wakeup
+        with ExitStack() as leases:
+            self._lease = leases.enter_context(db.lease(ttl=self._ttl))
+            self._mirror = db.mirror(on_change=lambda _: wake(), max_age=self._ttl).acquire()
+            self._leases = leases.pop_all()
+        self.is_connected = True
+
+    def claim_due_jobs(self, now: datetime) -> list[Any]:
+        """Claim the jobs that are due, and return those that this scheduler got."""
+        jobs: list[Any] = []
+        try:
+            self.release_ended_runs()
+            deadline = monotonic() + _CLAIM_WINDOW_SECONDS
+            jobs += self._commit_claim()
+            for entry, job in self._iter_claimable_jobs():
+                if get_due_timestamp(job) > now.timestamp() or (jobs and monotonic() > deadline):
+                    break
+                self._job_cache[entry.key, entry.mod_revision] = None
+                try:
+                    self._pending_claim = self._prepare_claim(entry, job, now.astimezone(UTC))
+                except Exception as error:
+                    self._logger.error("skipping %s: %r", entry.key, error)
+                jobs += self._commit_claim()
+            self._failed = False
+        except Error as error:
+            if not self._failed:
+                self._logger.warning("cannot claim jobs, will keep trying: %s", error)
+            self._failed = True
+        return jobs
+
+    def get_next_run_time(self) -> Any:
+        retry_at = datetime.now(UTC) + timedelta(seconds=RETRY_SECONDS)
+        with suppress(Exception):  # it would kill the scheduler's thread
+            if not self._failed:
+                _, job = next(self._iter_claimable_jobs(), (None, None))
+                times = [retry_at] if self._running or self._is_saturated else []
+                return min([*times, job.next_run_time] if job else times, default=None)
+        return retry_at
+
+    def _iter_claimable_jobs(self) -> Iterator[tuple[Entry, Any]]:
+        """Yield the jobs and the abandoned runs that can be claimed, earliest first."""
+        entries = dict(self._mirror.items())
+        runs = {key.partition("/")[2] for key in entries if key.startswith(("runs/", "claims/"))}
+        run_counts = Counter(unquote(name.partition("/")[0]) for name in runs)
+        cache, self._job_cache, candidates = self._job_cache, {}, []
+        for key, entry in entries.items():
+            kind, _, name = key.partition("/")
+            is_free = f"claims/{name}" not in entries and name not in self._running
+            if kind == "jobs" or (kind == "runs" and is_free):
+                version = key, entry.mod_revision
+                job = self._job_cache[version] = (
+                    cache[version] if version in cache else self._serializer.deserialize(entry)
+                )
+                if job and (kind == "runs" or run_counts[job.id] < job.max_instances):
+                    candidates.append((entry, job))
+        self._is_saturated = False
+        for entry, job in sorted(candidates, key=lambda pair: get_due_timestamp(pair[1])):
+            local_runs = list(self._running.values()).count(job)  # jobs are compared by ID
+            if job.next_run_time and local_runs < job.max_instances:
+                if self._has_free_worker(job.executor):
+                    yield entry, job
+                else:
+                    self._is_saturated = True
+
+    def _has_free_worker(self, alias: str) -> bool:
+        """Whether a job could start now. Otherwise, a scheduler whose workers all hang would keep
+        claiming runs that others could do."""
+        executor = self._scheduler._executors.get(alias)
+        workers = getattr(getattr(executor, "_pool", None), "_max_workers", None)
+        if workers is None:
+            return True
+        claimed = Counter(job.id for job in self._running.copy().values() if job.runner is executor)
+        return bool((claimed | Counter(executor._instances.copy())).total() < workers)
+
+    def _prepare_claim(self, entry: Entry, job: Any, now: datetime) -> Any:
+        job.runner = self._scheduler._lookup_executor(job.executor)
+        self._hook_executor_success(job.runner)
+        if iscoroutinefunction(job.func):
+            job.track_cancellation()
+        kind, _, name = entry.key.partition("/")
+        ops: list[Any] = [Put(entry.key, entry.raw)]
+        next_time = job.next_run_time
+        if kind == "runs":
+            job.times = [parse_time(text) for text in job.stored["times"]]
+            if not job.times:
+                raise ValueError("it has no run times")
+            job.misfire_grace_time = None
+            self._logger.info("repeating a run of job %r that did not finish", job.id)
+        else:
+            name, job.times = f"{name}/{entry.mod_revision}", []
+            while next_time and next_time <= now and len(job.times) < MAX_RUNS_PER_CLAIM:
+                job.times.append(next_time)
+                next_time = job.trigger.get_next_fire_time(next_time, now)
+            if job.coalesce:
+                del job.times[:-1]
+                if next_time and next_time <= now:
+                    next_time = job.trigger.get_next_fire_time(now, now)
+            advanced = to_json(job.stored | {NEXT_RUN_TIME: next_time, "last": job.times[-1]})
+            ops = [Put(entry.key, advanced) if next_time else Delete(entry.key)]
+            if any(fnmatchcase(job.id, pattern) for pattern in self._at_least_once):
+                ops.append(Put(f"runs/{name}", to_json(job.stored | {"times": job.times})))
+        job.trigger = ClaimedJobTrigger(job.trigger, next_time)
+        return entry, job, name, ops
+
+    def _commit_claim(self) -> list[Any]:
+        """Send the prepared claim. An earlier attempt may have succeeded without a response."""
+        if not self._pending_claim:
+            return []
+        if not self._lease.held:
+            with suppress(LeaseLost):
+                self._leases.close()
+            self._lease = self._leases.enter_context(self._db.lease(ttl=self._ttl))
+        entry, job, name, ops = self._pending_claim
+        key, lease = f"claims/{name}", self._lease.id
+        try:
+            result = self._db.commit(
+                *ops, Put(key, "", lease=lease), when=entry, otherwise=Get(key), retry=True
+            )
+        except InvalidRequest as error:  # for example, it is too large
+            self._pending_claim = None
+            self._logger.error("skipping %s: %r", entry.key, error)
+            return []
+        self._pending_claim = None
+        if not result and not (result.found and result.found[key].lease == lease):
+            return []
+        self._running[name] = job
+        return [job]
+
+    def _hook_executor_success(self, executor: Any) -> None:
+        """Detect runs that a custom executor reports as successful, but without any event."""
+        if executor in self._hooked_executors:
+            return
+        self._hooked_executors.append(executor)
+        report = executor._run_job_success
+
+        def on_success(job_id: str, job_events: list[Any]) -> None:
+            running = () if job_events else self._running.copy().values()
+            for job in running:
+                if job.id == job_id and job.runner is executor and not job.done:
+                    job.done = True  # `release_ended_runs` releases it
+                    break
+            report(job_id, job_events)
+
+        executor._run_job_success = on_success
+
+    def on_job_ended(self, event: Any) -> None:
+        scheduled_at = event.scheduled_run_time.timestamp()
+        for name, job in self._running.copy().items():
+            if (event.jobstore, event.job_id) != (self._alias, job.id):
+                continue
+            # APScheduler reports these like errors of the job itself.
+            if type(event.exception).__name__ in ("KeyboardInterrupt", "GreenletExit"):
+                job.is_interrupted |= any(
+                    run_time.timestamp() == scheduled_at for run_time in job.times
+                )
+            if scheduled_at == job.times[-1].timestamp() and not job.is_interrupted:
+                job.done = True
+                with suppress(Error):  # `release_ended_runs` retries
+                    self._release_claim(name, job)
+
+    def release_ended_runs(self) -> None:
+        """Release finished runs, and those that were interrupted or that an executor has lost."""
+        len(self._mirror)  # raises StaleMirror in a long outage, instead of waiting for timeouts
+        for name, job in self._running.copy().items():
+            if not job.runner._instances.get(job.id):
+                job.idle_since = job.idle_since or monotonic()
+            if job.done or 0 < job.idle_since < monotonic() - RETRY_SECONDS:
+                self._release_claim(name, job)
+
+    def _release_claim(self, name: str, job: Any) -> None:
+        kinds = ["claims", "runs"] if job.done else ["claims"]
+        self._db.commit(*(Delete(f"{kind}/{name}") for kind in kinds), retry=True)
+        self._running.pop(name, None)
