@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Sequence
 from contextlib import suppress
+from fnmatch import fnmatchcase
 
 from kvorum.common.fsync import durable_rename
 from kvorum.common.text_files import read_text
@@ -33,6 +35,22 @@ def write_private_file(path: str, content: str | bytes) -> None:
             os.fchown(file.fileno(), owner.st_uid, owner.st_gid)
         file.write(content.encode() if isinstance(content, str) else content)
     durable_rename(temp_path, path)
+
+
+def write_gitignore(directory: str | os.PathLike[str], own: Sequence[str] = ("*",)) -> None:
+    """Keep keys and data out of a Git repository, unless the directory already has a .gitignore.
+
+    If it has anything besides the names that match ``own``, only those are ignored, so that the
+    user's files never are. Errors are ignored, because the file is not worth a failed start.
+    """
+    path, own = os.path.join(directory, ".gitignore"), (*own, ".gitignore", "lost+found")
+    with suppress(OSError):
+        if os.path.lexists(path):
+            return
+        names = [name.removesuffix(".part") for name in os.listdir(directory)]
+        is_shared = not all(any(fnmatchcase(name, one) for one in own) for name in names)
+        rules = "".join(f"/{one}\n/{one}.part\n" for one in own) if is_shared else "*\n"
+        write_private_file(path, f"# Written by Kvorum, whose files are private.\n{rules}")
 
 
 def read_text_or_empty(path: str) -> str:

@@ -56,6 +56,7 @@ class RunDirLock:
                 raise SetupError(f"{in_use}: {advice}")
             apps.report_activity(f"{in_use}: {advice}")
             time.sleep(_POLL_SECONDS)
+        MemberDir(directory).create()
 
     def _try_lock(self) -> bool:
         try:

@@ -9,11 +9,13 @@ from typing import Final
 from kvorum.common.member_env_file import (
     CLIENT_ENV_FILE,
     DIR_ENV_VAR,
+    INSTANCE_STATE_FILE,
     LOCAL_ID_FILE,
+    NEW_LOCAL_ID_FILE,
     DirectoryMode,
     find_directory_mode,
 )
-from kvorum.common.private_files import read_text_or_empty
+from kvorum.common.private_files import read_text_or_empty, write_gitignore
 from kvorum.common.run_dir import RUN_DIR
 from kvorum.provisioning.admin_access import (
     AdminConnectionSettings,
@@ -23,6 +25,13 @@ from kvorum.provisioning.admin_access import (
 from kvorum.provisioning.errors import ModeError
 
 SYSTEM_DIR: Final = "/var/lib/kvorum"
+_OWN_NAMES: Final = (
+    *("data", "data.new", "data.loaded", "data.removed", "tls", RUN_DIR, CLIENT_ENV_FILE),
+    *("kvorum.yaml", "kvorum.yaml.new", "kvorum.log", "kvorum-*.log*", "backup.env", "address"),
+    *("join.key", "join.backups", "replaced", "waiting", "recovery.lock", "cluster.json"),
+    *(INSTANCE_STATE_FILE, LOCAL_ID_FILE, NEW_LOCAL_ID_FILE),
+)
+"""Everything that Kvorum writes into a member's directory."""
 
 
 class MemberDir:
@@ -66,6 +75,11 @@ class MemberDir:
 
     def _join_path(self, *names: str) -> str:
         return os.path.join(self.path, *names)
+
+    def create(self) -> None:
+        """Create the directory unless it exists, and hide its files from Git. Raises OSError."""
+        os.makedirs(self.path, mode=0o700, exist_ok=True)
+        write_gitignore(self.path, _OWN_NAMES)
 
     @property
     def mode(self) -> DirectoryMode | None:

@@ -14,6 +14,7 @@ from typing import NamedTuple
 from kvorum.backup.origin import Origin, save_origin
 from kvorum.common.fsync import durable_rename
 from kvorum.common.log import get_logger
+from kvorum.common.private_files import write_gitignore
 from kvorum.common.types import Index, Term
 from kvorum.member.backend import DB_FILE_NAME, Bucket
 from kvorum.member.backend.database import BucketWrites
@@ -75,6 +76,7 @@ def restore_data_dir(
     try:
         target.data_dir.mkdir(mode=0o700, parents=True, exist_ok=True)
         temp_dir.mkdir(mode=0o700)
+        write_gitignore(temp_dir)  # not in the data directory, where etcd reports other files
         snap_dir = temp_dir / "snap"
         snap_dir.mkdir(mode=0o700)
         initial_members = target.cluster.initial_members()

@@ -149,6 +149,7 @@ def fetch_cluster_secrets(
     else:
         # Write the key to disk before using the token. After an interruption, only the machine that
         # has this key can use the token.
+        member_dir.create()
         private_key = read_text_or_empty(member_dir.join_key_file) or generate_private_key()
         write_private_file(member_dir.join_key_file, private_key)
         tls = _create_tls_context(server.ca_certificate) if token.has_tls else None

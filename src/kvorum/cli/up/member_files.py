@@ -44,6 +44,7 @@ def prepare_member_dir(member_dir: MemberDir, args: argparse.Namespace) -> None:
     if member_dir.has_member:
         if args.join is not None:
             join.check_same_cluster(member_dir, parse_join_token(_read_join_token(args)))
+        member_dir.create()
         _prepare_restart(member_dir, args)
         if args.backup_to:
             backup_setup.save_backup_config(
@@ -195,5 +196,5 @@ def _read_join_token(args: argparse.Namespace) -> str:
 def _build_member_settings(
     member_dir: MemberDir, name: str, addresses: default_settings.MemberAddresses
 ) -> dict[str, Any]:
-    os.makedirs(member_dir.path, mode=0o700, exist_ok=True)
+    member_dir.create()
     return default_settings.build_member_settings(member_dir, name, addresses)

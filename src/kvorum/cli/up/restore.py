@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import argparse
-import os
 from collections.abc import Iterator
 from contextlib import contextmanager
 
@@ -33,7 +32,7 @@ def prepare_restore(
         raise SetupError("--signed-by: expected a public key of 64 hexadecimal digits.")
     keys += [NO_KEY, ANY_KEY] if args.unsigned else []
     source = RestoreSource(Caller.UP, args.restore_from, backup_to, keys, args.identity)
-    os.makedirs(directory, mode=0o700, exist_ok=True)
+    MemberDir(directory).create()
     with _as_sentence():
         plan = plan_restore(source, directory)
     if plan is None:

@@ -112,7 +112,7 @@ def _create_store(
     # The name lets `check_not_plain_restore` recognize the data. The member changes it.
     name = f"local-{store_id}"
     cluster = build_initial_cluster(f"{name}=http://localhost:2380", name, store_id)
-    os.makedirs(directory.path, mode=0o700, exist_ok=True)
+    directory.create()
     shutil.rmtree(staging, ignore_errors=True)
     target = RestoreTarget(staging, None, cluster, False, bump, wal_segment_bytes=WAL_SEGMENT_BYTES)
     create_local_copy(source, target, verify)

@@ -15,7 +15,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from kvorum.common.log import get_logger
-from kvorum.common.private_files import write_private_file
+from kvorum.common.private_files import write_gitignore, write_private_file
 from kvorum.net.tls.config import TlsConfigError
 from kvorum.net.urls import is_ip
 
@@ -58,6 +58,7 @@ def ensure_self_signed_certificate(pair: KeyPairPaths, hosts: Iterable[str], yea
             _generate_cert_and_key_files(pair, hosts, years)
     except (OSError, OverflowError, ValueError) as error:
         raise TlsConfigError(f"cannot create the certificate {pair[0]}: {error}") from error
+    write_gitignore(os.path.dirname(pair[1]), [os.path.basename(path) for path in pair])
 
 
 def _read_certificate_expiry(path: str) -> datetime:
