@@ -11,12 +11,18 @@ from datetime import UTC, datetime, timedelta
 from fnmatch import fnmatchcase
 from inspect import iscoroutinefunction
 from logging import Logger
-from time import monotonic
+from time import monotonic, time
 from typing import Any, NamedTuple
 from urllib.parse import unquote
 
-from kvorum import Client, Delete, Entry, Error, Get, InvalidRequest, LeaseLost, Put
+from kvorum import Client, Delete, Entry, Error, Get, InvalidRequest, LeaseLost, Put, WatchEvent
 from kvorum.integrations._startup import RETRY_SECONDS
+from kvorum.integrations.apscheduler.outages import (
+    MAX_FAILOVER_SECONDS,
+    OutageLog,
+    Wait,
+    extend_grace_time,
+)
 from kvorum.integrations.apscheduler.serialization import (
     MAX_RUNS_PER_CLAIM,
     NEXT_RUN_TIME,
@@ -63,17 +69,27 @@ class RunClaimer:
         self._pending_claim: Any = None  # kept until its outcome is known
         self._failed = False
         self._is_saturated = False  # whether a job was skipped because its executor is busy
+        self._blocked_jobs: list[Any] = []  # those at their max_instances
         self._hooked_executors: list[Any] = []
         self._leases = ExitStack()
+        self._arrivals: dict[str, tuple[int, float]] = {}  # each key's last revision, and when
+        self.outages = OutageLog()
         self.is_connected = False
 
     def connect(self) -> None:
-        db, wake = self._db, self._scheduler.wakeup
-        with ExitStack() as leases:
-            self._lease = leases.enter_context(db.lease(ttl=self._ttl))
-            self._mirror = db.mirror(on_change=lambda _: wake(), max_age=self._ttl).acquire()
+        with self.outages.measure(), ExitStack() as leases:
+            self._lease = leases.enter_context(self._db.lease(ttl=self._ttl))
+            self._mirror = self._db.mirror(on_change=self._on_change, max_age=self._ttl).acquire()
+            self._first_revision = self._mirror.revision
             self._leases = leases.pop_all()
         self.is_connected = True
+
+    def _on_change(self, change: WatchEvent) -> None:
+        if change.entry is None:
+            self._arrivals.pop(change.key, None)
+        else:
+            self._arrivals[change.key] = change.revision, time()
+        self._scheduler.wakeup()
 
     def claim_due_jobs(self, now: datetime) -> list[Any]:
         """Claim the jobs that are due, and return those that this scheduler got."""
@@ -91,19 +107,59 @@ class RunClaimer:
                 except Exception as error:
                     self._logger.error("skipping %s: %r", entry.key, error)
                 jobs += self._commit_claim()
+            if not jobs and any(due <= now for due in self._list_blocked_run_times()):
+                self._probe_store()
             self._failed = False
         except Error as error:
             if not self._failed:
                 self._logger.warning("cannot claim jobs, will keep trying: %s", error)
             self._failed = True
+        for job in jobs:  # only now, because a later claim can delay the earlier ones
+            self._allow_for_outages(job)
         return jobs
 
+    def _list_blocked_run_times(self) -> list[datetime]:
+        """Return when the jobs at their ``max_instances`` are due, unless it is too late anyway."""
+        earliest = time() - MAX_FAILOVER_SECONDS
+        return [
+            job.next_run_time
+            for job in self._blocked_jobs
+            if job.next_run_time and job.misfire_grace_time is not None
+            if get_due_timestamp(job) + job.misfire_grace_time > earliest
+        ]
+
+    def _probe_store(self) -> None:
+        """Notice a failover that keeps another scheduler from releasing a run that has ended."""
+        with self.outages.measure():
+            self._db.get("jobs/")
+
+    def _allow_for_outages(self, job: Any) -> None:
+        """Only this claim's copy of the job gets the longer grace time."""
+        if job.misfire_grace_time is not None:
+            run_times = (run_time.timestamp() for run_time in job.times)
+            waits = [*self.outages.list_waits(), *job.delivery]
+            job.misfire_grace_time = extend_grace_time(
+                job.misfire_grace_time, run_times, waits, time()
+            )
+
+    def _get_delivery(self, entry: Entry, job: Any) -> list[Wait]:
+        """Return the period from sending a job until it arrived here. An idle scheduler has no
+        other sign of a failover that has delayed the write, or its own watch."""
+        revision, arrived_at = self._arrivals.get(entry.key, (0, 0.0))
+        if revision != entry.mod_revision:
+            if entry.mod_revision <= self._first_revision:
+                return []  # it was stored before this scheduler started
+            arrived_at = time()  # the mirror has it, and is about to report it
+        return [Wait(job.sent_at.timestamp(), arrived_at)] if job.sent_at else []
+
     def get_next_run_time(self) -> Any:
-        retry_at = datetime.now(UTC) + timedelta(seconds=RETRY_SECONDS)
+        now = datetime.now(UTC)
+        retry_at = now + timedelta(seconds=RETRY_SECONDS)
         with suppress(Exception):  # it would kill the scheduler's thread
             if not self._failed:
                 _, job = next(self._iter_claimable_jobs(), (None, None))
                 times = [retry_at] if self._running or self._is_saturated else []
+                times += [due if due > now else retry_at for due in self._list_blocked_run_times()]
                 return min([*times, job.next_run_time] if job else times, default=None)
         return retry_at
 
@@ -113,6 +169,7 @@ class RunClaimer:
         runs = {key.partition("/")[2] for key in entries if key.startswith(("runs/", "claims/"))}
         run_counts = Counter(unquote(name.partition("/")[0]) for name in runs)
         cache, self._job_cache, candidates = self._job_cache, {}, []
+        self._blocked_jobs = []
         for key, entry in entries.items():
             kind, _, name = key.partition("/")
             is_free = f"claims/{name}" not in entries and name not in self._running
@@ -123,6 +180,8 @@ class RunClaimer:
                 )
                 if job and (kind == "runs" or run_counts[job.id] < job.max_instances):
                     candidates.append((entry, job))
+                elif job:
+                    self._blocked_jobs.append(job)
         self._is_saturated = False
         for entry, job in sorted(candidates, key=lambda pair: get_due_timestamp(pair[1])):
             local_runs = list(self._running.values()).count(job)  # jobs are compared by ID
@@ -145,6 +204,7 @@ class RunClaimer:
     def _prepare_claim(self, entry: Entry, job: Any, now: datetime) -> Any:
         job.runner = self._scheduler._lookup_executor(job.executor)
         self._hook_executor_success(job.runner)
+        job.delivery = self._get_delivery(entry, job)
         if iscoroutinefunction(job.func):
             job.track_cancellation()
         kind, _, name = entry.key.partition("/")
@@ -177,15 +237,14 @@ class RunClaimer:
         if not self._pending_claim:
             return []
         if not self._lease.held:
-            with suppress(LeaseLost):
-                self._leases.close()
-            self._lease = self._leases.enter_context(self._db.lease(ttl=self._ttl))
+            self._replace_lease()
         entry, job, name, ops = self._pending_claim
         key, lease = f"claims/{name}", self._lease.id
         try:
-            result = self._db.commit(
-                *ops, Put(key, "", lease=lease), when=entry, otherwise=Get(key), retry=True
-            )
+            with self.outages.measure():
+                result = self._db.commit(
+                    *ops, Put(key, "", lease=lease), when=entry, otherwise=Get(key), retry=True
+                )
         except InvalidRequest as error:  # for example, it is too large
             self._pending_claim = None
             self._logger.error("skipping %s: %r", entry.key, error)
@@ -195,6 +254,12 @@ class RunClaimer:
             return []
         self._running[name] = job
         return [job]
+
+    def _replace_lease(self) -> None:
+        with self.outages.measure():
+            with suppress(LeaseLost):
+                self._leases.close()
+            self._lease = self._leases.enter_context(self._db.lease(ttl=self._ttl))
 
     def _hook_executor_success(self, executor: Any) -> None:
         """Detect runs that a custom executor reports as successful, but without any event."""
@@ -230,7 +295,8 @@ class RunClaimer:
 
     def release_ended_runs(self) -> None:
         """Release finished runs, and those that were interrupted or that an executor has lost."""
-        len(self._mirror)  # raises StaleMirror in a long outage, instead of waiting for timeouts
+        with self.outages.measure():
+            len(self._mirror)  # raises StaleMirror in a long outage, instead of awaiting timeouts
         for name, job in self._running.copy().items():
             if not job.runner._instances.get(job.id):
                 job.idle_since = job.idle_since or monotonic()
@@ -239,5 +305,6 @@ class RunClaimer:
 
     def _release_claim(self, name: str, job: Any) -> None:
         kinds = ["claims", "runs"] if job.done else ["claims"]
-        self._db.commit(*(Delete(f"{kind}/{name}") for kind in kinds), retry=True)
+        with self.outages.measure():
+            self._db.commit(*(Delete(f"{kind}/{name}") for kind in kinds), retry=True)
         self._running.pop(name, None)

@@ -2,8 +2,8 @@
 
 import os
 import threading
-from collections.abc import Sequence
-from contextlib import suppress
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
 from datetime import UTC, datetime, timedelta
 from typing import Any, NamedTuple
 from urllib.parse import quote
@@ -91,7 +91,8 @@ class KvorumJobStore(BaseJobStore):  # type: ignore[misc]
         scheduler.add_listener(self._claims.on_job_ended, _JOB_ENDED_EVENTS)
 
     def _probe_cluster(self) -> None:
-        self._db.with_options(timeout=get_startup_timeout(self._url)).get("jobs/")
+        with self._claims.outages.measure():
+            self._db.with_options(timeout=get_startup_timeout(self._url)).get("jobs/")
 
     def _defer_start(self, error: Exception) -> None:
         """Continue in a thread, because the scheduler may be paused, or run in an event loop."""
@@ -133,10 +134,17 @@ class KvorumJobStore(BaseJobStore):  # type: ignore[misc]
                 del self._unstored_jobs[0]
             self._is_start_deferred = False
 
+    @contextmanager
+    def _use_store(self) -> Iterator[None]:
+        """Surround a call of the application. APScheduler starts no run until it has ended."""
+        with self._claims.outages.measure():
+            self._finish_start()
+            yield
+
     def _add_initial_job(self, job: Any, *, replace_existing: bool) -> None:
         marker = Key(f"added/{uuid4().hex}")
         initial = _InitialJob(job, self._serializer.serialize(job), replace_existing, marker)
-        with self._start_lock:
+        with self._claims.outages.measure(), self._start_lock:
             if not self._is_start_deferred:
                 try:
                     self._store_initial_job(initial)
@@ -177,34 +185,33 @@ class KvorumJobStore(BaseJobStore):  # type: ignore[misc]
         self._db.close()
 
     def lookup_job(self, job_id: str) -> Any:
-        self._finish_start()
-        entry = self._db.get(_make_job_key(job_id))
+        with self._use_store():
+            entry = self._db.get(_make_job_key(job_id))
         return entry and self._serializer.deserialize(entry)
 
     def get_all_jobs(self) -> list[Any]:
-        self._finish_start()
-        return sorted(
-            filter(None, map(self._serializer.deserialize, self._db.range(prefix="jobs/"))),
-            key=get_due_timestamp,
-        )
+        with self._use_store():
+            entries = list(self._db.range(prefix="jobs/"))
+        jobs = filter(None, map(self._serializer.deserialize, entries))
+        return sorted(jobs, key=get_due_timestamp)
 
     def add_job(self, job: Any) -> None:
         for pending, _, replace_existing in self._scheduler._pending_jobs:
             if pending is job:  # the scheduler is starting
                 self._add_initial_job(job, replace_existing=replace_existing)
                 return
-        self._finish_start()
-        key = _make_job_key(job.id)
-        if not self._db.commit(
-            Put(key, to_json(self._serializer.serialize(job))), when=key.missing
-        ):
+        key, state = _make_job_key(job.id), self._serializer.serialize(job)
+        with self._use_store():
+            is_added = self._db.commit(Put(key, to_json(state)), when=key.missing)
+        if not is_added:
             self._conflicting_job = job  # with replace_existing, update_job follows
             raise ConflictingIdError(job.id)
 
     def update_job(self, job: Any) -> None:
-        self._finish_start()
         if not isinstance(job.trigger, ClaimedJobTrigger):  # the claim has already advanced it
-            self._db.transact(self._merge_job_update, job, self._serializer.serialize(job))
+            state = self._serializer.serialize(job)
+            with self._use_store():
+                self._db.transact(self._merge_job_update, job, state)
         elif not job.trigger.next_time:
             removed = events.JobEvent(events.EVENT_JOB_REMOVED, job.id, self._alias)
             self._scheduler._dispatch_event(removed)
@@ -229,14 +236,15 @@ class KvorumJobStore(BaseJobStore):  # type: ignore[misc]
         tx.put(entry.key, to_json(new))
 
     def remove_job(self, job_id: str) -> None:
-        self._finish_start()
         ops = Delete(_make_job_key(job_id)), Delete(prefix=_make_job_key(job_id, "runs") + "/")
-        if not self._db.commit(*ops).deleted:
+        with self._use_store():
+            deleted = self._db.commit(*ops).deleted
+        if not deleted:
             raise JobLookupError(job_id)
 
     def remove_all_jobs(self) -> None:
-        self._finish_start()
-        self._db.commit(Delete(prefix="jobs/"), Delete(prefix="runs/"))
+        with self._use_store():
+            self._db.commit(Delete(prefix="jobs/"), Delete(prefix="runs/"))
 
     def get_due_jobs(self, now: datetime) -> list[Any]:
         """Claim the jobs that are due, and return those that this scheduler got."""

@@ -107,6 +107,7 @@ class JobSerializer:
                 " passed: define wrappers at the top level of a module, under their own name"
             )
         del state["id"], state["version"]
+        state["sent_at"] = datetime.now(UTC)  # shows other schedulers how long the store took
         return dict(
             json.loads(to_json(state | arguments | {"trigger": _serialize_trigger(job.trigger)}))
         )
@@ -126,6 +127,7 @@ class JobSerializer:
                 parse_time(state[NEXT_RUN_TIME]),
                 parse_time(state.get("last")),
             )
+            job.sent_at = parse_time(state.get("sent_at"))
         except Exception as error:
             self._logger.error("skipping %s: %r", entry.key, error)
             return None
