@@ -267,7 +267,7 @@ def _make_token_rejected_error(token: JoinToken) -> SetupError:
         f" used already: each token is for only one machine. {NEW_TOKEN_HINT}\nIf none of your"
         " machines has used the token, it was stolen, and the thief has full access to the"
         " cluster. In that"
-        ' case, see "Replace the cluster\'s secrets" in docs/operations/secrets.md.'
+        ' case, see "Replace the cluster\'s secrets" in docs/operations/security.md.'
     )
 
 

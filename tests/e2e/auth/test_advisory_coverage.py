@@ -274,7 +274,7 @@ async def test_host_whitelist_blocks_dns_rebinding(tmp_path: Path) -> None:
 
 
 def test_lack_of_minimum_password_length_is_documented() -> None:
-    text = " ".join((ROOT / "docs" / "operations/threat-model.md").read_text().split())
+    text = " ".join((ROOT / "docs" / "operations/security.md").read_text().split())
     assert "no minimum password length" in text
 
 

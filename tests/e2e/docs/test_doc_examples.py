@@ -23,7 +23,6 @@ from tests.harness.user_project import ROOT, TempUserProject, parse_pytest_summa
 
 DOC_PAGES: Final = (ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md")))
 TESTED_ELSEWHERE: Final = {
-    "backup-security.md": "covered by tests/integration/backup",
     "backups.md": "covered by tests/integration/backup and tests/e2e/backup",
     "README.md": "only `make run` and build commands",
     "compose.md": "tests/e2e/local/test_compose_example.py runs its programs",
@@ -34,10 +33,9 @@ TESTED_ELSEWHERE: Final = {
     "members.md": "covered by tests/e2e/docs/test_operating_guide.py",
     "monitoring.md": "covered by tests/e2e/docs/test_operating_guide.py",
     "setup.md": "covered by tests/e2e/docs/test_operating_guide.py",
-    "tls.md": "covered by tests/e2e/docs/test_operating_guide.py",
     "troubleshooting.md": "covered by tests/e2e/docs/test_operating_guide.py",
     "migration.md": "not run; tests/interop/test_etcd_releases.py has its own version of the steps",
-    "secrets.md": "covered by tests/e2e/up/test_join_security.py",
+    "security.md": "covered by test_operating_guide.py, test_join_security.py and test_signing.py",
 }
 
 

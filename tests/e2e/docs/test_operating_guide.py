@@ -26,7 +26,7 @@ from tests.harness.polling import wait_for
 from tests.harness.server_binaries import EtcdBinaries
 from tests.harness.user_project import ROOT
 
-TLS_PAGE: Final = "operations/tls.md"
+TLS_PAGE: Final = "operations/security.md"
 ADDRESS_PREFIX: Final = "10.0.0."
 PATH_PREFIX: Final = "/var/lib/"
 MEMBER_ID_PATTERN: Final = re.compile(r"\b[0-9a-f]{16}\b")

@@ -44,9 +44,9 @@ from kvorum.provisioning.member_replacement import (
     get_replacement_id,
     record_pending_replacement,
 )
+from tests.harness.doc_sections import read_section
 from tests.harness.polling import wait_for
 from tests.harness.simulated_hosts import SimulatedHostFactory
-from tests.harness.user_project import ROOT
 
 pytestmark = pytest.mark.realtime
 
@@ -324,7 +324,7 @@ def test_writing_keys_cannot_trigger_member_removal(cluster: JoinSecurityCluster
 def test_documented_secret_rotation_works(machines: SimulatedHostFactory) -> None:
     first, second = machines("n1"), machines("n2")
     first.up()
-    page = (ROOT / "docs/operations/secrets.md").read_text()
+    page = read_section("operations/security.md", "Replace the cluster's secrets")
     (command,) = re.findall(r"^ +(openssl req .*)$", page, re.MULTILINE)
     stolen = first.member_dir.load_access()
     assert stolen is not None
