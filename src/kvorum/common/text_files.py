@@ -23,7 +23,7 @@ class UnreadableTextError(OSError, ValueError):
 
 
 def decode_text(data: bytes, source: str) -> str:
-    """Return UTF-8 text without its byte order mark, and with LF instead of CRLF. ``source`` names
+    """Return UTF-8 text without its byte order mark, and with LF after each line. ``source`` names
     it in the `UnreadableTextError`."""
     try:
         text = data.decode("utf-8-sig")
@@ -33,7 +33,7 @@ def decode_text(data: bytes, source: str) -> str:
         raise UnreadableTextError(
             source, "this is not UTF-8 text. If it is UTF-16, as from PowerShell, save it as UTF-8"
         )
-    return text.replace("\r\n", "\n")
+    return re.sub(r"\r\n?", "\n", text)
 
 
 def read_text(path: str | os.PathLike[str]) -> str:

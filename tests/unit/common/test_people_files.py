@@ -40,8 +40,8 @@ def test_same_result_however_it_is_saved(tmp_path: Path, kind: str) -> None:
     assert expected
     for form in (text, f"# A=comment by a robot\n\n{text}", text.rstrip()):
         for encoding in ("utf-8", "utf-8-sig"):
-            assert read(form.encode(encoding)) == expected
-            assert read(form.replace("\n", "\r\n").encode(encoding)) == expected
+            for end in ("\n", "\r\n", "\r")[: 2 if kind == "PEM" else 3]:
+                assert read(form.replace("\n", end).encode(encoding)) == expected
     for encoding in ("utf-16-le", "utf-16-be", "utf-16")[: 2 if kind == "config" else 3]:
         with pytest.raises((OSError, BackupError, ConfigError, TlsConfigError), match="UTF-16"):
             read(text.encode(encoding))
