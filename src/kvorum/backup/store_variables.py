@@ -45,20 +45,20 @@ class Provider(NamedTuple):
     url_pattern: str
     keys: tuple[str, ...]
     """Logins that last."""
-    tokens: tuple[str, ...]
-    """With one of these, the whole login expires within hours."""
-    role: tuple[str, ...]
-    """Where one container or shell fetches its login, if it has no key."""
+    temporary: tuple[str, ...]
+    """Logins that expire, or that belong to one container or shell."""
     identity: tuple[str, ...]
     """The parts of a login that are not secret."""
     endpoint: tuple[str, ...]
     """Alternative ways to name the server."""
+    session: tuple[str, ...] = ()
+    """With one of these, the keys themselves expire within hours."""
     region: tuple[str, ...] = ()
     settings: tuple[str, ...] = ()
 
     @property
     def login(self) -> tuple[str, ...]:
-        return self.keys + self.tokens + self.role + self.identity
+        return self.keys + self.session + self.temporary + self.identity
 
     @property
     def options(self) -> tuple[str, ...]:
@@ -71,8 +71,8 @@ S3: Final = Provider(
     "AWS_",
     r"s3a?://|https://[^/]+\.(amazonaws|cloudflarestorage)\.com",
     keys=("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"),
-    tokens=("AWS_SESSION_TOKEN", "AWS_TOKEN"),
-    role=(
+    session=("AWS_SESSION_TOKEN", "AWS_TOKEN"),
+    temporary=(
         *("AWS_ROLE_ARN", "AWS_ROLE_SESSION_NAME", "AWS_WEB_IDENTITY_TOKEN_FILE"),
         *("AWS_CONTAINER_CREDENTIALS_FULL_URI", "AWS_CONTAINER_CREDENTIALS_RELATIVE_URI"),
         "AWS_CONTAINER_AUTHORIZATION_TOKEN_FILE",
@@ -94,8 +94,7 @@ GOOGLE: Final = Provider(
         *("GOOGLE_SERVICE_ACCOUNT", "GOOGLE_SERVICE_ACCOUNT_PATH", "GOOGLE_SERVICE_ACCOUNT_KEY"),
         "GOOGLE_APPLICATION_CREDENTIALS",
     ),
-    tokens=("GOOGLE_BEARER_TOKEN",),
-    role=(),
+    temporary=("GOOGLE_BEARER_TOKEN",),
     identity=("GOOGLE_SKIP_SIGNATURE",),
     endpoint=("GOOGLE_BASE_URL",),
 )
@@ -107,10 +106,9 @@ AZURE: Final = Provider(
         *("AZURE_STORAGE_SAS_KEY", "AZURE_STORAGE_SAS_TOKEN"),
         *("AZURE_CLIENT_SECRET", "AZURE_STORAGE_CLIENT_SECRET"),
     ),
-    tokens=("AZURE_STORAGE_TOKEN", "AZURE_FABRIC_SESSION_TOKEN"),
-    role=(
+    temporary=(
         *("AZURE_FEDERATED_TOKEN_FILE", "AZURE_MSI_ENDPOINT", "AZURE_IDENTITY_ENDPOINT"),
-        "AZURE_USE_AZURE_CLI",
+        *("AZURE_STORAGE_TOKEN", "AZURE_FABRIC_SESSION_TOKEN", "AZURE_USE_AZURE_CLI"),
     ),
     identity=(
         *("AZURE_CLIENT_ID", "AZURE_STORAGE_CLIENT_ID", "AZURE_OBJECT_ID", "AZURE_MSI_RESOURCE_ID"),
@@ -138,8 +136,8 @@ def select_lasting(variables: Mapping[str, str], url: str = "") -> dict[str, str
     names: list[str] = []
     for provider in find_providers(url):
         names += provider.options
-        has_own_role = _has_any(variables, provider.role) and not _has_any(variables, provider.keys)
-        if not (has_own_role or _has_any(variables, provider.tokens)):
+        expiring = provider.session if _has_any(variables, provider.keys) else provider.temporary
+        if not _has_any(variables, expiring):
             names += provider.keys + provider.identity
     return {name: variables[name] for name in sorted(names) if variables.get(name)}
 

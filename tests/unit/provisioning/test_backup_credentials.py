@@ -109,6 +109,12 @@ def test_file_with_too_much_is_cleaned(member_dir: MemberDir) -> None:
     assert credentials.delete_unused_credentials(member_dir) == []
 
 
+def test_key_is_kept_beside_a_token_that_it_does_not_need(member_dir: MemberDir) -> None:
+    for url in ("gs://b", "az://b"):
+        credentials.save_credentials(member_dir, LASTING[url][0] | TEMPORARY[url][0])
+        assert credentials.load_credentials(member_dir) == LASTING[url][0]
+
+
 def test_value_cannot_add_a_line(member_dir: MemberDir) -> None:
     credentials.save_credentials(member_dir, {"AWS_REGION": "a\rAWS_ENDPOINT=b\nAWS_ALLOW_HTTP=1"})
     assert list(credentials.load_credentials(member_dir)) == ["AWS_REGION"]
