@@ -38,6 +38,11 @@ PURGE_INTERVAL_SECONDS: Final = 30.0
 """Seconds between two searches for files that are no longer needed, as in etcd."""
 PURGE_DELAY_SECONDS: Final = 0.1
 """The time between two deletions of segments. Writes wait for each one, about 20 ms on ext4."""
+URGENT_PURGE_INTERVAL_SECONDS: Final = 1.0
+"""The longest wait for a purge after the log has reached `MAX_LOG_BYTES`."""
+MAX_LOG_BYTES: Final = 300_000_000
+"""A snapshot is also due when the log since the last one is this large. Otherwise, 10,000 large
+requests could fill the disk with 15 GB, which no quota counts."""
 MEMORY_SNAPSHOT_COUNT: Final = 100
 """The log in memory is truncated after this many entries, as in etcd since 3.6. If snapshots are
 more frequent, it is truncated with each of them."""
@@ -83,6 +88,7 @@ class Snapshotter:
         self._memory_count = min(self.snapshot_count, MEMORY_SNAPSHOT_COUNT)
         self._saving = False  # whether a snapshot is being written to disk
         self._purging = False
+        self.is_purge_urgent = False
         self._forced_index = Index(0)
         self._committed = Index(0)
         self._retained: deque[tuple[Index, int]] = deque()
@@ -119,8 +125,9 @@ class Snapshotter:
         """Whether to take a snapshot at ``index``. As in etcd, there are ``snapshot_count`` entries
         between two snapshots: if it is 10, the snapshots are at 11, 22, 33..."""
         is_forced = self.last_snapshot_index < self._forced_index <= index
+        is_too_large = index > self.last_snapshot_index and self.wal.locked_bytes > MAX_LOG_BYTES
         return not self._saving and (
-            is_forced or index - self.last_snapshot_index > self.snapshot_count
+            is_forced or is_too_large or index - self.last_snapshot_index > self.snapshot_count
         )
 
     def on_applied(self, batch: AppliedBatch) -> None:
@@ -199,6 +206,7 @@ class Snapshotter:
         self.advance_snapshot_index(meta.index)
         lg.info("saved snapshot", snapshot_index=meta.index)
         # Older segments of the log may now be deleted, see `purge_old_files`.
+        self.is_purge_urgent |= self.wal.locked_bytes > MAX_LOG_BYTES
         self.wal.release_locks_to(meta.index)
         self.disk.submit(lambda: self._release_dbs(meta.index), self._on_purge_done)
 
@@ -264,7 +272,7 @@ class Snapshotter:
         """
         if self._purging:
             return
-        self._purging = True
+        self._purging, self.is_purge_urgent = True, False
         steps: list[Callable[[], object]] = [partial(self.files.delete_dbs_before, self._committed)]
         if max_snapshots:
             steps.append(partial(self.files.purge, max_snapshots))
