@@ -844,6 +844,7 @@ interface MemberReport {
   wal_disk_free?: string;
   wal_disk_size?: string;
   disk_reads?: number;
+  quota_reduced?: boolean;
 }
 
 interface MembersRequest {

@@ -29,8 +29,6 @@ DEFAULTS: Final = {
     LOG_LEVEL: ServerConfig.log_level,
 }
 
-MAX_QUOTA_BYTES: Final = 8 << 30
-"""The largest quota that etcd recommends, in bytes. Each new member has to copy all of it."""
 INITIAL_RETENTION: Final = "1h"
 """For the stores and clusters that Kvorum sets up."""
 LOG_LEVELS: Final = ("debug", "info", "warn", "error")
@@ -38,13 +36,6 @@ _SIZE_PATTERN: Final = re.compile(r"(\d{1,15}(?:\.\d{1,3})?) ?(?:([kmgt])(i?)b?|
 QUOTA_RANGE: Final = range(1 << 20, 1 << 50)
 """A lower number is probably a size whose unit is missing."""
 _ROLE_PATTERN: Final = re.compile(rf"{SETTING_ROLE_PREFIX}([a-z-]+):(\d{{1,18}}):(.{{0,40}})", re.A)
-
-
-def choose_quota_bytes(disk_bytes: int) -> int:
-    """Return the database's quota for a disk of this size, both in bytes. A quarter of the disk
-    leaves space for the log, for a copy of the database while it is sent or defragmented, and for
-    other files."""
-    return min(disk_bytes // 4, MAX_QUOTA_BYTES)
 
 
 def parse_quota(text: str) -> int:

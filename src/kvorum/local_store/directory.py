@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import os
 import secrets
-import shutil
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
@@ -26,6 +25,7 @@ from kvorum.daemon.run_dir_lock import RunDirLock, check_empty, check_not_plain_
 from kvorum.embed.app.ipc import LocalOptions
 from kvorum.member.wal.segment_names import wal_exists
 from kvorum.net.urls import URL, parse_url
+from kvorum.provisioning.default_quota import choose_quota
 from kvorum.provisioning.errors import ModeError
 from kvorum.provisioning.member_dir import MemberDir
 
@@ -129,9 +129,7 @@ class StoreDirectory(MemberDir):
             listen_client_urls=f"unix://{CLIENT_SOCKET}",
             autopilot=True,
             feature_gates="LeaseCheckpoint=false",  # `deadline_file` is more exact
-            quota_backend_bytes=cluster_settings.choose_quota_bytes(
-                shutil.disk_usage(self.path).total
-            ),
+            quota_backend_bytes=choose_quota(self.path, self.data_dir),
             auto_compaction_retention=cluster_settings.INITIAL_RETENTION,
             max_snapshots=2,
             max_wals=1,

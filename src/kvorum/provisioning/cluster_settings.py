@@ -16,10 +16,10 @@ from kvorum.config.cluster_settings import (
     QUOTA_RANGE,
     RETENTION,
     StoredSetting,
-    choose_quota_bytes,
     list_stored,
 )
 from kvorum.provisioning import default_settings
+from kvorum.provisioning.default_quota import choose_quota
 from kvorum.provisioning.member_dir import MemberDir
 from kvorum.provisioning.member_replacement import retry_request
 
@@ -51,8 +51,7 @@ def _add_role(client: Client, setting: StoredSetting) -> None:
 
 def choose_initial_settings(member_dir: MemberDir) -> dict[str, Any]:
     """Return the settings for a new cluster on this machine."""
-    quota = choose_quota_bytes(shutil.disk_usage(member_dir.path).total)
-    return {QUOTA: quota, RETENTION: INITIAL_RETENTION}
+    return {QUOTA: choose_quota(member_dir.path, member_dir.data_dir), RETENTION: INITIAL_RETENTION}
 
 
 def prepare_for_new_member(member_dir: MemberDir, client: Client) -> str:

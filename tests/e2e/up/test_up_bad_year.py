@@ -123,7 +123,7 @@ def test_cluster_survives_bad_year(machine_with_disk: HostFactory, lan_bucket_ur
         first.up(*archive)
         assert "The archive has no backups" in first.output
         add_others()
-        assert on_first(fetch_quotas, first) == [1 << 30] * 3
+        assert on_first(fetch_quotas, first) == pytest.approx([1 << 30] * 3, rel=0.1)
         refusal = machine_with_disk("n4", "100m").expect_up_failure("--join", issue_token(first))
         assert "of disk space" in refusal
         assert "n4" not in first.run_ctl("member", "list")

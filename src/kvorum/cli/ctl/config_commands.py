@@ -15,6 +15,7 @@ from kvorum.client.internal import get_view
 from kvorum.common.stdio import escape_for_terminal
 from kvorum.config import cluster_settings
 from kvorum.config.cluster_settings import DEFAULTS, INITIAL_RETENTION, QUOTA, RETENTION
+from kvorum.config.disk_budget import choose_quota_bytes
 from kvorum.pb import insightpb as pb
 from kvorum.provisioning.cluster_settings import set_setting
 from kvorum.sidecar.insight.rules.formatting import format_size
@@ -103,7 +104,7 @@ def _choose_initial_value(name: str, members: Sequence[pb.MemberReport]) -> str:
         disk_sizes = [member.disk_size for member in members if member.disk_size]
         if not disk_sizes:
             raise CommandError("no member has measured its disk yet. Try again in a moment")
-        return str(cluster_settings.choose_quota_bytes(min(disk_sizes)))
+        return str(choose_quota_bytes(min(disk_sizes)))
     return INITIAL_RETENTION if name == RETENTION else ""
 
 

@@ -159,6 +159,8 @@ class ServerStatus(NamedTuple):
     used: int
     """The part of ``size`` that contains data."""
     quota: int
+    is_quota_reduced: bool
+    """Whether the quota is lower than configured, to leave space for the index."""
     compacted: int
     """The revision of the last compaction."""
     memory: int

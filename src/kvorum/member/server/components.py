@@ -38,6 +38,7 @@ from kvorum.member.server.maintenance.attribute_publisher import AttributePublis
 from kvorum.member.server.maintenance.cluster_settings import SettingsSubscriber
 from kvorum.member.server.maintenance.compaction import CompactionRunner
 from kvorum.member.server.maintenance.index_flush import IndexFlusher
+from kvorum.member.server.maintenance.index_space import IndexSpaceMonitor
 from kvorum.member.server.maintenance.lease_checkpoints import LeaseCheckpointer
 from kvorum.member.server.maintenance.lease_expiry import ExpiredLeaseRevoker
 from kvorum.member.server.maintenance.nospace_alarm import NoSpaceAlarm
@@ -120,6 +121,7 @@ class MaintenanceComponents(NamedTuple):
     no_space: NoSpaceAlarm
     compactions: CompactionRunner
     index_flush: IndexFlusher
+    index_space: IndexSpaceMonitor
     lease_expiry: ExpiredLeaseRevoker
     lease_checkpoints: LeaseCheckpointer
     snapshots: Snapshotter

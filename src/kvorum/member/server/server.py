@@ -34,6 +34,7 @@ from kvorum.member.server.components import ServerComponents
 from kvorum.member.server.errors import StartError
 from kvorum.member.server.event_dispatcher import EventDispatcher
 from kvorum.member.server.leadership.election_tick_advance import advance_initial_election_ticks
+from kvorum.member.server.maintenance.index_space import INDEX_SPACE_INTERVAL_SECONDS
 from kvorum.member.server.maintenance.lease_expiry import EXPIRY_INTERVAL_SECONDS
 from kvorum.member.server.observability.apply_metrics import bind_memory_budget_metrics
 from kvorum.member.server.repair.health import DataHealth, HealthEvent
@@ -41,7 +42,11 @@ from kvorum.member.server.repair.service import COMPARE_INTERVAL_SECONDS
 from kvorum.member.server.sidecar.author_saver import AuthorSaver
 from kvorum.member.server.sidecar.request_forwarder import SidecarForwarder
 from kvorum.member.server.sidecar.supervisor import REPORT_INTERVAL_SECONDS
-from kvorum.member.server.snapshots.snapshotter import PURGE_DELAY_SECONDS, PURGE_INTERVAL_SECONDS
+from kvorum.member.server.snapshots.snapshotter import (
+    PURGE_DELAY_SECONDS,
+    PURGE_INTERVAL_SECONDS,
+    URGENT_PURGE_INTERVAL_SECONDS,
+)
 from kvorum.member.server.task_manager import TaskManager
 from kvorum.member.server.versions.cluster_version import VERSION_CHECK_INTERVAL_SECONDS
 from kvorum.member.server.wiring.consensus import (
@@ -235,8 +240,10 @@ class Server:
         every(large_record_cache.EXPIRY_INTERVAL_SECONDS, self._free_unused_memory)
         every(SWEEP_INTERVAL_SECONDS, self.peers.exit_reports.withdraw_stale_reports)
         every(EXPIRY_INTERVAL_SECONDS, self.maintenance.lease_expiry.expire_leases)
+        every(INDEX_SPACE_INTERVAL_SECONDS, self.maintenance.index_space.check)
         every(COMPARE_INTERVAL_SECONDS, self._evict_log_entries)
         every(PURGE_INTERVAL_SECONDS, self.purge_old_files)
+        every(URGENT_PURGE_INTERVAL_SECONDS, self._purge_if_urgent)
         every(AUTH_TICK_SECONDS, self.authn.authenticator.tick)
         every(KEY_RELOAD_INTERVAL_SECONDS, self.state.token_config.reload_keys_if_changed)
         every(REPORT_INTERVAL_SECONDS, self.sidecar.tick)
@@ -395,6 +402,10 @@ class Server:
         self.state.backend.record_cache.expire()
         if is_process_dedicated():
             self.loop.run_in_executor(None, release_memory_to_os)
+
+    def _purge_if_urgent(self) -> None:
+        if self.maintenance.snapshots.is_purge_urgent:
+            self.purge_old_files()
 
     def purge_old_files(self) -> None:
         """Delete old ``.snap`` and ``.wal`` files, keeping as many as ``--max-snapshots`` and

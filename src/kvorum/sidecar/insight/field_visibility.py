@@ -53,6 +53,7 @@ FIELD_VISIBILITY: Final[Mapping[str, _FieldVisibility]] = {
         " behind sync_p50 sync_p99 sync_history clock_offset db_size db_size_in_use quota disk_free"
         " disk_size certificates calls call_p99 alarms memory cpu term leader learner backup"
         " repaired integrity autopilot overrides wal_disk_free wal_disk_size disk_reads"
+        " quota_reduced"
         " links secondhand log_term log_index confirmed cluster_alarms certificates_unknown",
         root="data_dir wal_dir",
     ),

@@ -9,6 +9,7 @@ import pytest
 
 from kvorum.cli.ctl.doctor.command import compute_exit_code, format_diagnosis
 from kvorum.pb import insightpb as pb
+from kvorum.sidecar.insight.rules.quota import suggest_larger_quota
 from kvorum.sidecar.insight.rules.rule_engine import RESOLVED_TEXTS, RULES
 from tests.integration.sidecar.insight.cluster_state_builders import (
     DAY_MS,
@@ -17,6 +18,7 @@ from tests.integration.sidecar.insight.cluster_state_builders import (
     diagnose_members,
     format_finding,
     get_findings,
+    make_cluster_state,
     make_report,
     make_unresponsive_report,
     normalize_spaces,
@@ -357,6 +359,15 @@ def make_report_with_certificates(name: str, days: float) -> pb.MemberReport:
     certs = [pb.Certificate(use=use, file="/n.pem", name=name, ends=expires_at) for use in uses]
     ca_cert = pb.Certificate(use="peer CA", file="/ca.pem", ends=NOW_MS + 900 * DAY_MS)
     return make_report(name, certificates=[*certs, ca_cert])
+
+
+@pytest.mark.parametrize("is_reduced", [False, True])
+def test_quota_that_the_index_reduces_needs_a_larger_disk(is_reduced: bool) -> None:
+    full = make_report("n1", quota=GIB, db_size=GIB, disk_free=9 * GIB, quota_reduced=is_reduced)
+    members = (full, make_report("n2", quota=2 * GIB, disk_free=9 * GIB))
+    command, advice = suggest_larger_quota(make_cluster_state(*members))
+    assert ("enlarge n1's disk" in advice, not command) == (is_reduced, is_reduced)
+    assert bool(get_findings("quotas", *members)) != is_reduced
 
 
 def test_expiring_certificate_is_reported() -> None:

@@ -8,7 +8,6 @@ import pytest
 
 from kvorum.cli.up.finish_setup import describe_fault_tolerance, expects_more_members
 from kvorum.cli.up.flags import build_parser
-from kvorum.config.cluster_settings import MAX_QUOTA_BYTES, choose_quota_bytes
 from kvorum.provisioning.default_settings import (
     choose_addresses,
     choose_member_name,
@@ -68,11 +67,6 @@ def test_member_name_is_unique_and_defaults_to_hostname() -> None:
 def test_invalid_member_names_are_rejected(flag: str, name: str) -> None:
     with pytest.raises(SystemExit):  # rejected during argument parsing
         build_parser().parse_args([flag, name])
-
-
-def test_quota_scales_with_disk_size() -> None:
-    assert choose_quota_bytes(4 << 30) == 1 << 30
-    assert choose_quota_bytes(1 << 40) == MAX_QUOTA_BYTES
 
 
 def test_fault_tolerance_message_reflects_voters() -> None:

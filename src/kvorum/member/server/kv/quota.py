@@ -27,11 +27,13 @@ class SizedBackend(Protocol):
 class BackendQuota:
     """Compares the size of the backend, plus the cost of a request, with the limit.
 
-    ``limit`` is ``--quota-backend-bytes``: 0 means the default of 2 GiB, and a negative number
-    means no limit. ``has_headroom`` is true while even a whole batch of requests could not reach
-    the limit, so that the cost of individual requests does not matter. The owner calls
-    `update_headroom` after each applied batch, and `refresh_size` after each commit, because only
-    commits change the size of the file.
+    ``configured`` is ``--quota-backend-bytes``: 0 means the default of 2 GiB, and a negative number
+    means no limit. ``limit`` is the same, unless the disk needs space for a large index.
+
+    ``has_headroom`` is true while even a whole batch of requests could not reach the limit, so that
+    the cost of individual requests does not matter. The owner calls `update_headroom` after each
+    applied batch, and `refresh_size` after each commit, because only commits change the size of the
+    file.
     """
 
     def __init__(self, backend: SizedBackend, limit: int) -> None:
@@ -39,8 +41,12 @@ class BackendQuota:
         self.set_limit(limit)
 
     def set_limit(self, limit: int) -> None:
-        self.limit = DEFAULT_QUOTA_BYTES if limit == 0 else limit
+        self.limit = self.configured = DEFAULT_QUOTA_BYTES if limit == 0 else limit
         self.refresh_size()
+
+    @property
+    def is_reduced(self) -> bool:
+        return self.limit < self.configured
 
     def refresh_size(self) -> None:
         """Update the size of the backend after a commit."""

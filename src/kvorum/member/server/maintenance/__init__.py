@@ -1,5 +1,6 @@
 """Periodic maintenance.
 
+- `index_space` reduces the quota if the index would fill the disk.
 - `lease_expiry` revokes expired leases, and `lease_checkpoints` logs the remaining time of others.
 - `autocompact` decides when to compact, and `compaction` deletes the old revisions.
 - `defragment` shrinks the database file.

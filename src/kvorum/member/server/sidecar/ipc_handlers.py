@@ -107,6 +107,7 @@ class SidecarIpcHandlers:
             size=state.backend.size(),
             used=state.backend.size_in_use(),
             quota=state.quota.limit,
+            is_quota_reduced=state.quota.is_reduced,
             compacted=state.store.compact_rev,
             memory=read_resident_bytes(),
             # The first tick may have come right after the write began, so it does not count.

@@ -23,6 +23,7 @@ from kvorum.member.server.maintenance.autocompact import AutoCompactor
 from kvorum.member.server.maintenance.cluster_settings import SettingsSubscriber
 from kvorum.member.server.maintenance.compaction import CompactionRunner
 from kvorum.member.server.maintenance.index_flush import IndexFlusher
+from kvorum.member.server.maintenance.index_space import IndexSpaceMonitor
 from kvorum.member.server.maintenance.lease_expiry import (
     ExpiredLeaseRevoker,
 )
@@ -94,6 +95,7 @@ def make_maintenance_components(
             always_hash=config.feature_gates.is_enabled("CompactHashCheck"),
         ),
         index_flush=IndexFlusher(state.store, critical_tasks.spawn, events.maybe_resume_apply),
+        index_space=IndexSpaceMonitor(state.backend, state.quota, spawn),
         lease_expiry=expiry,
         lease_checkpoints=checkpointer,
         snapshots=_make_snapshotter(deps, state, consensus, peers, metrics),

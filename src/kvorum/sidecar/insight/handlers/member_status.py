@@ -144,7 +144,7 @@ class MemberStatusHandler(InsightHandler):
         report.started = round(self.context.started_at * 1000)
         report.db_size, report.db_size_in_use = status.size, status.used
         if status.quota > 0:
-            report.quota = status.quota
+            report.quota, report.quota_reduced = status.quota, status.is_quota_reduced
         if disk.data_space is not None:
             report.disk_free, report.disk_size = disk.data_space
         if disk.wal_space is not None:

@@ -42,6 +42,8 @@ def suggest_larger_quota(cluster: ClusterState) -> tuple[str, str]:
     after "or"."""
     members = cluster.responsive_members
     fullest = max(members, key=get_quota_usage, default=pb.MemberReport())
+    if fullest.quota_reduced:
+        return "", f"enlarge {fullest.name}'s disk, where the index of the keys limits the quota"
     if _has_own_quota(fullest) or any(member.release == "etcd" for member in members):
         names = join_names(member.name for member in members if member.quota <= fullest.quota)
         return "", f"raise --{QUOTA} on {names}, restarting one member at a time"
@@ -56,7 +58,8 @@ def suggest_larger_quota(cluster: ClusterState) -> tuple[str, str]:
 
 def check_quotas_differ(cluster: ClusterState) -> Iterator[pb.Finding]:
     """Report different quotas."""
-    quotas = {member.name: member.quota for member in cluster.responsive_members if member.quota}
+    members = [member for member in cluster.responsive_members if not member.quota_reduced]
+    quotas = {member.name: member.quota for member in members if member.quota}
     if len(set(quotas.values())) > 1:
         names = join_names(member.name for member in filter(_has_own_quota, cluster.members))
         step = f"Make --{QUOTA} on {names} match the others, or remove it."

@@ -1,0 +1,17 @@
+"""Chooses the default quota from the disk of a member's directory."""
+
+from __future__ import annotations
+
+import shutil
+from pathlib import Path
+
+from kvorum.config.disk_budget import choose_quota_bytes
+from kvorum.member.backend import DB_FILE_NAME
+
+
+def choose_quota(directory: str, data_dir: str) -> int:
+    """Return the quota in bytes. ``data_dir`` need not exist yet."""
+    usage, database = shutil.disk_usage(directory), Path(data_dir, "member", "snap", DB_FILE_NAME)
+    return choose_quota_bytes(
+        usage.total, usage.free, database.stat().st_size if database.exists() else 0
+    )
