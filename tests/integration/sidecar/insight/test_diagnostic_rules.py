@@ -364,7 +364,7 @@ def make_report_with_certificates(name: str, days: float) -> pb.MemberReport:
 @pytest.mark.parametrize("is_reduced", [False, True])
 def test_quota_that_the_index_reduces_needs_a_larger_disk(is_reduced: bool) -> None:
     full = make_report("n1", quota=GIB, db_size=GIB, disk_free=9 * GIB, quota_reduced=is_reduced)
-    members = (full, make_report("n2", quota=2 * GIB, disk_free=9 * GIB))
+    members = (full, make_report("n2", quota=2 * GIB, db_size=GIB, disk_free=9 * GIB))
     command, advice = suggest_larger_quota(make_cluster_state(*members))
     assert ("enlarge n1's disk" in advice, not command) == (is_reduced, is_reduced)
     assert bool(get_findings("quotas", *members)) != is_reduced

@@ -61,13 +61,13 @@ def check_quotas_differ(cluster: ClusterState) -> Iterator[pb.Finding]:
     members = [member for member in cluster.responsive_members if not member.quota_reduced]
     quotas = {member.name: member.quota for member in members if member.quota}
     if len(set(quotas.values())) > 1:
-        names = join_names(member.name for member in filter(_has_own_quota, cluster.members))
-        step = f"Make --{QUOTA} on {names} match the others, or remove it."
+        step = "Upgrade or restart the members that differ from the setting."
+        if names := [member.name for member in cluster.members if _has_own_quota(member)]:
+            step = f"Make --{QUOTA} on {join_names(names)} match the others, or remove it."
         sizes = join_names(f"{format_size(quota)} on {name}" for name, quota in quotas.items())
         yield pb.Finding(
             severity=pb.WARNING,
             fault="The members have different quotas.",
-            figures=f"They are {sizes}. All writes stop at the smallest one."
-            f" {step if names else 'Upgrade or restart the members that differ from the setting.'}",
+            figures=f"They are {sizes}. All writes stop at the smallest one. {step}",
             link="#/members",
         )
