@@ -36,7 +36,7 @@ class MemberSettings:
     snapshot_count: int = setting(
         10000,
         "Number of applied log entries (about one per write) between two Raft snapshots; 0 means "
-        "10000. Kvorum also takes one after 300 MB of log files. "
+        "10000. Kvorum also takes one after 256 MB of log files. "
         "A Raft snapshot is a small file that records how much of the write-ahead log the "
         "database already contains, so that older log files can be deleted (see max-wals). A "
         "lower value leaves less of the log to read at startup, but writes this file more often. "

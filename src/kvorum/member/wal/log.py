@@ -320,8 +320,8 @@ class WAL:
 
     @property
     def locked_bytes(self) -> int:
-        """The approximate size of the segments that a restart from the last snapshot needs."""
-        return len(self._segments) * self._segment_size
+        """The size of the full segments that a restart from the last snapshot needs."""
+        return (len(self._segments) - 1) * self._segment_size
 
     def release_locks_to(self, index: int) -> None:
         """Unlock the segments that are not needed for a restart from the snapshot at ``index``.

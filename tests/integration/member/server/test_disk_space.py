@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -12,9 +13,14 @@ from kvorum.http2.core import RpcError
 from kvorum.member.server import server as server_module
 from kvorum.member.server.maintenance import index_flush
 from kvorum.member.server.snapshots import snapshotter
-from kvorum.member.wal.log import WAL
 from tests.harness.async_runner import poll_until
-from tests.harness.embedded_member import async_test, run_embedded_member, txn_op
+from tests.harness.embedded_member import (
+    async_test,
+    make_member_config,
+    run_embedded_member,
+    run_member_with_config,
+    txn_op,
+)
 from tests.harness.grpc_client import LEASE_GRANT, PUT, STATUS, TXN
 
 pytestmark = pytest.mark.realtime
@@ -54,12 +60,11 @@ async def test_large_index_reduces_quota_until_the_disk_has_space(
 async def test_few_large_requests_are_enough_to_purge_the_log(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    for method in (WAL.create, WAL.open):
-        monkeypatch.setitem(method.__kwdefaults__, "segment_size", 100_000)
     monkeypatch.setattr(snapshotter, "MAX_LOG_BYTES", 450_000)
     monkeypatch.setattr(server_module, "PURGE_INTERVAL_SECONDS", 1e6)
     monkeypatch.setattr(server_module, "URGENT_PURGE_INTERVAL_SECONDS", 0.01)
-    async with run_embedded_member(tmp_path) as (member, client):
+    config = replace(make_member_config(tmp_path), wal_segment_bytes=100_000)
+    async with run_member_with_config(config) as (member, client):
         snapshots = member.server.maintenance.snapshots
         for number in range(8):
             assert number > 2 or snapshots.last_snapshot_index <= 1

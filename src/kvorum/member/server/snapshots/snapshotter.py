@@ -40,7 +40,7 @@ PURGE_DELAY_SECONDS: Final = 0.1
 """The time between two deletions of segments. Writes wait for each one, about 20 ms on ext4."""
 URGENT_PURGE_INTERVAL_SECONDS: Final = 1.0
 """The longest wait for a purge after the log has reached `MAX_LOG_BYTES`."""
-MAX_LOG_BYTES: Final = 300_000_000
+MAX_LOG_BYTES: Final = 250_000_000
 """A snapshot is also due when the log since the last one is this large. Otherwise, 10,000 large
 requests could fill the disk with 15 GB, which no quota counts."""
 MEMORY_SNAPSHOT_COUNT: Final = 100
