@@ -119,6 +119,7 @@ defines a class that is subclassed elsewhere (``raft.storage``)."""
 
 LENIENT_MYPY_FLAGS = (
     "--config-file=",
+    "--cache-dir=build/mypy_cache",  # other flags would invalidate the cache of `make check`
     "--strict",
     "--no-site-packages",
     "--ignore-missing-imports",
