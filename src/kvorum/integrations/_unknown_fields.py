@@ -59,8 +59,9 @@ class _FieldFinder:
     ) -> Iterator[UnknownField]:
         extras = getattr(value, "__pydantic_extra__", None) or {}
         # A pydantic validator may have set a field from its former name.
-        assigned = getattr(value, "__pydantic_fields_set__", set()) - extras.keys()
-        known, missing = {_get_tag_field(value)}, {}
+        assigned: set[str] = getattr(value, "__pydantic_fields_set__", set()) - extras.keys()
+        known = {_get_tag_field(value)}
+        missing: dict[str, str] = {}  # each spelling to compare with, and the name to suggest
         for attribute, aliases in names.items():
             known.update(aliases)
             if key := next((alias for alias in aliases if alias in document), None):

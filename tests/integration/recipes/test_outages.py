@@ -165,7 +165,7 @@ def test_waiters_survive_lease_expiry(member: Member, caplog: pytest.LogCaptureF
 
     with Client(member.endpoint, timeout=30) as db, ThreadPoolExecutor(4) as pool:
         short_timeout_db = db.with_options(timeout=0.5)
-        db.put("line/holder", "")
+        db.put("line/holder", "", ttl=600)
         calls = [
             pool.submit(enter_and_exit, short_timeout_db.lock("line", **options)),
             pool.submit(enter_and_exit, Semaphore(short_timeout_db, "line", 1).take(**options)),

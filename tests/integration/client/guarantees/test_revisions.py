@@ -161,7 +161,7 @@ def test_reload_does_not_start_after_the_timeout(member: Member, client: ClientR
     leaders = client.db.leaders("election")
     assert client.call(leaders.wait, 30) is None
     wipe(member)
-    client.call(client.db.put, "election/1", "new", retry=True)
+    client.call(client.db.put, "election/1", "new", ttl=600, retry=True)
     with pytest.raises(TimeoutError):
         client.call(leaders.wait, 0)
     assert client.call(leaders.wait, 0).text == "new"
