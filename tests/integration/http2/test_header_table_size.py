@@ -77,7 +77,8 @@ def test_client_confirms_smaller_table_within_the_frame_size(block_bytes: int) -
     overhead = len(encode_header_block([(b"x", b"a" * block_bytes)])) - block_bytes
     value = "a" * (block_bytes - overhead)
     block = encode_header_block([(b"x", value.encode())])
-    peer, conn = StrictPeer(), ClientConnection(Limits(), Mock(), 0.0, Mock())
+    ignore = Mock(return_value=None)
+    peer, conn = StrictPeer(), ClientConnection(Limits(), ignore, 0.0, Mock(on_ready=ignore))
     conn.receive(peer.build_settings(0, TABLE_SIZE), 0.0)
     conn.start_call(block, Mock(), Mock())
     peer.check_output(conn.take_output().removeprefix(frames.PREFACE))
