@@ -12,8 +12,8 @@ from kvorum.config.cluster_settings import QUOTA_RANGE
 
 MAX_QUOTA_BYTES: Final = 8 << 30
 """The largest quota that etcd recommends. Each new member has to copy all of it."""
-MAX_INDEX_RATIO: Final = 16
-"""The index is never this many times as large as the database. Small keys with leases reach 6."""
+MAX_INDEX_RATIO: Final = 12
+"""The index is never this many times as large as the database. Small keys with leases reach 8."""
 _MIN_RESERVE_BYTES: Final = 768 << 20
 """For the write-ahead log and the rotated log files."""
 _MIN_GROWTH_BYTES: Final = 64 << 20
@@ -39,5 +39,5 @@ def reduce_quota_for_index(quota: int, index: int, space: int) -> int:
     and other files that fill one member's disk rarely stop the whole cluster.
     """
     budget = max(_subtract_reserve(space), 3 * quota)
-    # The index never shrinks, but a small database only reuses its free pages.
-    return max(min(quota, (budget - index) // 2), quota // MAX_INDEX_RATIO, 1)
+    # The index never shrinks, but after deletes, new keys only reuse its free pages.
+    return min(quota, max((budget - index) // 2, index // MAX_INDEX_RATIO))

@@ -32,6 +32,10 @@ def test_database_its_copy_and_its_index_leave_space_for_the_log(seed: int) -> N
     assert database > quota - 2 * MIB or 2 * database + index > 0.7 * (free - 768 * MIB)
 
 
+def test_store_stays_usable_after_its_index_has_taken_all_space() -> None:
+    assert reduce_quota_for_index(GIB, index=3 * GIB, space=4 * GIB) == 256 * MIB
+
+
 def test_quota_stays_if_the_index_is_smaller_or_the_disk_is_large() -> None:
     assert reduce_quota_for_index(GIB, index=GIB, space=GIB) == GIB
     assert reduce_quota_for_index(GIB, index=6 * GIB, space=20 * GIB) == GIB
