@@ -55,7 +55,6 @@ nav:
       - operations/monitoring.md
       - operations/troubleshooting.md
       - operations/backups.md
-      - operations/restore-problems.md
       - operations/members.md
       - operations/upgrades.md
       - operations/migration.md

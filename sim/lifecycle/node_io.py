@@ -151,6 +151,10 @@ class SimulatedIO(NodeIO):
     ) -> RestorePlan | None:
         return self._archive.plan_restore(remembered)
 
+    def check_archive_unused(self, url: str) -> None:
+        if self._archive.list_clusters():
+            raise SetupError("the archive has backups")
+
     def hash_password(self, password: str, token: str) -> str:
         return password
 

@@ -21,6 +21,9 @@ STORING_FIRST_BACKUP: Final = "this instance is storing the cluster's first back
 
 def choose_backup(node: LocalNode) -> str:
     """Return the `BootstrapProposal.backup` for the archive as it is now. Raises `SetupError`."""
+    if not node.options.restore_from:
+        node.io.check_archive_unused(node.options.backup_to)
+        return ""
     plan = node.io.plan_restore(node.member_dir, node.options, node.known.id)
     return "" if plan is None else json.dumps(plan)
 

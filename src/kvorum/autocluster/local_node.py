@@ -98,7 +98,7 @@ class LocalNode:
         self.io: Final = io
         options = apps.options
         self.member_dir = member_dir = io.open_directory(options.data_dir)
-        self.runtime = RuntimeState(BACKUP_UNKNOWN if options.restore_from else "")
+        self.runtime = RuntimeState(BACKUP_UNKNOWN if options.has_archive else "")
         self._process = io.make_token(4)
         self._is_callback_needed = threading.Event()
         self._save_lock = threading.RLock()

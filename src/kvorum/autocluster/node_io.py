@@ -120,6 +120,10 @@ class NodeIO(Resolver, Protocol):
         """See `kvorum.provisioning.archive_restore.plan_restore`."""
         ...
 
+    def check_archive_unused(self, url: str) -> None:
+        """See `kvorum.provisioning.archive_restore.check_archive_unused`."""
+        ...
+
     def hash_password(self, password: str, token: str) -> str: ...
 
     def restore(

@@ -148,14 +148,14 @@ class Standby:
 
     def _list_backups(self, *, is_needed: bool) -> None:
         node = self._node
-        if not (is_needed and node.options.restore_from):
-            node.set_backup(BACKUP_UNKNOWN if node.options.restore_from else "")
+        if not (is_needed and node.options.has_archive):
+            node.set_backup(BACKUP_UNKNOWN if node.options.has_archive else "")
             self._listed_at, self._archive_problem = -math.inf, ""
         elif node.state.proposal and node.state.proposal.backup == node.runtime.backup:
             pass  # otherwise, the next backup of a running cluster would abort every proposal
         elif node.io.now() > self._listed_at + _LISTING_INTERVAL_SECONDS:
             if node.runtime.backup == BACKUP_UNKNOWN and not self._archive_problem:
-                node.apps.report_waiting("this instance is listing the backups in restore_from")
+                node.apps.report_waiting("this instance is listing the backups in its archive")
             try:
                 node.set_backup(choose_backup(node))
                 self._archive_problem = ""

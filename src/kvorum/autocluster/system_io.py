@@ -137,6 +137,12 @@ class SystemIO(SystemResolver, NodeIO):
         source = _make_source(member_dir, options)
         return plan_restore(source, member_dir.path, remembered=remembered)
 
+    def check_archive_unused(self, url: str) -> None:
+        from kvorum.backup.advice import Caller
+        from kvorum.provisioning.archive_restore import check_archive_unused
+
+        check_archive_unused(url, Caller.JOIN)
+
     def hash_password(self, password: str, token: str) -> str:
         from kvorum.provisioning.successor import hash_password
 

@@ -15,9 +15,10 @@ it contains:
 ====================================  ==============================================================
 
 ``CLUSTER/keys/KEY-RANDOM`` publishes a public key. ``CLUSTER/lineage/RANDOM-DIGEST.json`` records
-which clusters this one replaces, which timelines have diverged, and which line of history an
-operator has chosen: see ``lineage.py``. Both are written again with each full backup. The record of
-a new choice also has its number after RANDOM.
+which clusters this one replaces, which timelines have diverged, which line of history an operator
+has chosen, and how backups are encrypted and kept: see ``lineage.py`` and ``protection.py``. Both
+are written again with each full backup. The record of a new choice also has its number after
+RANDOM.
 
 CLUSTER is the cluster's id in hexadecimal, and ID is ``TIME-SEQUENCE-SIZE-WRITER-RANDOM-DIGEST``.
 Everything up to the revision in the name was written by TIME, in UTC. SEQUENCE orders objects with
@@ -34,6 +35,10 @@ A timeline is a history without gaps. The member that takes the backups continue
 timeline. If that is impossible, because changes were lost or the timeline has writes that the
 cluster lacks, it starts a new one, whose changes are uploaded after its first full backup. MARK is
 a checksum of revision LAST, which members compare with their own history.
+
+Times come from the clock of the member that takes the backups, and are accurate to within two
+seconds. Backups with future dates do not displace others, and the store's clock decides which are
+old enough to delete. Names have up to 246 characters.
 
 Read in this order: ``object_names.py``, ``timelines.py`` (which objects are needed to restore a
 revision), ``listing.py`` (which objects are authentic), ``lineage.py`` and ``forks.py`` (which

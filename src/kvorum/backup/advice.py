@@ -9,6 +9,8 @@ from typing import NamedTuple
 from kvorum.backup.archive import Archive
 from kvorum.backup.catalog import MAX_NAMED_IN_ERROR, Catalog, describe_cluster, describe_timeline
 from kvorum.backup.lineage import ArchivedCluster
+from kvorum.backup.origin import Origin
+from kvorum.backup.protection import DEFAULT_RETENTION
 from kvorum.backup.signing import ANY_KEY, NO_KEY, is_public_key
 from kvorum.backup.timelines import Timeline
 from kvorum.common.shell_commands import format_command
@@ -29,6 +31,17 @@ def format_choose_command(
     line = f"{cluster:x}/{timeline}" if timeline else f"{cluster:x}"
     urls = [archive.url for archive in archives]
     return format_command("kvorumctl", "backup", "choose", line, *urls, *flags)
+
+
+def describe_unknown_retention(origin: Origin) -> str:
+    """Return what a restore's user has to know if the retention cannot be passed on."""
+    if not origin.source or origin.source in origin.restored.with_known_retention:
+        return ""
+    return (
+        f"The archive does not say how long cluster {origin.source:x} has kept its backups, so none"
+        " of them will be deleted. Without --backup-keep, new ones are kept for"
+        f" {DEFAULT_RETENTION}."
+    )
 
 
 class Advice(NamedTuple):

@@ -28,7 +28,6 @@ from kvorum.backup.compression_encryption import (
     create_private_file,
     decrypt_file,
     encrypt_file,
-    validate_age_recipient,
 )
 from kvorum.backup.errors import ArchiveAccessError, BackupError, CorruptBackupError
 from kvorum.backup.object_names import ENCRYPTED_SUFFIX, BackupObject
@@ -59,7 +58,6 @@ class Archive:
     """An archive at ``url``, such as ``s3://bucket/prefix`` or ``file:///backups``.
 
     Args:
-        recipient: the age public key to encrypt everything for.
         identity: the file with the age private key for reading encrypted backups.
         create: create the directory of a ``file://`` archive if it does not exist.
 
@@ -68,26 +66,16 @@ class Archive:
         ArchiveAccessError: the directory does not exist.
     """
 
-    def __init__(
-        self,
-        url: str,
-        *,
-        recipient: str = "",
-        identity: str = "",
-        create: bool = False,
-    ) -> None:
+    def __init__(self, url: str, *, identity: str = "", create: bool = False) -> None:
         self.url = url
         self.signer: SigningKey | None = None
         self.verified = set[int]()
         """Hashes of the signatures that listings have verified."""
-        self._recipient = recipient
         self.identity = identity
         self._unverified: dict[BackupObject, BackupObject] = {}
         """Objects that were written but not yet read back, by the backup that was to be saved."""
         self._timeouts = Counter[Path]()
         """How often the upload of each file has timed out in a row."""
-        if recipient:
-            validate_age_recipient(recipient)
         self._directory = _parse_file_url(url) if url.startswith("file://") else None
         if self._directory is not None:
             _check_or_create_directory(url, self._directory, create)
@@ -140,15 +128,17 @@ class Archive:
                 return False
         return True
 
-    async def upload_and_verify(self, backup: BackupObject, source: Path) -> BackupObject:
+    async def upload_and_verify(
+        self, backup: BackupObject, source: Path, recipient: str = ""
+    ) -> BackupObject:
         """Write a file as a new object, then read it back to verify what the store has saved.
-        Return the backup with its name and size.
+        Return the backup with its name and size. ``recipient`` is the age key to encrypt it for.
 
         If reading fails, the next call for the same backup only retries the read. Otherwise, a
         store that can be written but not read would fill up with copies.
         """
         written = self._unverified.pop(backup, None) or await self._encrypt_and_upload(
-            backup, source
+            backup, source, recipient
         )
         try:
             # `_read_and_verify` verifies the digest. The content itself is not needed, so ``len``
@@ -159,12 +149,14 @@ class Archive:
             raise
         return written
 
-    async def _encrypt_and_upload(self, backup: BackupObject, source: Path) -> BackupObject:
-        if not self._recipient:
+    async def _encrypt_and_upload(
+        self, backup: BackupObject, source: Path, recipient: str
+    ) -> BackupObject:
+        if not recipient:
             return await self._upload_file(backup, source)
         encrypted = source.with_name(source.name + ENCRYPTED_SUFFIX)
         try:
-            await asyncio.to_thread(encrypt_file, source, encrypted, self._recipient)
+            await asyncio.to_thread(encrypt_file, source, encrypted, recipient)
             return await self._upload_file(backup, encrypted, ENCRYPTED_SUFFIX)
         finally:
             encrypted.unlink(missing_ok=True)
@@ -234,7 +226,7 @@ class Archive:
         """
         with create_private_file(target) as file:
             await self._read_and_verify(backup, file.write)
-        if backup.name.endswith(ENCRYPTED_SUFFIX):
+        if backup.is_encrypted:
             decrypted = target.with_name(f"{target.name}.plain")
             try:
                 await asyncio.to_thread(decrypt_file, target, decrypted, self.identity)

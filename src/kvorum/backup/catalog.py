@@ -9,7 +9,6 @@ import time
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Sequence
 from contextlib import suppress
-from datetime import datetime
 from typing import Final, NamedTuple
 
 from kvorum.backup import forks, lineage
@@ -23,8 +22,8 @@ from kvorum.backup.listing import (
     ListedRecord,
     list_backups,
 )
-from kvorum.backup.object_names import BackupObject, format_time
-from kvorum.backup.signing import NO_KEY, SigningKey, encode_digest
+from kvorum.backup.object_names import BackupObject, format_time, parse_timeline_start
+from kvorum.backup.signing import NO_KEY, SigningKey, encode_digest, is_public_key
 from kvorum.backup.timelines import Timeline, group_into_timelines, sort_timelines
 
 _MAX_RECORD_BYTES: Final = 4 << 20
@@ -52,6 +51,8 @@ class Catalog:
     ) -> None:
         self.directories = directories
         self.keys = keys
+        self.is_authentic = has_key and all(map(is_public_key, keys))
+        """Whether write access to the archive is not enough to forge what is trusted."""
         self._by_id = defaultdict[int, list[ClusterDirectory]](list)
         for directory in directories:
             self._by_id[directory.listing.cluster].append(directory)
@@ -75,10 +76,9 @@ class Catalog:
         if not (backups := trusted + self.get_untrusted(cluster)):
             return None
         names = {backup.timeline for backup in backups}
-        # A timeline's name has its start, even after its first backups have expired.
         created = min(backup.time for backup in backups)
         with suppress(ValueError):
-            created = int(datetime.fromisoformat(min(names).partition("-")[0]).timestamp())
+            created = parse_timeline_start(min(names))
         kept = [backup for backup in backups if backup.timeline not in self.choice.timelines]
         return ArchivedCluster(
             cluster,

@@ -72,6 +72,11 @@ class Chain:
         """Return what a restore of the newest revision needs."""
         return list(self._objects.values())
 
+    @property
+    def is_encrypted(self) -> bool:
+        """Whether a restore of the newest revision needs a private key."""
+        return any(backup.is_encrypted for backup in self._objects.values())
+
     def is_expected(self, backup: BackupObject) -> bool:
         return backup.name in self._objects
 

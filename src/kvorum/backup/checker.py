@@ -17,7 +17,7 @@ from kvorum.backup.forks import find_conflicts
 from kvorum.backup.lineage import Lineage
 from kvorum.backup.listing import BackupListing, list_backups
 from kvorum.backup.object_names import BackupObject, BackupObjectKind
-from kvorum.backup.retention import RetentionPolicy
+from kvorum.backup.retention import parse_retention_policy
 from kvorum.backup.status import FULL_BACKUP, SURVEY, TEST
 from kvorum.backup.survey import ArchiveSurvey, SurveyResult
 from kvorum.backup.verify import (
@@ -32,18 +32,12 @@ lg = get_logger()
 
 
 class BackupChecker:
-    """Without ``retention``, nothing is deleted. ``verify`` is false for encrypted backups."""
-
-    def __init__(
-        self, writer: BackupWriter, retention: RetentionPolicy | None, verify: bool
-    ) -> None:
+    def __init__(self, writer: BackupWriter) -> None:
         self.last_survey = SurveyResult(0.0, Lineage(), set(), False)
         self._writer = writer
         self._archive = writer.archive
         self._recorder = writer.recorder
         self._state = writer.state
-        self._retention = retention
-        self._verify = verify
 
     async def check_archive(self) -> None:
         """Check that everything for a restore of the newest revision is still there, and what
@@ -59,7 +53,7 @@ class BackupChecker:
         if chain.loss:
             self._state.report_unrestorable(chain.loss)
             self._state.requested.add(FULL_BACKUP)  # also after an earlier loss
-        elif not self._verify:
+        elif self._recorder.is_encrypting:
             self._state.corruption = ""
         chain.needs_changes |= self.last_survey.has_other_lines
         if await self.last_survey.is_outdated(self._archive):
@@ -104,7 +98,7 @@ class BackupChecker:
         if await find_conflicts(current, self._load_checksums):
             self._writer.diverged.add(chain.timeline)
         await self._react_to_others(chain, listing)
-        if not self._verify:
+        if self._recorder.is_encrypting:
             self._writer.note_tests(listing)  # encrypted backups are tested elsewhere
         if chain.has_foreign_writes:
             return  # the next timeline requests another survey
@@ -118,14 +112,21 @@ class BackupChecker:
         self.last_survey, self._state.fork = survey.result, fork
         # Otherwise, a successor would replace this cluster for as long as it is idle.
         chain.needs_changes |= survey.result.has_other_lines
-        if (policy := self._retention) and not self._state.corruption:
-            obsolete = self._recorder.find_obsolete(listing)
+        if not self._state.corruption:
             await self._state.run_and_record_error(
-                "old backups", lambda: survey.delete_expired(policy, obsolete)
+                "old backups", lambda: self._delete_expired(survey, listing)
             )
 
+    async def _delete_expired(self, survey: ArchiveSurvey, listing: BackupListing) -> None:
+        try:
+            policy = parse_retention_policy(self._recorder.retention)
+        except ValueError as error:
+            raise BackupError(f"pass --backup-keep, because of the recorded one: {error}") from None
+        if policy:
+            await survey.delete_expired(policy, self._recorder.find_obsolete(listing))
+
     async def _load_checksums(self, backup: BackupObject) -> dict[int, int]:
-        if not self._verify:
+        if backup.is_encrypted:
             return {}  # members cannot decrypt it
         downloader = BackupDownloader(self._archive, self._writer.spool.directory)
         return await downloader.fetch_revision_checksums(backup)

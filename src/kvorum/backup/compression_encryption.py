@@ -119,16 +119,26 @@ def decrypt_file(source: Path, target: Path, identity: str) -> None:
             "the backups are encrypted: pass the file with the private key as --identity"
         )
     age = _import_pyrage()
-    try:
-        words = Path(identity).read_text().split()
-        keys = [age.x25519.Identity.from_str(word) for word in words if word.startswith("AGE-")]
-    except (OSError, ValueError, age.IdentityError) as error:
-        raise BackupError(f"cannot read an age private key from {identity}: {error}") from None
+    keys = _load_identities(identity)
     try:
         with source.open("rb") as ciphertext, create_private_file(target) as plaintext:
             age.decrypt_io(ciphertext, plaintext, keys)
     except age.DecryptError as error:
         raise ValueError(f"it cannot be decrypted: {error}") from None
+
+
+def list_recipients(identity: str) -> list[str]:
+    """Return the public keys for the private keys in a file. Raises BackupError."""
+    return sorted({str(key.to_public()) for key in _load_identities(identity)})
+
+
+def _load_identities(identity: str) -> list[Any]:
+    age = _import_pyrage()
+    try:
+        words = Path(identity).read_text().split()
+        return [age.x25519.Identity.from_str(word) for word in words if word.startswith("AGE-")]
+    except (OSError, ValueError, age.IdentityError) as error:
+        raise BackupError(f"cannot read an age private key from {identity}: {error}") from None
 
 
 def _import_pyrage() -> Any:

@@ -6,9 +6,10 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from kvorum.backup.archive import Archive
+from kvorum.backup.compression_encryption import validate_age_recipient
 from kvorum.backup.errors import BackupError
+from kvorum.backup.protection import NOT_ENCRYPTED, ProtectionFlags
 from kvorum.backup.retention import parse_retention_policy
-from kvorum.backup.scheduler import BackupSchedule
 from kvorum.backup.signing import SigningKey
 from kvorum.config import ConfigError, ServerConfig
 
@@ -17,20 +18,21 @@ SPOOL_DIRECTORY: Final = "backup"
 
 
 class BackupConfig(NamedTuple):
-    """Where and when to take backups."""
+    """Where to store backups, and how to protect them."""
 
     archive: Archive
-    schedule: BackupSchedule
+    flags: ProtectionFlags
 
     @classmethod
     def from_server_config(cls, config: ServerConfig) -> BackupConfig:
         """Return the settings of a member. Raises ConfigError if they are invalid."""
+        retention = config.backup_keep if "backup-keep" in config.explicit else None
         try:
-            retention = parse_retention_policy(config.backup_keep)
-        except ValueError as error:
-            raise ConfigError(f"--backup-keep: {error}") from None
+            flags = check_flags(ProtectionFlags(config.backup_recipient, retention))
+        except BackupError as error:
+            raise ConfigError(str(error)) from None
         try:
-            archive = Archive(config.backup_to, recipient=config.backup_recipient, create=True)
+            archive = Archive(config.backup_to, create=True)
         except BackupError as error:
             raise ConfigError(f"--backup-to: {error}") from None
         try:
@@ -38,5 +40,18 @@ class BackupConfig(NamedTuple):
                 archive.signer = SigningKey.load(Path(config.backup_signing_key))
         except BackupError as error:
             raise ConfigError(f"--backup-signing-key: {error}") from None
-        schedule = BackupSchedule(config.backup_full, retention, verify=not config.backup_recipient)
-        return cls(archive, schedule)
+        return cls(archive, flags)
+
+
+def check_flags(flags: ProtectionFlags, prefix: str = "--backup-") -> ProtectionFlags:
+    """Raises BackupError. ``prefix`` is the start of the flags' names."""
+    try:
+        parse_retention_policy(flags.retention or "")
+    except ValueError as error:
+        raise BackupError(f"{prefix}keep: {error}") from None
+    try:
+        if flags.recipient not in ("", NOT_ENCRYPTED):
+            validate_age_recipient(flags.recipient)
+    except BackupError as error:
+        raise BackupError(f"{prefix}recipient: {error}") from None
+    return flags

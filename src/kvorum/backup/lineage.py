@@ -57,6 +57,14 @@ class Divergence(NamedTuple):
     other: str
 
 
+class Setting(NamedTuple):
+    """One of the settings in `protection`. The highest ``number`` applies, and 0 means that nobody
+    has chosen a value."""
+
+    number: int = 0
+    value: str = ""
+
+
 class Lineage(NamedTuple):
     """What a cluster records in the archive. It repeats what its ancestors have recorded, because
     a later restore may lack their keys or their archive."""
@@ -67,6 +75,11 @@ class Lineage(NamedTuple):
     keys: tuple[str, ...] = ()
     """The line's other keys. The cluster deletes their expired backups, but a restore does not
     trust them: a key is usually replaced because somebody else may have it."""
+    recipient: Setting = Setting()
+    retention: Setting = Setting()
+    with_known_retention: tuple[int, ...] = ()
+    """The clusters that would have recorded their retention, if it was not the default. The others
+    may have promised to keep their backups for any time."""
 
 
 class ArchivedCluster(NamedTuple):
@@ -101,7 +114,18 @@ def parse_lineage(fields: Any) -> Lineage:
         Choice(number, _check_numbers(clusters), _check_texts(timelines), revision, cutoff),
         tuple(Divergence(*_check_texts(pair)) for pair in fields["divergences"]),
         _check_texts(fields["keys"]),
+        # The first version of the record ends here.
+        _parse_setting(*fields.get("recipient", Setting())),
+        _parse_setting(*fields.get("retention", Setting())),
+        _check_numbers(fields.get("with_known_retention", ())),
     )
+
+
+def _parse_setting(number: Any, value: Any) -> Setting:
+    if not isinstance(value, str):
+        raise ValueError("invalid setting")
+    _check_numbers([number], _MAX_PLAUSIBLE_REVISION)
+    return Setting(number, value)
 
 
 def _check_numbers(values: Any, limit: int = 1 << 64) -> tuple[Any, ...]:
@@ -124,6 +148,9 @@ def merge_lineages(*lineages: Lineage) -> Lineage:
         max((one.choice for one in lineages), default=Choice()),
         tuple(sorted({pair for one in lineages for pair in one.divergences})),
         tuple(sorted({key for one in lineages for key in one.keys})),
+        max((one.recipient for one in lineages), default=Setting()),
+        max((one.retention for one in lineages), default=Setting()),
+        tuple(sorted({cluster for one in lineages for cluster in one.with_known_retention})),
     )
 
 

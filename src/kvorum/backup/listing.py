@@ -14,7 +14,6 @@ from kvorum.backup.archive import Archive
 from kvorum.backup.bucket_listing import StoredObjectInfo
 from kvorum.backup.object_names import (
     DIGEST_AND_SIGNER,
-    ENCRYPTED_SUFFIX,
     SIGNER_LENGTH,
     BackupObject,
     BackupObjectKind,
@@ -83,12 +82,12 @@ class BackupListing:
     def untrusted_markers(self) -> list[BackupObject]:
         """Corruption markers can only make Kvorum offer fewer backups, and retain more. Test
         results count for encrypted backups, because whoever tests them may lack the signing key."""
-        is_encrypted = any(backup.name.endswith(ENCRYPTED_SUFFIX) for backup in self.trusted)
+        is_encrypted = any(backup.is_encrypted for backup in self.trusted)
         return [m for m in self._markers if is_encrypted or m.kind is not BackupObjectKind.TEST]
 
     def add_objects(self, page: Iterable[StoredObjectInfo]) -> None:
         for info in page:
-            if info.name.count("/") > 2:
+            if is_in_timeline(info.name):
                 self.example = info.name
             if backup := parse_object_name(info.name, info.size):
                 if (key := self._find_key(info.name, backup.signer)) is None:
@@ -140,6 +139,11 @@ class BackupListing:
         for order in ("last", "time", "sequence"):
             candidates = backup, self._untrusted.get((timeline, order), backup)
             self._untrusted[timeline, order] = max(candidates, key=attrgetter(order))
+
+
+def is_in_timeline(name: str) -> bool:
+    """Whether an object is where backups belong, even if this release cannot parse its name."""
+    return name.count("/") > 2
 
 
 async def list_backups(

@@ -74,6 +74,10 @@ class BackupObject(NamedTuple):
         return self.kind in (BackupObjectKind.FULL, BackupObjectKind.CHANGES)
 
     @property
+    def is_encrypted(self) -> bool:
+        return self.name.endswith(ENCRYPTED_SUFFIX)
+
+    @property
     def display_name(self) -> str:
         """The name without its digest and signature, which is enough to find the object."""
         return self.name.partition(f"-{self.digest}")[0] if self.digest else self.name
@@ -129,6 +133,12 @@ def parse_object_name(name: str, stored_size: int | None = None) -> BackupObject
 def generate_timeline_name(time: float) -> str:
     """Return a name for a timeline that starts now. Timelines sort by name."""
     return f"{format_compact_timestamp(time)}-{secrets.token_hex(4)}"
+
+
+def parse_timeline_start(name: str) -> int:
+    """Return when a timeline has started, which is known even after its first backups have expired.
+    Raises ValueError."""
+    return int(datetime.fromisoformat(name.partition("-")[0]).timestamp())
 
 
 def format_compact_timestamp(time: float) -> str:

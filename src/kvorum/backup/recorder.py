@@ -1,17 +1,22 @@
-"""Keeps a running cluster's key and lineage in its archive."""
+"""Keeps a running cluster's key, lineage and protection in its archive."""
 
 from __future__ import annotations
 
 import asyncio
 import secrets
-from collections.abc import Iterable, Sequence
+import time
+from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 
+from kvorum.backup import protection
 from kvorum.backup.archive import Archive
 from kvorum.backup.catalog import describe_damage, read_record, store_lineage
-from kvorum.backup.lineage import Ancestor, Divergence, Lineage, merge_lineages
+from kvorum.backup.errors import BackupError
+from kvorum.backup.lineage import Ancestor, Divergence, Lineage, Setting, merge_lineages
 from kvorum.backup.listing import KEYS_DIRECTORY, BackupListing, ListedRecord, list_backups
+from kvorum.backup.object_names import BackupObject
 from kvorum.backup.origin import FILE_NAME, Origin, load_origin
+from kvorum.backup.protection import NOT_ENCRYPTED, UNKNOWN_RECIPIENT, ProtectionFlags
 from kvorum.backup.retention import DAY_SECONDS
 
 
@@ -19,7 +24,15 @@ class LineageRecorder:
     """Merges every record that it sees into ``lineage``, and stores that as one record. So it also
     replaces those that disappear. All coroutines raise BackupError."""
 
-    def __init__(self, archive: Archive, cluster: int, member_dir: Path | None = None) -> None:
+    def __init__(
+        self,
+        archive: Archive,
+        cluster: int,
+        member_dir: Path | None = None,
+        *,
+        flags: ProtectionFlags = ProtectionFlags(),  # noqa: B008 - a tuple
+        unix_time: Callable[[], float] = time.time,
+    ) -> None:
         self.lineage = Lineage()
         self.damage = ""
         """Says which record the last listing could not read, if any."""
@@ -27,11 +40,53 @@ class LineageRecorder:
         self._cluster = cluster
         self._member_dir = member_dir
         """Where to look for the cluster's origin, until that was done."""
+        self._flags = flags
+        self._unix_time = unix_time
+        self._inherited_recipient = ""
         self._previous_keys: list[str] = []
         self._contents: dict[tuple[str, int], Lineage] = {}
         """The intact records, by digest and size."""
         self._stored = Lineage()
         """What those with the current key have said at the last listing."""
+
+    @property
+    def _recipient(self) -> str:
+        return self._flags.recipient or protection.choose_recipient(
+            self.lineage.recipient.value,
+            self._inherited_recipient,
+            is_signed=bool(self._archive.key),
+        )
+
+    @property
+    def is_encrypting(self) -> bool:
+        return self._recipient not in (NOT_ENCRYPTED, UNKNOWN_RECIPIENT)
+
+    @property
+    def retention(self) -> str:
+        """The rules that apply, as of the last listing."""
+        if self._flags.retention is not None:
+            return self._flags.retention
+        if self.damage:
+            return ""  # that record may say to keep more
+        recorded = self.lineage.retention
+        return recorded.value if recorded.number else protection.DEFAULT_RETENTION
+
+    def check_recipient(self) -> None:
+        """After `store`, raise BackupError unless it is clear how to encrypt the backups."""
+        if self._recipient == UNKNOWN_RECIPIENT:
+            raise BackupError(
+                f"the backups before this one are encrypted, and {self._archive.url} has no signed"
+                " record of their public key. Pass that key as --backup-recipient (--recipient for"
+                f' `kvorumctl backup run`), or pass "{NOT_ENCRYPTED}" to stop encrypting'
+            )
+
+    async def upload(self, backup: BackupObject, source: Path) -> BackupObject:
+        """Store a backup: see `Archive.upload_and_verify`."""
+        if self._recipient == UNKNOWN_RECIPIENT:
+            await self.store()
+            self.check_recipient()
+        recipient = self._recipient if self.is_encrypting else ""
+        return await self._archive.upload_and_verify(backup, source, recipient)
 
     def add(self, lineage: Lineage) -> None:
         merged = merge_lineages(self.lineage, lineage)
@@ -57,7 +112,8 @@ class LineageRecorder:
             intact = {record.digest for record in own if self._get_content(record)}
             self.damage = describe_damage([one for one in own if one.digest not in intact])
             earlier = self._find_adopted_keys(listing, stored)
-            self.add(await self._read(one for one in listing.records if one.key in earlier))
+            adopted = await self._read(one for one in listing.records if one.key in earlier)
+            self.add(adopted._replace(recipient=Setting()))  # the earlier key may have leaked
             self.add(stored)
             if keys == self.lineage.keys:
                 return listing
@@ -86,10 +142,11 @@ class LineageRecorder:
         listing = listing or await self.list(after=directory)
         if self._member_dir is not None:
             await self._add_origin(self._member_dir)
+        await self._add_settings()
         if archive.key and (renew or all(one.key != archive.key for one in listing.public_keys)):
             name = f"{directory}/{archive.key}-{secrets.token_hex(4)}"
             await archive.write_object(name, archive.key.encode())
-        if (lineage := self.lineage) != self._stored or (renew and lineage != Lineage()):
+        if (lineage := self.lineage) != self._stored or renew:
             await store_lineage(archive, self._cluster, lineage, archive.signer)
             self._stored = lineage
         self._member_dir = None
@@ -101,6 +158,7 @@ class LineageRecorder:
 
     async def _add_origin(self, member_dir: Path) -> None:
         restored, source, recoveries = origin = await asyncio.to_thread(load_origin, member_dir)
+        self._inherited_recipient = restored.recipient.value
         # What the ancestors store before this cluster's first backup does not show that they run.
         if origin != Origin() and not self._stored.ancestors and not (await self.list()).timelines:
             former = [one for one in restored.ancestors if one.cluster == source]
@@ -109,6 +167,33 @@ class LineageRecorder:
                 if all(one.cluster != ancestor.cluster for one in self.lineage.ancestors):
                     self.add(await self._read_ancestor(ancestor, ancestor in recoveries))
         self.add(merge_lineages(restored, Lineage(recoveries)))
+
+    async def _add_settings(self) -> None:
+        (recipient, retention), now = self._flags, self._unix_time()
+        if recipient:
+            self.add(
+                Lineage(recipient=protection.update_setting(self.lineage.recipient, recipient, now))
+            )
+        elif not self.lineage.recipient.value and not await self._follows_encrypted_backups():
+            # With this record, a member that stops does not have to list all backups.
+            self.add(Lineage(recipient=Setting(0, NOT_ENCRYPTED)))
+        if retention is not None:
+            self.add(
+                Lineage(retention=protection.update_setting(self.lineage.retention, retention, now))
+            )
+        self.add(Lineage(with_known_retention=(self._cluster,)))
+
+    async def _follows_encrypted_backups(self) -> bool:
+        """Look at the cluster's own backups or, if it has none, at those of any other: it may come
+        from a snapshot, which has no origin."""
+        archive, keys = self._archive, {self._archive.key, *self.lineage.keys}
+        listing = await list_backups(archive, self._cluster, keys)
+        if listing.timelines:
+            return protection.is_newest_encrypted(listing.trusted)
+        backups = listing.untrusted
+        for cluster in set(await archive.list_cluster_ids()) - {self._cluster}:
+            backups += (await list_backups(archive, cluster, ())).untrusted
+        return protection.is_newest_encrypted(backups)
 
     async def _read_ancestor(self, ancestor: Ancestor, was_recovered: bool) -> Lineage:
         former = LineageRecorder(self._archive, ancestor.cluster)

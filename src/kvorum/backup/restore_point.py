@@ -11,16 +11,21 @@ from typing import NamedTuple
 from kvorum.backup.advice import Advice, Caller
 from kvorum.backup.archive import Archive
 from kvorum.backup.catalog import Catalog, read_catalog, read_catalog_with_only_key
+from kvorum.backup.compression_encryption import list_recipients
 from kvorum.backup.errors import BackupError, EmptyArchiveError, NoMatchingBackupError
+from kvorum.backup.first_revision import choose_first_revision
 from kvorum.backup.history import History, Pin
 from kvorum.backup.lineage import (
     Ancestor,
     ArchivedCluster,
+    Lineage,
+    Setting,
     find_highest_revision,
     merge_lineages,
 )
 from kvorum.backup.merged_view import MergedBackupView, ViewScope
 from kvorum.backup.origin import Origin
+from kvorum.backup.protection import inherit_recipient, is_newest_encrypted
 from kvorum.backup.signing import ANY_KEY
 from kvorum.backup.timelines import (
     RestoreChain,
@@ -61,6 +66,10 @@ class RestorePoint(NamedTuple):
         """The objects to read. Raises NoMatchingBackupError."""
         return find_restore_chain(self.timeline, None if self.is_newest else self.revision)
 
+    def choose_first_revision(self) -> int:
+        """Return the revision at which a cluster that is restored now starts."""
+        return choose_first_revision(self.highest_revision, self.line.last_time)
+
     def make_origin(self) -> Origin:
         """Return what a cluster that is restored from here records. It replaces only the writes
         that are restored, or knowingly given up."""
@@ -74,8 +83,28 @@ class RestorePoint(NamedTuple):
             Ancestor(line.id, revision, line.last_sequence),
             set(catalog.keys) - {ANY_KEY},
         )
-        added = self.history.lineage._replace(ancestors=(source,), keys=tuple(keys))
-        return Origin(merge_lineages(line.lineage, added), line.id)
+        archived = self.history.lineage
+        added = Lineage((source,), archived.choice, archived.divergences, tuple(keys))
+        lineage = merge_lineages(line.lineage, added)
+        return Origin(lineage._replace(recipient=self._inherit_recipient()), line.id)
+
+    def make_copy_origin(self) -> Origin:
+        """Return the origin of a cluster that replaces nothing, but needs the same protection."""
+        retention = self.line.lineage.retention
+        return Origin(Lineage(recipient=self._inherit_recipient(), retention=retention))
+
+    def _inherit_recipient(self) -> Setting:
+        catalog, chain = self.history.advice.catalog, self.chain
+        listings = catalog.get_listings(self.line.id)
+        is_encrypted = any(one.is_encrypted for one in (chain.full, *chain.changes))
+        is_encrypted |= is_newest_encrypted(one for listing in listings for one in listing.trusted)
+        identity = self.history.advice.archives[0].identity
+        return inherit_recipient(
+            self.line.lineage.recipient,
+            list_recipients(identity) if identity else (),
+            is_trusted=catalog.is_authentic,
+            is_encrypted=is_encrypted,
+        )
 
     @contextmanager
     def open_view(

@@ -6,13 +6,14 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import Final
 
 from kvorum.backup.archive import Archive
 from kvorum.backup.chain import Chain
 from kvorum.backup.checker import BackupChecker
 from kvorum.backup.errors import BackupError
-from kvorum.backup.retention import DAY_SECONDS, RetentionPolicy
+from kvorum.backup.protection import ProtectionFlags
+from kvorum.backup.retention import DAY_SECONDS
 from kvorum.backup.source import BackupSource
 from kvorum.backup.status import FULL_BACKUP, SURVEY, TEST, BackupStatus, log_event
 from kvorum.backup.writer import BackupWriter
@@ -32,16 +33,6 @@ OBJECTS_PER_CHECK: Final = 10_000
 """For each this many objects, a check waits for one more interval. It takes a request per 1,000."""
 
 
-class BackupSchedule(NamedTuple):
-    """``full_interval`` is the time between full backups, in seconds. Without ``retention``,
-    nothing is deleted. ``verify`` is false for encrypted backups, because members cannot decrypt
-    them."""
-
-    full_interval: float = DAY_SECONDS
-    retention: RetentionPolicy | None = None
-    verify: bool = True
-
-
 async def always_true() -> bool:
     """Used when only one process takes backups."""
     return True
@@ -50,7 +41,8 @@ async def always_true() -> bool:
 class BackupScheduler:
     """Takes the backups of one cluster.
 
-    ``directory`` holds temporary files, and ``member_dir`` may have the cluster's origin.
+    ``full_interval`` is the time between full backups, in seconds. ``directory`` holds temporary
+    files, and ``member_dir`` may have the cluster's origin.
     ``should_take_backups`` returns whether this process should take the backups, because only one
     member of a cluster does. ``on_event`` is called with each user-facing message, and with whether
     it is a warning.
@@ -60,8 +52,9 @@ class BackupScheduler:
         self,
         source: BackupSource,
         archive: Archive,
-        schedule: BackupSchedule,
+        flags: ProtectionFlags,
         *,
+        full_interval: float = DAY_SECONDS,
         directory: Path,
         unix_time: Callable[[], float],
         member_dir: Path | None = None,
@@ -76,9 +69,10 @@ class BackupScheduler:
             directory=directory,
             unix_time=unix_time,
             member_dir=member_dir,
+            flags=flags,
         )
-        self._checker = BackupChecker(self.writer, schedule.retention, schedule.verify)
-        self._schedule = schedule
+        self._checker = BackupChecker(self.writer)
+        self._full_interval = full_interval
         self._should_take_backups = should_take_backups
 
     async def run(self) -> None:
@@ -104,8 +98,7 @@ class BackupScheduler:
             tasks.create_task(self._check_loop())
             tasks.create_task(self._run_when_due(FULL_BACKUP, self._take_full_backup))
             tasks.create_task(self._run_when_due(SURVEY, self._checker.survey_archive))
-            if self._schedule.verify:
-                tasks.create_task(self._run_when_due(TEST, self._checker.verify_newest_backup))
+            tasks.create_task(self._run_when_due(TEST, self._checker.verify_newest_backup))
 
     def trigger_now(self, operation: str) -> None:
         """Request a full backup or a test now. The error of an earlier attempt is cleared, so that
@@ -132,15 +125,21 @@ class BackupScheduler:
         if full is None:
             return operation == FULL_BACKUP
         if operation == FULL_BACKUP:
-            return (
-                is_requested or self.writer.seconds_since(full.time) >= self._schedule.full_interval
-            )
+            is_old = self.writer.seconds_since(full.time) >= self._full_interval
+            return is_requested or is_old or self._is_encryption_outdated()
         if operation == TEST:  # after a failed test, there may be a new backup by now
+            if self.writer.recorder.is_encrypting or self.writer.chain.is_encrypted:
+                return False  # members cannot decrypt it
             is_old = self.writer.seconds_since(self.state.last_verified_at) >= DAY_SECONDS
             return is_requested or is_old or bool(self.state.corruption)
         is_old = self.writer.seconds_since(self._checker.last_survey.time) >= DAY_SECONDS
         has_changed = self._checker.last_survey.lineage != self.writer.recorder.lineage
         return is_requested or is_old or has_changed or SURVEY in self.state.errors
+
+    def _is_encryption_outdated(self) -> bool:
+        """Whether encryption was turned on or off since the last full backup."""
+        full = self.writer.chain.full
+        return full is not None and full.is_encrypted != self.writer.recorder.is_encrypting
 
     async def _collect_changes_loop(self) -> None:
         while True:

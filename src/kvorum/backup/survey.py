@@ -5,6 +5,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterable
+from contextlib import suppress
 from math import inf
 from typing import Final, NamedTuple
 
@@ -20,6 +21,7 @@ from kvorum.backup.catalog import (
 )
 from kvorum.backup.lineage import Lineage, find_replaced
 from kvorum.backup.listing import KEYS_DIRECTORY, LINEAGE_DIRECTORY, BackupListing, list_backups
+from kvorum.backup.object_names import parse_timeline_start
 from kvorum.backup.retention import (
     DAY_SECONDS,
     RetentionPolicy,
@@ -29,10 +31,12 @@ from kvorum.backup.retention import (
 from kvorum.backup.timelines import group_into_timelines
 from kvorum.common.log import get_logger
 
-MIN_ANCESTOR_AGE_SECONDS: Final = 2 * DAY_SECONDS
-"""Nothing of an ancestor is deleted before its newest backup is this old. It may still be running,
-or the restore may turn out to be a mistake."""
-
+CORRECTION_SECONDS: Final = 2 * DAY_SECONDS
+"""Nothing of the ancestors is deleted for this long after a restore, which may turn out to be a
+mistake, or after their own newest backup, because they may still be running."""
+MAX_CORRECTION_SECONDS: Final = 7 * DAY_SECONDS
+"""Further restores keep an ancestor only until this long after it was replaced. Otherwise, nothing
+would expire for a cluster without disks, which is restored by every deployment."""
 
 lg = get_logger()
 
@@ -124,7 +128,7 @@ class ArchiveSurvey:
             lg.info("deleted old backups", count=len(expired))
 
     def _find_expired(self, policy: RetentionPolicy) -> list[str]:
-        catalog, key = self._catalog, self._archive.key
+        key = self._archive.key
         # If this machine's clock is ahead of the store's, backups would seem older than they are.
         now = min(self.result.time, self._listing.last_stored_at or inf)
         listings, is_forked = [self._listing], bool(self.describe_fork())
@@ -142,14 +146,31 @@ class ArchiveSurvey:
             return []
         backups, names = find_expired_backups(timelines, policy, now, key), list[str]()
         for listing in listings:
-            cluster = catalog.find_cluster(listing.cluster)
-            assert cluster is not None
-            age = now - max(cluster.last_time, listing.last_stored_at)
-            if listing is self._listing or age >= MIN_ANCESTOR_AGE_SECONDS:
-                expired = [backup for backup in backups if backup.cluster == cluster.id]
+            if listing is self._listing or not self._may_be_needed(listing, now):
+                expired = [backup for backup in backups if backup.cluster == listing.cluster]
                 # Markers first, so that none is left behind if this is interrupted.
                 names += [one.name for one in find_expired_markers(listing, set(expired)) + expired]
         return names
+
+    def _may_be_needed(self, ancestor: BackupListing, now: float) -> bool:
+        """Whether a restore that has replaced an ancestor can still be corrected."""
+        cluster = self._catalog.find_cluster(ancestor.cluster)
+        assert cluster is not None
+        if now - max(cluster.last_time, ancestor.last_stored_at) < CORRECTION_SECONDS:
+            return True
+        revisions = {one.cluster: one.revision for one in self._lineage.ancestors}
+        successors = [id for id, revision in revisions.items() if revision > revisions[cluster.id]]
+        replaced_at = min(self._find_start(id) for id in (*successors, self._cluster))
+        is_new = now - self._find_start(self._cluster) < CORRECTION_SECONDS
+        return is_new and now - replaced_at < MAX_CORRECTION_SECONDS
+
+    def _find_start(self, cluster: int) -> float:
+        """Return when a cluster began to back up. Only trusted names count, because a forged date
+        would have backups deleted."""
+        timelines = self._catalog.get_timelines(cluster)
+        with suppress(ValueError):
+            return min(parse_timeline_start(timeline.name) for timeline in timelines)
+        return inf
 
     def _is_abandoned(self, timeline: str) -> bool:
         return timeline in map(forks.get_directory, self._catalog.choice.timelines)
@@ -158,6 +179,7 @@ class ArchiveSurvey:
         catalog = self._catalog
         own = [cluster for cluster in catalog.clusters if cluster.id == self._cluster]
         replaced = find_replaced(own, catalog.clusters).difference(catalog.choice.clusters)
+        replaced.intersection_update(self._lineage.with_known_retention)
         return [listing for cluster in replaced for listing in catalog.get_listings(cluster)]
 
     async def _delete_empty_ancestors(self, deleted: set[str]) -> None:

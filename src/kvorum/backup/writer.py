@@ -22,6 +22,7 @@ from kvorum.backup.errors import (
 from kvorum.backup.increment_codec import ChangeBatch
 from kvorum.backup.listing import BackupListing
 from kvorum.backup.object_names import BackupObject, BackupObjectKind, generate_timeline_name
+from kvorum.backup.protection import ProtectionFlags
 from kvorum.backup.recorder import LineageRecorder
 from kvorum.backup.restore_time import IDLE_BACKUP_INTERVAL_SECONDS
 from kvorum.backup.source import BackupSource, DivergedError, HistoryGapError, LastArchivedRevision
@@ -56,6 +57,7 @@ class BackupWriter:
         directory: Path,
         unix_time: Callable[[], float],
         member_dir: Path | None,
+        flags: ProtectionFlags,
     ) -> None:
         self.source = source
         self.archive = archive
@@ -65,7 +67,9 @@ class BackupWriter:
         """Whether this process takes the backups, and has found the end of the newest timeline."""
         self.chain = Chain()
         self.spool = Spool(directory)
-        self.recorder = LineageRecorder(archive, source.cluster, member_dir)
+        self.recorder = LineageRecorder(
+            archive, source.cluster, member_dir, flags=flags, unix_time=unix_time
+        )
         self.diverged = set[str]()
         """The timelines that belong to another history of this cluster."""
         self.has_uploads = asyncio.Event()
@@ -144,6 +148,9 @@ class BackupWriter:
     async def resume_or_start_timeline(self) -> None:
         """Continue the longest timeline that shares the cluster's history, no matter which member
         wrote it."""
+        # First, so that a member that cannot encrypt the backups leaves them to another one.
+        await self.recorder.store()
+        self.recorder.check_recipient()
         timelines = await self.list_timelines()
         reason = "the cluster was rolled back, or restored from a backup" if self.diverged else ""
         # Only changes have the revision checksum that identifies a history.
@@ -265,7 +272,7 @@ class BackupWriter:
         (backup, complete_until), chain = self.spool.queue[0], self.chain
         is_current = backup.timeline == chain.timeline and chain.has_full
         if is_current or await self._has_full_backup(backup.cluster, backup.timeline):
-            stored = await self.archive.upload_and_verify(backup, self.spool.get_path(backup))
+            stored = await self.recorder.upload(backup, self.spool.get_path(backup))
             if is_current:
                 chain.add_uploaded(stored)
             self.state.complete_until = complete_until or self.state.complete_until
@@ -294,7 +301,7 @@ class BackupWriter:
             chain.pending_full = None
             await run_in_thread_to_completion(path.unlink)
             return
-        chain.add_full(backup := await self.archive.upload_and_verify(chain.pending_full, path))
+        chain.add_full(backup := await self.recorder.upload(chain.pending_full, path))
         self.has_uploads.set()
         self.state.requested.discard(FULL_BACKUP)
         await run_in_thread_to_completion(path.unlink)

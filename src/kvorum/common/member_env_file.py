@@ -21,6 +21,8 @@ LOCAL_ID_FILE: Final = "local.id"
 """Identifies a store of ``embed.local``, until ``embed.join`` takes it over."""
 NEW_LOCAL_ID_FILE: Final = "local.id.new"
 """Has the ID until the member's files exist. After that, missing ones mean lost data."""
+UNFINISHED_RESTORE_FILE: Final = "restore.unfinished"
+"""Exists from the start of ``kvorumutl restore-local`` until it has succeeded."""
 _ASSIGNMENT: Final = re.compile(
     r"(?:export\s+)?(?P<name>\w+)\s*=\s*"
     r"""(?:(?P<quote>["'])(?P<quoted>.*?)(?P=quote)|(?P<plain>.*?))"""

@@ -47,9 +47,14 @@ class BackupSettings:
     backup_keep: str = setting(
         "2d,30daily,12monthly",
         "How long to keep all backups, and how many daily, weekly and monthly full backups to "
-        "keep after that; empty to keep everything. Kvorum only.",
+        "keep after that; empty to keep everything. Without this flag, the last value that "
+        "the cluster or its ancestor had applies. Kvorum only.",
     )
-    backup_recipient: str = setting("", "Public key (age) to encrypt backups for. Kvorum only.")
+    backup_recipient: str = setting(
+        "",
+        'Public key (age) to encrypt backups for, or "off" to stop encrypting. Without this flag, '
+        "the last value that the cluster or its ancestor had applies. Kvorum only.",
+    )
     backup_signing_key: str = setting(
         "",
         "File with the Ed25519 key that signs backups. All members must use the same key. Without "

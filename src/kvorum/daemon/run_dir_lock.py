@@ -13,6 +13,7 @@ from typing import Any, Final
 from kvorum.common.member_env_file import (
     INSTANCE_STATE_FILE,
     NEW_LOCAL_ID_FILE,
+    UNFINISHED_RESTORE_FILE,
     find_directory_mode,
 )
 from kvorum.common.run_dir import RUN_DIR, check_owner, check_run_dir
@@ -103,6 +104,11 @@ def check_empty(directory: str) -> None:
     ``.gitkeep``, do not count."""
     names = {name.removesuffix(".part") for name in os.listdir(directory) if name[0] != "."}
     if unexpected := names.difference(_FILES_WITHOUT_DATA):
+        if UNFINISHED_RESTORE_FILE in names and "data" not in names:
+            raise SetupError(
+                f"{directory} has an unfinished restore: run `kvorumutl restore-local` again. Only"
+                " if you want an empty store instead, delete the directory"
+            )
         if names & {"data.new", "data.loaded"} or any(
             os.path.isdir(os.path.join(directory, parent, "member", "wal"))
             for parent in ("", "data")

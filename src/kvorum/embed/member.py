@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack, closing, nullcontext
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, Self
 
@@ -21,6 +22,7 @@ from kvorum.config import ServerConfig
 from kvorum.config.ephemeral_ports import with_bound_ports
 from kvorum.config.logging_setup import configure_logging
 from kvorum.embed import datadir_deletion_detector, peer_locator
+from kvorum.embed.creation_check import check_cluster_creation
 from kvorum.embed.fork_safety import CloseOnForkGuard
 from kvorum.embed.interpreter_check import check_interpreter
 from kvorum.http2.server import GrpcMethod, GrpcServer, HttpHandler
@@ -323,7 +325,8 @@ class Member:
     ) -> None:
         previous_server = self._server
         try:
-            boot_state = await bootstrap(self.config, asyncio.get_running_loop(), http)
+            loop, check = asyncio.get_running_loop(), partial(check_cluster_creation, self.config)
+            boot_state = await bootstrap(self.config, loop, http, None, check)
         except DatabaseLockedError:
             if self._fork_guard is not None and self._fork_guard.has_directory_conflict():
                 raise DatabaseLockedError(

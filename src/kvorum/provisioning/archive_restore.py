@@ -32,7 +32,6 @@ from kvorum.backup.errors import (
 )
 from kvorum.backup.full_backup import write_full_backup
 from kvorum.backup.history import Pin
-from kvorum.backup.lineage import REVISION_BUMP
 from kvorum.backup.object_names import (
     BackupObject,
     BackupObjectKind,
@@ -43,6 +42,7 @@ from kvorum.backup.recorder import LineageRecorder
 from kvorum.backup.restore_point import RestorePoint, RestoreRequest, find_restore_point
 from kvorum.backup.spool import Spool
 from kvorum.backup.timelines import RestoreChain
+from kvorum.backup.unused_archive import require_no_backups
 from kvorum.bolt.errors import BoltError
 from kvorum.common.fsync import durable_rename
 from kvorum.common.log import get_logger
@@ -140,10 +140,18 @@ def plan_restore(source: RestoreSource, parent: str, *, remembered: int = 0) -> 
             point.revision,
             point.chain.end_time,
             point.sequence,
-            point.highest_revision + REVISION_BUMP,
+            point.choose_first_revision(),
             _digest_chain(point.chain),
             point.is_newest,
         )
+
+
+def check_archive_unused(url: str, caller: Caller) -> None:
+    """Raise SetupError if a new, empty cluster must not back up to this archive."""
+    try:
+        asyncio.run(require_no_backups(url, caller))
+    except BackupError as error:
+        raise SetupError(str(error)) from None
 
 
 def _digest_chain(chain: RestoreChain) -> str:
@@ -207,16 +215,19 @@ async def store_first_backup(config: ServerConfig) -> None:
     """Store a full backup of a member that has never served, unless its cluster has one.
     Raises SetupError and ConfigError."""
     spool = Path(config.data_dir, SPOOL_DIRECTORY)
-    archive, _ = BackupConfig.from_server_config(config)
+    archive, flags = BackupConfig.from_server_config(config)
     with _translate_errors("cannot store the new cluster's first backup"):
         cluster = _read_cluster_id(config)
         os.makedirs(spool, mode=0o700, exist_ok=True)
-        recorder = LineageRecorder(archive, cluster, Path(config.member_dir))
+        recorder = LineageRecorder(
+            archive, cluster, Path(config.member_dir), flags=flags, unix_time=time.time
+        )
         recorder.add_keys(Spool(spool).remember_keys([archive.key]))
         # First, so that the archive never has this cluster's backups without its ancestors.
         await recorder.store(listing := await recorder.list())
         if any(timeline.fulls for timeline in listing.timelines):
             return
+        recorder.check_recipient()
         path, now = spool / "full", int(time.time())
         revision = _write_first_backup(config, path)
         backup = BackupObject(
@@ -225,7 +236,7 @@ async def store_first_backup(config: ServerConfig) -> None:
         # Each attempt allows for a slower link than the one before.
         for retries in reversed(range(_UPLOAD_RETRIES + 1)):
             try:
-                await archive.upload_and_verify(backup, path)
+                await recorder.upload(backup, path)
                 break
             except ArchiveAccessError:
                 if not retries:

@@ -10,9 +10,10 @@ from __future__ import annotations
 import json
 import os
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import replace
+from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from kvorum.common.private_files import read_text_or_empty, write_private_file
@@ -31,7 +32,8 @@ from kvorum.provisioning.member_dir import MemberDir
 BACKUPS_OFF: Final = "off"
 """The value of ``--backup-to`` that disables backups."""
 _URL_SETTING: Final = "backup-to"
-_INHERITED_SETTINGS: Final = (_URL_SETTING, "backup-full", "backup-keep", "backup-recipient")
+PROTECTION_SETTINGS: Final = ("backup-recipient", "backup-keep")
+_INHERITED_SETTINGS: Final = (_URL_SETTING, "backup-full", *PROTECTION_SETTINGS)
 """The settings that new members inherit. The signing key is excluded because it is a file on one
 machine: see `add_signing_key`."""
 _ARCHIVE_TIMEOUT_SECONDS: Final = 20.0
@@ -63,6 +65,8 @@ def load_backup_config(member_dir: MemberDir) -> BackupSetup:
     if not isinstance(values, dict) or not values.get(_URL_SETTING):
         return BackupSetup({}, {})
     settings = {name: values[name] for name in _INHERITED_SETTINGS if name in values}
+    if settings.get("backup-recipient") is False:  # which is how YAML reads off
+        settings["backup-recipient"] = BACKUPS_OFF
     return BackupSetup(settings, load_credentials(member_dir))
 
 
@@ -90,17 +94,22 @@ def add_signing_key(member_dir: MemberDir, config: ServerConfig) -> ServerConfig
     return replace(config, backup_signing_key=member_dir.signing_key_file)
 
 
-def resolve_backup_config(member_dir: MemberDir, url: str) -> BackupSetup:
-    """Return the configuration for ``url``, the value of ``--backup-to`` (empty if omitted).
-    Nothing is written. Raises SetupError if the member could not start with it, or if a new archive
-    does not respond."""
+def resolve_backup_config(
+    member_dir: MemberDir, url: str, settings: Mapping[str, str] = {}
+) -> BackupSetup:
+    """Return the configuration for ``url``, the value of ``--backup-to`` (empty if omitted), and
+    the ``settings`` from the other flags. Nothing is written. Raises SetupError if the member could
+    not start with it, or if a new archive does not respond."""
     previous = load_backup_config(member_dir)
+    if settings and (url or previous.url) in ("", BACKUPS_OFF):
+        raise SetupError(f"--{min(settings)} has no effect without --backup-to URL.")
     if url == BACKUPS_OFF:
         return BackupSetup({}, {})
     config = previous
     if url:
         variables = choose_credentials(url, previous.variables, is_same_archive=url == previous.url)
         config = BackupSetup(previous.settings | {_URL_SETTING: url}, variables)
+    config = config._replace(settings={**config.settings, **settings})
     if config.url:
         # An archive that is down must not prevent a restart, or the replacement of a member.
         _validate_backup_config(config, connect=config.url != previous.url)
@@ -112,13 +121,16 @@ def _validate_backup_config(config: BackupSetup, *, connect: bool) -> None:
     import asyncio
 
     from kvorum.backup.archive import Archive
+    from kvorum.backup.config import check_flags
     from kvorum.backup.errors import BackupError
+    from kvorum.backup.protection import ProtectionFlags
     from kvorum.common.redact import redact_text
 
     use_credentials(config.variables)
     try:
-        recipient = str(config.settings.get("backup-recipient") or "")
-        archive = Archive(config.url, recipient=recipient, create=True)
+        recipient, keep = (str(config.settings.get(name) or "") for name in PROTECTION_SETTINGS)
+        check_flags(ProtectionFlags(recipient, keep))
+        archive = Archive(config.url, create=True)
         if connect:
             asyncio.run(asyncio.wait_for(archive.list_cluster_ids(), _ARCHIVE_TIMEOUT_SECONDS))
     except (BackupError, TimeoutError) as error:
@@ -127,6 +139,21 @@ def _validate_backup_config(config: BackupSetup, *, connect: bool) -> None:
             f"Cannot set up backups: {reason}. Fix this, then run the command again. To start this"
             f" member without backups, use --backup-to {BACKUPS_OFF}."
         ) from None
+
+
+def inherit_protection(member_dir: MemberDir, config: BackupSetup) -> BackupSetup:
+    """Add the settings of a restored member's ancestor, unless flags have replaced them. The member
+    would use them anyway, but in its file, they also reach the machines that join."""
+    from kvorum.backup.origin import load_origin
+    from kvorum.backup.protection import NOT_ENCRYPTED, UNKNOWN_RECIPIENT
+
+    restored = load_origin(Path(member_dir.data_dir, "member")).restored
+    inherited = {}
+    if restored.recipient.value not in ("", NOT_ENCRYPTED, UNKNOWN_RECIPIENT):
+        inherited["backup-recipient"] = restored.recipient.value
+    if restored.retention.number:
+        inherited["backup-keep"] = restored.retention.value
+    return config._replace(settings=inherited | config.settings) if config.url else config
 
 
 def save_backup_config(
@@ -158,6 +185,10 @@ def _describe_backup_config(member_dir: MemberDir, config: BackupSetup) -> str:
     if not config.url:
         return "This member no longer takes backups."
     text = f"Backups go to {redact_text(config.url)}."
+    if (recipient := config.settings.get("backup-recipient")) and recipient != BACKUPS_OFF:
+        text += f" They are encrypted for {recipient}."
+    if "backup-keep" in config.settings:
+        text += f" They are kept for {config.settings['backup-keep'] or 'an unlimited time'}."
     if config.url.startswith("file://"):
         text += " All members need access to this directory, for example on a network share."
     if note := describe_credentials(member_dir, config.url, config.variables):

@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Final
 
 from kvorum.backup.errors import BackupError
+from kvorum.backup.first_revision import get_clock_revision
 from kvorum.backup.origin import add_recovery, load_origin
 from kvorum.bolt.errors import BoltError
 from kvorum.common.fsync import durable_rename
@@ -89,7 +90,10 @@ def _build(
         pass
     cluster = InitialCluster(config.name, {config.name: config.initial_advertise_peer_urls}, token)
     with open_database_readonly(copy / "member" / "snap" / DB_FILE_NAME, 1.0) as source:
-        origin = add_recovery(origin, former_cluster, max(1, read_last_revision(source.view)))
+        revision = read_last_revision(source.view)
+        origin = add_recovery(origin, former_cluster, max(1, revision))
+        # Another survivor may have been recovered before.
+        revision_bump += max(0, get_clock_revision() - revision)
         target = RestoreTarget(result, None, cluster, False, revision_bump, origin)
         create_successor(source, former_cluster, target, password_hash=password_hash)
     return result / "member"

@@ -37,7 +37,7 @@ def run(directory: Path, command: str, code: int = 0) -> str:
 
 def test_snapshot_is_restored_as_the_guide_says(machine: Machine) -> None:
     section = (ROOT / "docs/guide/join.md").read_text().partition("### Backups")[2]
-    save, restore, again, *_ = re.findall("`(KVORUM_DIR=.*?|kvorumutl .*?|--bump.*?)`", section)
+    save, restore, *_ = re.findall("`(KVORUM_DIR=.*?|kvorumutl .*?)`", section)
     env = machine.env | {"PATH": str(Path(sys.executable).parent)}
     shell = partial(subprocess.run, shell=True, cwd=machine.directory, env=env)
     with embed.local(machine.data_dir) as db:
@@ -46,11 +46,15 @@ def test_snapshot_is_restored_as_the_guide_says(machine: Machine) -> None:
         db.put("key", "lost")
         tokens = [take_token(db)]
         assert shell(restore).returncode, "it has overwritten a store"
-    for command in (restore, f"{restore} {again}"):
+    # The second snapshot is from a restored store, and the first one is restored again after it.
+    newer = restore.replace("backup.db", "newer.db")
+    for command in (restore, restore, newer, newer, f"{restore} --bump-revision 2000000000"):
         shutil.rmtree(machine.data_dir)
         shell(command, check=True)
         with embed.local(machine.data_dir) as db:
             assert db.get("key").text == "saved"
+            if len(tokens) == 1:
+                shell(save.replace("backup.db", "newer.db"), check=True)
             tokens.append(take_token(db))
         assert sum(log.stat().st_size for log in machine.data_dir.rglob("*.wal")) < 5e6
     assert tokens == sorted(set(tokens))
@@ -116,6 +120,9 @@ def test_failed_restore_creates_no_store(tmp_path: Path) -> None:
     assert "only for archives" in run(tmp_path, f"{command} --at 1", 128)
     snapshot.write_bytes(intact[:-1] + bytes([intact[-1] ^ 1]))
     assert "damaged" in run(tmp_path, command, 1)
+    for start in (embed.local, join):
+        with pytest.raises(InvalidRequest, match="unfinished restore"):
+            start(target)
     (target / "data.new" / "member").mkdir(parents=True)  # as after a kill
     with pytest.raises(InvalidRequest, match="unfinished restore"):
         embed.local(target)

@@ -156,7 +156,7 @@ def test_member_follows_changed_default_route_address(
     os.makedirs(f"{member_dir.data_dir}/member")
     if recorded_suffix is not None:
         write_private_file(member_dir.address_file, f"192.0.2.7{recorded_suffix}\n")
-    monkeypatch.setattr(main, "detect_default_host", lambda: "127.0.0.3")
+    monkeypatch.setattr(member_files, "detect_default_host", lambda: "127.0.0.3")
     member_files.prepare_member_dir(member_dir, flags.build_parser().parse_args([]))
     assert ("192.0.2.7" not in read_text_or_empty(member_dir.config_file)) == should_move
     assert (

@@ -171,7 +171,7 @@ def test_setting_in_environment_is_not_ignored(machines: SimulatedHostFactory) -
     host = machines("a")
     host.env |= {"ETCD_BACKUP_TO": "file:///backups", "ETCD_DATA_DIR": "/data/data"}
     start(host, f"--instances=127.0.0.1:{find_free_port_range(3)}", "--members=1", config={})
-    host.wait_for_line("ETCD_BACKUP_TO has no effect with --instances. Unset it")
+    host.wait_for_line("ETCD_BACKUP_TO has no effect on `kvorum up`. Unset it")
     assert host.process.wait(TIMEOUT_SECONDS) != 0
 
 

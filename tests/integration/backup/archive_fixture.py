@@ -6,6 +6,7 @@ import asyncio
 import secrets
 from collections.abc import Sequence
 from datetime import UTC, datetime
+from functools import partial
 from itertools import chain
 from pathlib import Path
 
@@ -49,11 +50,16 @@ def choose(
 class ArchiveFixture:
     """An archive in a local directory or at a URL."""
 
-    def __init__(self, directory: Path, url: str = "", **settings: str) -> None:
+    def __init__(
+        self, directory: Path, url: str = "", recipient: str = "", identity: str = ""
+    ) -> None:
         self.directory = directory / "archive"
         self.work_dir = directory / "work"
         self.work_dir.mkdir(exist_ok=True)
-        self.archive = Archive(url or f"file://{self.directory}", create=True, **settings)
+        self.archive = Archive(url or f"file://{self.directory}", create=True, identity=identity)
+        if recipient:
+            upload = partial(self.archive.upload_and_verify, recipient=recipient)
+            self.archive.upload_and_verify = upload
 
     def save_history(
         self, history: SyntheticHistory, full_revisions: tuple[int, ...] = (5, 30), step: int = 7

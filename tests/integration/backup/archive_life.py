@@ -3,9 +3,11 @@
 - A restore returns exactly one history's newest state, or stops. All commands agree.
 - One line of history needs no choice. Two always do, and a running cluster reports them.
 - Members delete nothing that the rules promise to keep, and eventually everything else.
+- Encryption and retention stay as the operator has last chosen them, with or without the flags.
+- A restore can be corrected for two days, however long after the loss it has come.
 - Whatever ``backup list`` offers can be restored. Soon after the faults stop, so can everything.
 
-The forks that ``restore-problems.md`` lists as undetectable are left out.
+The forks that ``guarantees.md`` lists as undetectable are left out.
 """
 
 from __future__ import annotations
@@ -26,7 +28,7 @@ import pytest
 from kvorum.backup.advice import Caller
 from kvorum.backup.archive import Archive
 from kvorum.backup.catalog import store_lineage
-from kvorum.backup.lineage import REVISION_BUMP, Ancestor, Choice, Lineage
+from kvorum.backup.lineage import REVISION_BUMP, Ancestor, Choice, Lineage, Setting
 from kvorum.backup.object_names import (
     BackupObject,
     BackupObjectKind,
@@ -34,6 +36,7 @@ from kvorum.backup.object_names import (
     parse_object_name,
 )
 from kvorum.backup.origin import add_recovery, load_origin, save_origin
+from kvorum.backup.protection import NOT_ENCRYPTED
 from kvorum.backup.retention import parse_retention_policy
 from kvorum.pb import insightpb as pb
 from kvorum.provisioning.archive_restore import store_first_backup
@@ -54,6 +57,7 @@ from tests.integration.backup.model_operator import (
     find_choices,
     run_in_thread,
 )
+from tests.integration.backup.model_protection import Protector
 
 STEPS: Final = 20
 DAY_SECONDS: Final = 86400
@@ -79,7 +83,8 @@ class Life:
         self.store = HostileStore(loop, rng)
         self.store.on_delete = self._check_deletion
         self.operator = Operator(directory, patch)
-        self.retention = rng.choice(("", "1h", "1h,2monthly", "2d,3daily,2monthly"))
+        self.store.on_put = self._check_upload
+        self.protector = Protector(rng, directory, self.operator)
         self.loses_objects = rng.random() < 0.4
         self.size = 0
         """The number of members of new clusters, or 0 for any."""
@@ -88,7 +93,9 @@ class Life:
         self.secrets: dict[ModelCluster, list[str]] = {}
         """Those that each cluster has used, the current one last. None of them has leaked."""
         self.leaked: list[str] = []
+        self.forged_timeline = "none"
         self.cluster = self.create_cluster(0xC1, Database(), rng.random() < 0.7)
+        self.protector.choose(self.cluster)
         self.volumes = self.cluster.database.copy()
         self.needs_choice = False
         """Whether the archive may have another line of history, or a forged one."""
@@ -103,6 +110,7 @@ class Life:
         steps: dict[Step, int] = {self.write: 6, self.compact: 2, self.idle_days: 4}
         steps |= dict.fromkeys(self._list_everyday_steps(), 2)
         steps |= {self.lose_cluster: 6, self.recover_member: 1, self.forge: 1}
+        steps |= {self.change_protection: 2}
         steps |= dict.fromkeys((self.roll_back, self.copy, self.drill, self.restore_snapshot), 1)
         if self.loses_objects:
             steps |= {self.lose_object: 3, self.lose_object_without_repair: 1, self.lose_keys: 1}
@@ -134,7 +142,14 @@ class Life:
         """``has_key`` can also be the secret to use."""
         directory = self.directory / f"cluster{len(self.clusters)}"
         cluster = ModelCluster(self.loop, directory, self.size or self.rng.choice((1, 1, 3)), id)
-        cluster.database, cluster.retention = database, self.retention
+        cluster.database = database
+        if self.clusters:
+            old = self.cluster
+            cluster.recipient, cluster.retention = old.recipient, old.retention
+            cluster.replaced_at = {old.id: self.loop.unix_time()} | old.replaced_at
+            if id == old.id:
+                cluster.replaced_at = old.replaced_at
+            self.protector.set_flags(cluster)
         directory.mkdir()
         self.clusters.append(cluster)
         self.histories.append(database)
@@ -196,6 +211,22 @@ class Life:
         if old:
             self._check_nothing_is_left_out(self.operator.restore(Trust(secrets=old)))
 
+    async def change_protection(self) -> None:
+        """Restart all members with other flags, or without any."""
+        await self.settle()
+        await self.cluster.stop(is_planned=True)
+        if self.rng.random() < 0.5:
+            self._maybe_lose_flags(self.cluster)
+        else:
+            self.protector.choose(self.cluster)
+        self.cluster.start()
+        await self.settle()
+
+    def _maybe_lose_flags(self, cluster: ModelCluster) -> None:
+        # If the records vanish, too, nothing is left that could protect the backups.
+        if not self.loses_objects and self.rng.random() < 0.8:
+            self.protector.lose_flags(cluster)
+
     async def idle_days(self) -> None:
         for _ in range(self.rng.randrange(1, 5)):
             self.loop.skipped += DAY_SECONDS * self.rng.choice((0.4, 1, 1, 20))
@@ -209,6 +240,7 @@ class Life:
         if self.loses_objects or self.needs_choice or not has_backups or self.rng.random() < 0.3:
             await self.settle()
         await old.stop(is_planned=self.rng.random() < 0.5)
+        self.loop.skipped += DAY_SECONDS * self.rng.choice((0, 0, 0.5, 3, 20))
         trust = self._pick_trust()
         flags = self._pick_earlier_point(trust) if self.rng.random() < 0.3 else []
         if isinstance(restored := self.restore(trust, *flags), str):
@@ -229,6 +261,7 @@ class Life:
         if trust.caller is not Caller.TOOL:
             key = self._get_secret() if trust.caller is Caller.JOIN else True
         new = self.create_cluster(restored.cluster, database, key)
+        self._maybe_lose_flags(new)
         for member in new.members if restored.origin else ():
             new.ancestors = self.cluster.ancestors | {self.cluster.id}
             save_origin(member.configure().member_dir, restored.origin)
@@ -239,13 +272,17 @@ class Life:
 
     async def _store_first_backup(self, cluster: ModelCluster) -> None:
         self.store.faults = self.store.faults & {"lost responses", "throttling"}
-        configs = [member.configure() for member in cluster.members]
-        while configs:
+        members = cluster.members
+        while members:
+            configs = [member.configure() for member in members]
+            RUNNING_MEMBER.set(members[0])
             results = await asyncio.gather(
                 *map(store_first_backup, configs), return_exceptions=True
             )
             assert all(isinstance(one, SetupError | None) for one in results), results
-            configs = [config for config, error in zip(configs, results, strict=True) if error]
+            members = [one for one, error in zip(members, results, strict=True) if error]
+            if "--backup-recipient" in str(results):
+                self.protector.set_flags(cluster)
 
     def take_over(self, cluster: ModelCluster) -> None:
         self.cluster, self.volumes = cluster, cluster.database.copy()
@@ -382,7 +419,10 @@ class Life:
         await self.settle()
 
     def _check_fork_is_offered(self, other: ModelCluster) -> None:
-        assert "backup choose" in self.cluster.errors, "the running cluster reports no fork"
+        # Members cannot read encrypted changes, so they only compare the last revision of each.
+        ends_alike = self.cluster.database.records[-1:] == other.database.records[-1:]
+        if not (ends_alike and self.cluster.recipient != NOT_ENCRYPTED):
+            assert "backup choose" in self.cluster.errors, "the running cluster reports no fork"
         both = self.cluster, other
         secrets = tuple({secret for one in both for secret in self.secrets[one][-1:]})
         trust = Trust(secrets=secrets, unsigned=not all(self.secrets[one] for one in both))
@@ -400,7 +440,10 @@ class Life:
         assert isinstance(own, str) or self._is_newest(own), own
         assert isinstance(self.operator.restore(Trust()), str)
         listed, error = self.operator.run(["kvorumctl", "backup", "list", URL])
-        assert listed.count(FORK) > 1 or " is damaged. Delete it" in error, (listed, error)
+        assert listed.count(FORK) > 1 or ends_alike or " is damaged. Delete it" in error, (
+            listed,
+            error,
+        )
 
     async def forge(self) -> None:
         """Somebody adds objects without a key, with their own, or with one that was replaced."""
@@ -420,14 +463,19 @@ class Life:
         id, revision = self.rng.choice((own, 0xBAD)), self.cluster.database.rev
         timeline, revision = generate_timeline_name(now), revision + self.rng.choice((-1, 0, 50))
         forged = BackupObject(id, timeline, BackupObjectKind.FULL, max(1, revision), now)
+        self.forged_timeline = timeline
         await archive.upload_and_verify(forged, path)
         lineage = Lineage((Ancestor(own, 1 << 50, 1 << 50),), Choice(1 << 50, (own,)))
+        lineage = lineage._replace(
+            recipient=Setting(1 << 50, NOT_ENCRYPTED), retention=Setting(1 << 50, "1h")
+        )
         run_in_thread(asyncio.run, store_lineage(archive, id, lineage, archive.signer))
         records = list(self.store.objects)[-1:]
         self.needs_choice = True
         await asyncio.sleep(NOTICE_SECONDS)
         after = self.operator.restore(trust)
-        assert isinstance(after, str) or (after[:3], after[4]) == (before[:3], before[4]), after
+        assert isinstance(after, str) or after[:3] == before[:3], after
+        assert isinstance(after, str) or after.first_revision < 1 << 50, after
         # The operator deletes what was forged.
         self._remove([name for name in self.store.objects if timeline in name] + [*records])
         await self.settle()
@@ -573,12 +621,25 @@ class Life:
             print("       ", str(restored)[:300], errors[:300])
             assert self.loop.time() < deadline, (restored, reports)
             self._lose(re.findall(r"(\S+/lineage/\S+) is damaged", errors))
+            if "--backup-recipient" in errors:
+                await self._pass_recipient()
             for command in re.findall(
                 r"kvorumctl backup choose \S+ \S+(?: --signing-key \S+| --unsigned)", errors
             ):
                 self._choose(command, Trust())
 
+    async def _pass_recipient(self) -> None:
+        assert not self.cluster.flags.recipient, "a member asks for a flag that it has"
+        await self.cluster.stop(is_planned=True)
+        self.protector.set_flags(self.cluster)
+        self.cluster.start()
+
     # The invariants
+
+    def _check_upload(self, name: str, data: bytes) -> None:
+        backup = parse_object_name(name)
+        if backup and backup.has_data and backup.timeline != self.forged_timeline:
+            self.protector.check_upload(RUNNING_MEMBER.get().config.model, backup, data)
 
     def _list_backups(self, cluster: int = 0) -> list[BackupObject]:
         backups = filter(None, map(parse_object_name, self.store.objects))
@@ -623,7 +684,9 @@ class Life:
             result = self.operator.restore(
                 Trust(unsigned=True), f"--cluster-id={line}", f"--at={at}"
             )
-            assert not isinstance(result, str) or " is damaged. Delete it" in result, result
+            # Only the private key shows that two copies have written to an encrypted timeline.
+            excuses = [" is damaged. Delete it", *([FORK] if self.operator.identity else [])]
+            assert not isinstance(result, str) or any(one in result for one in excuses), result
 
     def _check_deletion(self, name: str) -> None:
         """Decide from the model, and not from the archive's records, what must be kept."""
@@ -639,8 +702,10 @@ class Life:
             assert not is_abandoned or self.has_lost_records, f"{name} was abandoned"
         others = self._list_backups(id)
         assert id == deleter.id or max(one.time for one in others) <= now - 2 * DAY_SECONDS, name
-        policy = parse_retention_policy(self.retention)
-        assert policy is not None
+        is_correctable = id != deleter.id and now - deleter.replaced_at[id] < 2 * DAY_SECONDS
+        assert not is_correctable, f"{name} is deleted right after the restore"
+        policy = parse_retention_policy(deleter.retention)
+        assert policy is not None, f"{name} was to be kept forever"
         cutoff = now - policy.keep_all_seconds
         timeline = [one for one in others if one.timeline == backup.timeline]
         fulls = [one for one in timeline if one.kind is BackupObjectKind.FULL]
@@ -652,12 +717,13 @@ class Life:
         if not (self.needs_choice or self.loses_objects):
             assert backup.name not in self._find_periodic(deleter), f"{name} was promised"
 
-    def _find_periodic(self, cluster: ModelCluster) -> set[str]:
-        policy, line = parse_retention_policy(self.retention), cluster.ancestors | {cluster.id}
+    def _find_periodic(self, cluster: ModelCluster, signer: str | None = None) -> set[str]:
+        policy, line = parse_retention_policy(cluster.retention), cluster.ancestors | {cluster.id}
         fulls = [
             one
             for one in self._list_backups()
             if one.kind is BackupObjectKind.FULL and one.cluster in line
+            if signer in (None, one.signer)
             if not self.abandoned & {f"{one.cluster:016x}", one.timeline}
             if not any(name.startswith(one.timeline) for name in self.abandoned)
         ]
@@ -671,17 +737,21 @@ class Life:
 
     async def check_old_backups_expire(self) -> None:
         """After three idle months, only the current cluster and abandoned lines are left."""
-        if not self.retention or self.store.has_locks:
+        policy = parse_retention_policy(self.cluster.retention)
+        if policy is None or self.store.has_locks:
             return
-        for days in (31, 31, 31, 1, 1, 1, 1):
+        for days in (31, 31, 31, *[1] * 12):
             self.loop.skipped += days * DAY_SECONDS
             await asyncio.sleep(20)
         line, now = self.cluster.ancestors | {self.cluster.id}, self.loop.unix_time()
-        periodic = self._find_periodic(self.cluster)
+        # Backups with an earlier key do not displace those with the current one.
+        signer = self._find_newest_full().signer
+        periodic = self._find_periodic(self.cluster) | self._find_periodic(self.cluster, signer)
+        cutoff = now - policy.keep_all_seconds - 2 * DAY_SECONDS
         left = [
             one.display_name
             for one in self._list_backups()
-            if one.cluster in line and one.time < now - 4 * DAY_SECONDS and one.name not in periodic
+            if one.cluster in line and one.time < cutoff and one.name not in periodic
             if not any(
                 name.startswith((f"{one.cluster:016x}", one.timeline)) for name in self.abandoned
             )
@@ -703,7 +773,7 @@ class Life:
         for member in self.cluster.list_running():
             assert member.service is not None
             backups = member.service._scheduler
-            backups._schedule = backups._schedule._replace(full_interval=DAY_SECONDS)
+            backups._full_interval = DAY_SECONDS
         await asyncio.sleep(NOTICE_SECONDS)
         self.store.requests.clear()
         await asyncio.sleep(120)

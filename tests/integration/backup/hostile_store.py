@@ -68,9 +68,10 @@ class HostileStore:
         self.has_locks = rng.random() < 0.3
         """Whether uploads need a checksum, and nothing can be overwritten or deleted."""
         self.requests = Counter[str]()
+        self.on_put: Callable[[str, bytes], None] = lambda name, data: None
         self.on_delete: Callable[[str], None] = lambda name: None
         self.violations: list[AssertionError] = []
-        """The errors of `on_delete`, which a member would take for those of the store."""
+        """The errors of these two, which a member would take for those of the store."""
         self._loop, self._rng = loop, rng
 
     def install(self, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -94,6 +95,12 @@ class HostileStore:
                 await asyncio.Event().wait()
             await asyncio.sleep(STALL_SECONDS)
             raise OSError("kind: Timeout")
+
+    def _notify(self, check: Callable[..., None], *arguments: Any) -> None:
+        try:
+            check(*arguments)
+        except AssertionError as violation:
+            self.violations.append(violation)
 
     def _respond(self) -> None:
         if self._strikes("lost responses", 0.3):
@@ -144,6 +151,7 @@ class HostileStore:
         file.seek(0)
         async for chunk in self._transfer(data):
             file.read(len(chunk))
+        self._notify(self.on_put, name, data)
         self.objects[name] = StoredObject(data, self._loop.unix_time())
         self._respond()
 
@@ -169,9 +177,6 @@ class HostileStore:
         if self.has_locks:
             raise PermissionError("<Message>The object is locked</Message>")
         if name in self.objects:
-            try:
-                self.on_delete(name)
-            except AssertionError as violation:
-                self.violations.append(violation)
+            self._notify(self.on_delete, name)
             del self.objects[name]
         self._respond()

@@ -14,6 +14,7 @@ from types import SimpleNamespace
 from typing import Any, Final
 
 from kvorum.backup.compression_encryption import open_compressed_writer
+from kvorum.backup.protection import DEFAULT_RETENTION, NOT_ENCRYPTED, ProtectionFlags
 from kvorum.common.errors import Compacted
 from kvorum.common.types import KeyValuePair
 from kvorum.member.backend import Bucket
@@ -139,14 +140,16 @@ class ModelMember:
 
     def configure(self) -> Any:
         cluster = self._cluster
+        recipient, retention = cluster.flags
         self.config = SimpleNamespace(
             name=self.directory.name,
             data_dir=self.directory,
             member_dir=self.directory / "member",
             backup_to=URL,
             backup_full=cluster.full_interval,
-            backup_keep=cluster.retention,
-            backup_recipient="",
+            backup_keep=retention,
+            backup_recipient=recipient,
+            explicit=() if retention is None else ("backup-keep",),
             backup_signing_key=str(cluster.key_file or ""),
             model=cluster,
         )
@@ -253,11 +256,15 @@ class ModelCluster:
 
     def __init__(self, loop: VirtualTimeLoop, directory: Path, size: int, id: int) -> None:
         self.loop, self.directory, self.id = loop, directory, id
-        self.retention = ""
+        self.flags = ProtectionFlags()
+        self.recipient, self.retention = NOT_ENCRYPTED, DEFAULT_RETENTION
+        """What the operator has last chosen for this line of history, with or without flags."""
         self.full_interval = FULL_INTERVAL_SECONDS
         self.database = Database()
         self.key_file: Path | None = None
         self.ancestors = set[int]()
+        self.replaced_at: dict[int, float] = {}
+        """When each ancestor got its successor."""
         self.members = [ModelMember(self, number) for number in range(1, size + 1)]
 
     def start(self) -> None:

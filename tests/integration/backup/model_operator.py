@@ -78,6 +78,8 @@ class Operator:
         self._directory = directory
         self._restored: list[Restored] = []
         self._count = 0
+        self.identity = ""
+        """The file with all private keys for encrypted backups."""
         patch.setattr(restore_archive, "restore_data_dir", self._capture)
         patch.setattr(
             archive_restore, "create_successor", lambda s, _, t, **__: self._capture(s, t)
@@ -112,7 +114,7 @@ class Operator:
             return self._restore_with_plan(trust)
         words = ["kvorumutl", "restore", URL, "--yes", f"--data-dir={self._directory}/restored"]
         words += *flags, f"--signed-by={','.join(trust.keys)}", f"--unsigned={trust.unsigned}"
-        words += [f"--secret-file={self._write_secrets(trust)}"]
+        words += [f"--secret-file={self._write_secrets(trust)}", f"--identity={self.identity}"]
         if members == 3:
             words += "--name=n1", f"--initial-cluster={_THREE_MEMBERS}"
             words += ["--initial-advertise-peer-urls=http://10.0.0.1:2380"]
@@ -126,7 +128,7 @@ class Operator:
     def _restore_with_plan(self, trust: Trust) -> Restored | str:
         keys = [*trust.keys, *(derive_key(secret).public_key for secret in trust.secrets)]
         keys += [NO_KEY, ANY_KEY] if trust.unsigned else []
-        source = archive_restore.RestoreSource(trust.caller, URL, URL, keys)
+        source = archive_restore.RestoreSource(trust.caller, URL, URL, keys, self.identity)
         self._count += 1
         cluster = build_initial_cluster("n=http://10.0.0.1:2380", "n", f"token {self._count}")
         shutil.rmtree(target := self._directory / "restored", ignore_errors=True)

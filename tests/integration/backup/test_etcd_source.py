@@ -16,7 +16,8 @@ import pytest
 from kvorum.backup import client_source, scheduler
 from kvorum.backup.client_source import ClientBackupSource
 from kvorum.backup.errors import BackupError
-from kvorum.backup.scheduler import BackupSchedule, BackupScheduler
+from kvorum.backup.protection import ProtectionFlags
+from kvorum.backup.scheduler import BackupScheduler
 from kvorum.backup.source import LastArchivedRevision
 from kvorum.cli.ctl.async_helpers import ClusterConnections
 from kvorum.client.rpc_methods import TIME_TO_LIVE
@@ -60,7 +61,11 @@ async def run_backups(
     async with open_backup_source(etcd) as source:
         directory = storage.work_dir / "waiting"
         backups = BackupScheduler(
-            source, storage.archive, BackupSchedule(), directory=directory, unix_time=time.time
+            source,
+            storage.archive,
+            ProtectionFlags(retention=""),
+            directory=directory,
+            unix_time=time.time,
         )
         task = asyncio.create_task(backups.run())
         try:

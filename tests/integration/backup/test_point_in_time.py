@@ -9,7 +9,6 @@ from pathlib import Path
 
 import pytest
 
-from kvorum.backup.archive import Archive
 from kvorum.backup.errors import BackupError, EmptyArchiveError, NoMatchingBackupError
 from kvorum.backup.object_names import (
     BackupObjectKind,
@@ -199,8 +198,6 @@ def test_encrypted_backups_require_private_key(tmp_path: Path) -> None:
     shutil.rmtree(storage.work_dir)
     with pytest.raises(BackupError, match="pass the file with the private key"):
         ArchiveFixture(tmp_path).restore_keys()
-    with pytest.raises(BackupError, match="not a valid age public key"):
-        Archive(f"file://{tmp_path}", recipient="age1")
 
 
 @pytest.mark.parametrize(

@@ -14,12 +14,25 @@ from typing import Any, Final, TypeVar
 
 import pytest
 
-from kvorum.backup import forks, lineage, origin, scheduler, status, survey, upload, verify
+from kvorum.backup import (
+    first_revision,
+    forks,
+    lineage,
+    origin,
+    protection,
+    scheduler,
+    status,
+    survey,
+    upload,
+    verify,
+)
 from kvorum.backup.advice import Caller
 from kvorum.backup.chain import Chain
 from kvorum.backup.checker import BackupChecker
 from kvorum.backup.history import History
+from kvorum.backup.lineage import Setting
 from kvorum.backup.recorder import LineageRecorder
+from kvorum.backup.restore_point import RestorePoint
 from kvorum.backup.survey import ArchiveSurvey
 from kvorum.cli.utl import restore_archive
 from kvorum.provisioning import archive_restore
@@ -58,7 +71,7 @@ def run_seed(
         patch.setattr(member_source, "write_full_backup", write_full_backup)
         patch.setattr(archive_restore, "_write_first_backup", write_first_backup)
         patch.setattr(archive_restore, "_read_cluster_id", lambda config: config.model.id)
-        for module in (archive_restore, origin):
+        for module in (archive_restore, first_revision, origin):
             patch.setattr(module, "time", SimpleNamespace(time=loop.unix_time))
         patch.setattr(verify, "Worker", InlineWorker)
         patch.setattr(upload, "_read_send_queues", dict)
@@ -105,6 +118,9 @@ def _adopt_all_records(self: LineageRecorder, *_: object) -> set[str]:
 
 
 _complete_target = restore_archive._complete_target
+_FLAG_OR_DEFAULT: Final = property(
+    lambda self: protection.DEFAULT_RETENTION if (flag := self._flags.retention) is None else flag
+)
 _NEVER: Final = property(lambda _: False, lambda *_: None)
 
 PLANTED_BUGS: Final = {
@@ -112,7 +128,11 @@ PLANTED_BUGS: Final = {
     "kvorumutl records no origin": (restore_archive, "_complete_target", _bump_without_origin),
     "the writes of a copy are mixed in": (forks, "find_conflicts", _find_no_conflicts),
     "ancestors are kept forever": (ArchiveSurvey, "_list_replaced", lambda _: []),
-    "young ancestors are deleted": (survey, "MIN_ANCESTOR_AGE_SECONDS", 0),
+    "young ancestors are deleted": (survey, "CORRECTION_SECONDS", 0),
+    "a late restore cannot be corrected": (survey, "MAX_CORRECTION_SECONDS", 0),
+    "a restore drops encryption": (RestorePoint, "_inherit_recipient", lambda _: Setting(1, "off")),
+    "a lost flag drops encryption": (protection, "choose_recipient", lambda *_, **__: "off"),
+    "a lost flag resets the retention": (LineageRecorder, "retention", _FLAG_OR_DEFAULT),
     "abandoned timelines are deleted": (ArchiveSurvey, "_is_abandoned", lambda *_: False),
     "an idle original stays silent": (Chain, "needs_changes", _NEVER),
     "a copy's timeline is continued": (Chain, "has_foreign_writes", _NEVER),
@@ -139,7 +159,8 @@ def test_planted_bug_is_found(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, b
 async def count_requests_of_starts(life: Life, days_apart: float) -> list[int]:
     """Deploy ``embed.join`` without durable disks. Return the requests of each restore, with
     those of the cluster's first 20 seconds."""
-    life.retention, life.store.has_locks, counts = "2d,30daily,12monthly", False, []
+    life.store.has_locks, counts = False, []
+    life.cluster.recipient, life.cluster.retention = "off", protection.DEFAULT_RETENTION
     life.cluster = life.create_cluster(0xC2, life.cluster.database, "secret")
     trust = Trust(Caller.JOIN, secrets=("secret",))
     life.cluster.start()

@@ -14,6 +14,7 @@ from pathlib import Path
 
 import pytest
 
+from kvorum.backup import first_revision
 from kvorum.backup.advice import Caller
 from kvorum.backup.archive import Archive
 from kvorum.backup.catalog import ClusterDirectory, store_lineage
@@ -38,6 +39,12 @@ from tests.integration.backup.archive_fixture import (
 A, B, C, D = 0xA, 0xB, 0xC, 0xD
 KEY, OTHER_KEY, THIRD_KEY = (generate_key() for _ in range(3))
 START = 1_700_000_000
+
+
+@pytest.fixture(autouse=True)
+def _ignore_clock_revision(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Then each restore starts exactly `REVISION_BUMP` above the archive's highest revision."""
+    monkeypatch.setattr(first_revision, "get_clock_revision", lambda *_: 0)
 
 
 class History:
@@ -187,7 +194,7 @@ def test_writes_during_restore_make_fork(history: History) -> None:
     history.back_up(A, 11)
     for _founder in range(3):
         history.restore(B, plan=plan)
-    assert len(list(history.directory.glob("*/lineage/*"))) == 1
+    assert len(list(history.directory.glob(f"{B:016x}/lineage/*"))) == 1
     assert history.list_offered() == {A, B}
 
 
@@ -358,6 +365,38 @@ def test_ancestors_expire_after_two_days(history: History, key: SigningKey) -> N
         assert not history.survey(B, key, keep="1h")
         assert history.list_clusters() == expected
     assert history.plan(key, remembered=A).cluster == B
+
+
+def test_late_restore_can_be_corrected_twice(history: History) -> None:
+    history.skip_days(3)
+    history.restore(B)
+    history.skip_days(1.9)
+    history.restore(C)
+    forged = BackupObject(C, generate_timeline_name(START), BackupObjectKind.FULL, 1, START)
+    asyncio.run(history.open(OTHER_KEY).write_json_marker(forged, {}))
+    for days, expected in (0, {A, B, C}), (1.9, {A, B, C}), (0.2, {C}):
+        history.skip_days(days)
+        history.back_up(C, 2 * REVISION_BUMP + 10)
+        history.survey(C, keep="1h")
+        assert history.list_clusters() == expected
+
+
+def test_frequent_restores_keep_an_ancestor_for_a_week(history: History) -> None:
+    for day in range(1, 10):
+        history.skip_days(0.99)
+        history.restore(cluster := 0x100 + day)
+        assert not history.survey(cluster, keep="1h")
+        assert (A in history.list_clusters()) == (day <= 8)
+
+
+def test_ancestor_with_unknown_retention_stays(history: History) -> None:
+    shutil.rmtree(history.directory / f"{A:016x}" / "lineage")
+    history.restore(B)
+    history.restore(C)
+    history.skip_days(400)
+    history.back_up(C, 2 * REVISION_BUMP + 10)
+    assert not history.survey(C, keep="1h")
+    assert history.list_clusters() == {A, C}
 
 
 def test_ancestors_stay_during_a_fork_and_abandoned_lines_forever(history: History) -> None:

@@ -253,23 +253,23 @@ def run_continuous_backup(invocation: Invocation) -> int:
     """Back up a cluster continuously until interrupted, as Kvorum members can do themselves."""
     from kvorum.backup.archive import Archive
     from kvorum.backup.client_source import ClientBackupSource
+    from kvorum.backup.config import check_flags
     from kvorum.backup.errors import BackupError
-    from kvorum.backup.retention import parse_retention_policy
-    from kvorum.backup.scheduler import BackupSchedule, BackupScheduler
+    from kvorum.backup.protection import ProtectionFlags
+    from kvorum.backup.scheduler import BackupScheduler
     from kvorum.backup.signing import SigningKey
     from kvorum.cli.ctl.async_helpers import ClusterConnections, run_with_connections
     from kvorum.common import log
 
     require_args(invocation, 0, 0, "backup run accepts no arguments")
     log.configure_logging(format="console")
-    recipient, work_dir = invocation["recipient"], Path(invocation["work-dir"]).expanduser()
+    work_dir = Path(invocation["work-dir"]).expanduser()
+    flags = ProtectionFlags(invocation["recipient"], invocation.explicit_flags.get("keep"))
     try:
-        archive = Archive(invocation["to"], recipient=recipient, create=True)
+        check_flags(flags, prefix="--")
+        archive = Archive(invocation["to"], create=True)
         if invocation["signing-key"]:
             archive.signer = SigningKey.load(Path(invocation["signing-key"]))
-        plan = BackupSchedule(
-            invocation["full"], parse_retention_policy(invocation["keep"]), verify=not recipient
-        )
     except (BackupError, ValueError) as error:
         raise CommandError(str(error), EXIT_BAD_ARGS) from None
 
@@ -279,7 +279,15 @@ def run_continuous_backup(invocation: Invocation) -> int:
         )
         write_stdout(f"Backing up cluster {source.cluster:x} to {archive.url}\n")
         directory = work_dir / f"{source.cluster:x}"
-        await BackupScheduler(source, archive, plan, directory=directory, unix_time=time.time).run()
+        scheduler = BackupScheduler(
+            source,
+            archive,
+            flags,
+            full_interval=invocation["full"],
+            directory=directory,
+            unix_time=time.time,
+        )
+        await scheduler.run()
 
     run_with_connections(invocation, take_backups)
     return 0

@@ -24,7 +24,6 @@ from kvorum.cli.framework.runner import (
     VERSION_COMMAND,
 )
 
-DEFAULT_BACKUP_KEEP: Final = "2d,30daily,12monthly"
 _KEY_COMPLETER: Final = ".ctl.key_completion:complete_keys"
 _OUTPUT_FORMATS: Final = ("fields", "json", "protobuf", "simple", "table")
 
@@ -314,13 +313,12 @@ _CLUSTER_COMMANDS: Final = (
                 "Back up a Kvorum or etcd cluster from this machine until you press Ctrl-C",
                 ".ctl.backup_commands:run_continuous_backup",
                 Flag("full", DURATION, "interval between full backups", default=86400.0),
+                Flag("keep", STRING, "which backups to keep, like the server's --backup-keep"),
                 Flag(
-                    "keep",
+                    "recipient",
                     STRING,
-                    "which backups to keep, like the server's --backup-keep",
-                    default=DEFAULT_BACKUP_KEEP,
+                    "public key (age) to encrypt for, like the server's --backup-recipient",
                 ),
-                Flag("recipient", STRING, "public key (age) to encrypt the backups for"),
                 Flag(
                     "signing-key",
                     STRING,

@@ -191,7 +191,7 @@ def _describe_loss(config: ServerConfig, revision_bump: int) -> str:
         f"This creates a new cluster from this member's data.{last_write}"
         f"{backups if config.backup_to else ''} Writes that it has not received are lost, even if"
         " they were acknowledged, and so are locks that were taken with them. The revision is"
-        f" raised by {revision_bump:,}, and all history is compacted."
+        f" raised by at least {revision_bump:,}, and all history is compacted."
     )
 
 

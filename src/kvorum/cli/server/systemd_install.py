@@ -18,6 +18,7 @@ from kvorum.cli.server.systemd_unit import (
     render_environment_file,
     render_unit,
 )
+from kvorum.cli.up.flags import build_parser, get_protection_flags
 from kvorum.common.member_env_file import DIR_ENV_VAR, DirectoryMode
 from kvorum.common.private_files import write_private_file
 from kvorum.common.shell_commands import format_command
@@ -62,8 +63,9 @@ def _run_for_up(action: str, up_options: argparse.Namespace) -> int:
         )
     member_dir = MemberDir(up_options.data_dir or get_default_member_path(os.environ))
     member_dir.require_mode(DirectoryMode.UP)
-    if up_options.backup_to:
-        backups = backup_setup.resolve_backup_config(member_dir, up_options.backup_to)
+    protection = get_protection_flags(up_options)
+    if up_options.backup_to or protection:
+        backups = backup_setup.resolve_backup_config(member_dir, up_options.backup_to, protection)
     else:
         backups = backup_setup.load_backup_config(member_dir)
     # As at the member's start, so that the service gets no login that the saved one replaces.
@@ -83,7 +85,7 @@ def _run_for_up(action: str, up_options: argparse.Namespace) -> int:
     _require_readable(
         service, _list_store_files(service.secrets | backups.variables) if backups.url else []
     )
-    if up_options.backup_to:
+    if up_options.backup_to or protection:
         backup_setup.save_backup_config(member_dir, backups, print)
         print("If the service is already running, restart it: systemctl restart kvorum")
     else:
@@ -202,8 +204,6 @@ def _parse_up_flags(command: list[str]) -> argparse.Namespace | None:
         command = ["up", *command]
     if command[:1] not in ([], ["up"]):
         return None
-    from kvorum.cli.up.flags import build_parser
-
     return build_parser().parse_args(command[1:])
 
 

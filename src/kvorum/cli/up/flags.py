@@ -7,7 +7,9 @@ import os
 from typing import Final
 
 from kvorum.common.member_env_file import DIR_ENV_VAR
+from kvorum.config.server_config import all_settings
 from kvorum.provisioning import backup_setup
+from kvorum.provisioning.errors import SetupError
 from kvorum.provisioning.member_dir import SYSTEM_DIR
 
 DEFAULT_LISTEN_ADDRESS: Final = "0.0.0.0:2379"
@@ -23,6 +25,7 @@ _NOT_WITH_INSTANCES: Final = (
     "unsigned",
     "identity",
     "no-tls",
+    *backup_setup.PROTECTION_SETTINGS,
 )
 _DESCRIPTION: Final = """\
 Start a member with secure defaults: TLS, authentication, a quota, and automatic compaction. The
@@ -82,6 +85,14 @@ def build_parser() -> argparse.ArgumentParser:
         f' credentials in the environment; "{backup_setup.BACKUPS_OFF}" disables backups'
         " (default: the setting of this member, or of the cluster that it joins)",
     )
+    for flag, metavar, text in (
+        ("--backup-recipient", "KEY", 'encrypt backups for this age public key, or "off"'),
+        ("--backup-keep", "RULES", "which backups to keep, such as 7d,8weekly; empty for all"),
+    ):
+        default = "the setting of this member, or of the cluster that it joins or restores"
+        parser.add_argument(
+            flag, metavar=metavar, default=None, help=f"{text} (default: {default})"
+        )
     parser.add_argument(
         "--restore-from",
         metavar="URL",
@@ -148,17 +159,36 @@ def _add_instance_arguments(parser: argparse.ArgumentParser) -> None:
         add(flag, action="store_true", default=False, help=f"with --instances: {text}")
 
 
+def get_protection_flags(args: argparse.Namespace) -> dict[str, str]:
+    """Return the backup settings that flags have set, besides the archive."""
+    values = {name: vars(args)[name.replace("-", "_")] for name in backup_setup.PROTECTION_SETTINGS}
+    return {name: value for name, value in values.items() if value is not None}
+
+
 def parse_arguments(argv: list[str]) -> argparse.Namespace:
     parser = build_parser()
     args = parser.parse_args(argv)
     has_instances = args.instances is not None
     for flag in _NOT_WITH_INSTANCES if has_instances else _ONLY_WITH_INSTANCES:
-        if getattr(args, flag.replace("-", "_")):
+        if getattr(args, flag.replace("-", "_")) or flag in get_protection_flags(args):
             parser.error(
                 f"--{flag} cannot be used with{'' if has_instances else 'out'} --instances"
             )
+    if args.backup_recipient == "":  # probably from a variable that is not set
+        parser.error('--backup-recipient must be a public key, or "off"')
     if not has_instances:
         if "KVORUM_ROOT_PASSWORD" in os.environ:
             parser.error("KVORUM_ROOT_PASSWORD cannot be used without --instances")
         args.backup_to, args.restore_from = args.backup_to or "", args.restore_from or ""
     return args
+
+
+def refuse_setting_variables(prefix: str = "ETCD_") -> None:
+    """The member would ignore them, and so run without the backups or checks that they ask for."""
+    names = {f"ETCD_{setting.name.upper().replace('-', '_')}" for setting in all_settings()}
+    names.remove("ETCD_DATA_DIR")  # the container image sets it for plain members
+    if found := sorted(name for name in names if name.startswith(prefix) and os.environ.get(name)):
+        raise SetupError(
+            f"{found[0]} has no effect on `kvorum up`. Unset it, and use a flag or the"
+            " configuration file instead."
+        )

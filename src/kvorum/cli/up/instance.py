@@ -20,11 +20,11 @@ from typing import Final
 from kvorum.autocluster.member_settings import get_application_url, read_overrides
 from kvorum.autocluster.node_addresses import PORTS_PER_NODE, client_url_for, parse_address
 from kvorum.cli.up.client_auth import disable_auth_once, is_auth_enabled, require_root_password
+from kvorum.cli.up.flags import refuse_setting_variables
 from kvorum.client.errors import Error
 from kvorum.client.internal import get_view
 from kvorum.client.settings import parse_endpoint
 from kvorum.common.supervision import exit_process, start_thread
-from kvorum.config.server_config import all_settings
 from kvorum.daemon.process_setup import STOP_SIGNALS
 from kvorum.embed.app import api
 from kvorum.embed.app.ipc import JoinOptions
@@ -55,7 +55,7 @@ class Instance:
         self._configured_cluster = ""
         self._is_stopping = False
         try:
-            _refuse_setting_variables()
+            refuse_setting_variables()
             self._options = _build_options(member_dir, args)
             _check_application_listener(self._options, has_auth=not args.no_auth)
             if args.listen_probes:
@@ -133,17 +133,6 @@ def _build_options(member_dir: MemberDir, args: argparse.Namespace) -> JoinOptio
         overrides=read_overrides(args.config_file) if args.config_file else {},
         is_command=True,
     )
-
-
-def _refuse_setting_variables() -> None:
-    """The member would ignore them, and so run without the backups or checks that they ask for."""
-    names = {f"ETCD_{setting.name.upper().replace('-', '_')}" for setting in all_settings()}
-    names.remove("ETCD_DATA_DIR")  # the container image sets it for plain members
-    if found := sorted(name for name in names if os.environ.get(name)):
-        raise SetupError(
-            f"{found[0]} has no effect with --instances. Unset it, and use a flag of `kvorum up`"
-            " or --config-file instead."
-        )
 
 
 def _check_application_listener(options: JoinOptions, *, has_auth: bool) -> None:

@@ -7,7 +7,7 @@ import sys
 from functools import partial
 
 from kvorum.cli.up.finish_setup import finish_setup_with_retries
-from kvorum.cli.up.flags import parse_arguments
+from kvorum.cli.up.flags import parse_arguments, refuse_setting_variables
 from kvorum.cli.up.member_files import prepare_member_dir
 from kvorum.cli.up.member_process import run_member
 from kvorum.cli.up.output import is_stdout_journal, print_line, report_failure
@@ -32,6 +32,7 @@ def main(argv: list[str]) -> int:
             from kvorum.cli.up.instance import Instance
 
             return Instance(member_dir, args).run()
+        refuse_setting_variables("ETCD_BACKUP_")
         is_new = not member_dir.has_member
         prepare_member_dir(member_dir, args)
     except SetupError as setup_error:

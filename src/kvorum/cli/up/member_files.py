@@ -16,7 +16,7 @@ from kvorum.cli.up.bootstrap import (
     discard_incomplete_bootstrap,
     finalize_bootstrap,
 )
-from kvorum.cli.up.flags import DEFAULT_LISTEN_ADDRESS
+from kvorum.cli.up.flags import DEFAULT_LISTEN_ADDRESS, get_protection_flags
 from kvorum.cli.up.output import is_stdout_journal, print_line
 from kvorum.cli.up.ports import require_free_port, require_free_ports
 from kvorum.common.member_env_file import DIR_ENV_VAR, DirectoryMode
@@ -46,11 +46,9 @@ def prepare_member_dir(member_dir: MemberDir, args: argparse.Namespace) -> None:
             join.check_same_cluster(member_dir, parse_join_token(_read_join_token(args)))
         member_dir.create()
         _prepare_restart(member_dir, args)
-        if args.backup_to:
+        if args.backup_to or get_protection_flags(args):
             backup_setup.save_backup_config(
-                member_dir,
-                backup_setup.resolve_backup_config(member_dir, args.backup_to),
-                print_line,
+                member_dir, _resolve_backup_flags(member_dir, args), print_line
             )
     elif os.path.exists(member_dir.data_dir):
         raise SetupError(
@@ -148,13 +146,19 @@ def _create_cluster(member_dir: MemberDir, args: argparse.Namespace) -> None:
         backup_to = "" if args.backup_to == backup_setup.BACKUPS_OFF else args.backup_to
         create_data = prepare_restore(args, member_dir.path, backup_to, print_line)
     # Only now, because this creates a missing directory, which would look like an empty archive.
-    backup_config = backup_setup.resolve_backup_config(member_dir, args.backup_to)
+    backup_config = _resolve_backup_flags(member_dir, args)
+    if backup_config.url and not args.restore_from:
+        from kvorum.cli.up.restore import require_unused_archive
+
+        require_unused_archive(backup_config.url)
     bootstrap_cluster(
         member_dir,
         _build_member_settings(member_dir, name, addresses),
         addresses,
         create_data or partial(create_empty_data, print_line=print_line),
     )
+    if create_data:
+        backup_config = backup_setup.inherit_protection(member_dir, backup_config)
     backup_setup.save_backup_config(member_dir, backup_config, print_line)
 
 
@@ -170,7 +174,7 @@ def _join_cluster(member_dir: MemberDir, args: argparse.Namespace) -> None:
     # Nothing was changed before this line, so a wrong address or a port in use has no effects.
     discard_incomplete_bootstrap(member_dir)
     access = join.fetch_cluster_secrets(member_dir, token, server, machine, print_line=print_line)
-    backup_config = backup_setup.resolve_backup_config(member_dir, args.backup_to)
+    backup_config = _resolve_backup_flags(member_dir, args)
     join.check_capacity(member_dir, access)
     spec = join.NewMemberSpec(
         str(addresses.peer_advertise_url), host, args.name or "", args.replace or ""
@@ -185,6 +189,14 @@ def _join_cluster(member_dir: MemberDir, args: argparse.Namespace) -> None:
     write_private_file(member_dir.config_file, default_settings.render_config_file(settings))
     backup_setup.save_backup_config(member_dir, backup_config, print_line)
     write_member_certificate(member_dir, load_member_config(member_dir.config_file))
+
+
+def _resolve_backup_flags(
+    member_dir: MemberDir, args: argparse.Namespace
+) -> backup_setup.BackupSetup:
+    return backup_setup.resolve_backup_config(
+        member_dir, args.backup_to, get_protection_flags(args)
+    )
 
 
 def _read_join_token(args: argparse.Namespace) -> str:

@@ -5,15 +5,22 @@ from __future__ import annotations
 import argparse
 from collections.abc import Iterator
 from contextlib import contextmanager
+from pathlib import Path
 
-from kvorum.backup.advice import Caller
+from kvorum.backup.advice import Caller, describe_unknown_retention
+from kvorum.backup.origin import load_origin
 from kvorum.backup.signing import ANY_KEY, NO_KEY, is_public_key
 from kvorum.cli.framework.progress_bar import show_progress
 from kvorum.cli.up.bootstrap import DataCreator
 from kvorum.common import log
 from kvorum.member.bootstrap.initial_cluster import InitialCluster
 from kvorum.provisioning.admin_access import AdminConnectionSettings
-from kvorum.provisioning.archive_restore import RestoreSource, plan_restore, restore
+from kvorum.provisioning.archive_restore import (
+    RestoreSource,
+    check_archive_unused,
+    plan_restore,
+    restore,
+)
 from kvorum.provisioning.cluster_settings import choose_initial_settings
 from kvorum.provisioning.errors import SetupError
 from kvorum.provisioning.member_certificate import load_member_config
@@ -54,8 +61,17 @@ def prepare_restore(
         print_line(
             f"Restored {plan.describe()}. Users keep their passwords, but the cluster has a new CA."
         )
+        origin = load_origin(Path(member_dir.bootstrap_data_dir, "member"))
+        if backup_to and (note := describe_unknown_retention(origin)):
+            print_line(note)
 
     return create_data
+
+
+def require_unused_archive(url: str) -> None:
+    """Raise SetupError if a new, empty cluster must not back up to this archive."""
+    with _as_sentence():
+        check_archive_unused(url, Caller.UP)
 
 
 @contextmanager

@@ -80,8 +80,8 @@ ARCHIVE_RESTORE_COMMAND: Final = Command(
     Flag(
         "bump-revision",
         UINT,
-        "start this far above the archive's highest revision, so that existing watches fail "
-        "instead of missing changes; with 0, keep the revision and its history",
+        "start this far above the archive's highest revision; with 0, keep the revision and its "
+        "history. Without this flag, also start above all earlier restores",
         default=1_000_000_000,
     ),
     Flag(
@@ -102,9 +102,8 @@ LOCAL_RESTORE_COMMAND: Final = Command(
     Flag(
         "bump-revision",
         UINT,
-        "start this far above the backup's highest revision, so that the tokens of locks keep "
-        "growing; raise it if you have restored anything since the backup was taken",
-        default=1_000_000_000,
+        "start at least this far above the backup's highest revision (default: far enough that no "
+        "token of a lock is used twice)",
     ),
     *(flag for flag in SNAPSHOT_RESTORE_COMMAND.flags if flag.name == "skip-hash-check"),
     *_POINT_IN_TIME_FLAGS,

@@ -6,10 +6,14 @@ from __future__ import annotations
 import asyncio
 import secrets
 import sys
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
+from kvorum.backup.advice import describe_unknown_retention
 from kvorum.backup.object_names import format_time
+from kvorum.backup.origin import Origin
+from kvorum.backup.protection import NOT_ENCRYPTED, UNKNOWN_RECIPIENT
 from kvorum.backup.restore_point import RestorePoint
 from kvorum.cli.framework.argparser import Invocation
 from kvorum.cli.framework.backup_archives import (
@@ -78,7 +82,17 @@ def run_archive_restore(invocation: Invocation) -> int:
             source = SourceDatabase(path, True, path.stat().st_size, view, point.revision)
             restore_data_dir(source, target)
     sys.stdout.write(f"Restored revision {point.revision} to {target.data_dir}\n")
+    if target.origin:
+        sys.stderr.writelines(f"{note}\n" for note in _describe_protection(target.origin) if note)
     return 0
+
+
+def _describe_protection(origin: Origin) -> Iterator[str]:
+    yield describe_unknown_retention(origin)
+    if (recipient := origin.restored.recipient.value) == UNKNOWN_RECIPIENT:
+        yield "The backups are encrypted. To take more, the members need --backup-recipient."
+    elif recipient != NOT_ENCRYPTED:
+        yield f"The new cluster's backups will be encrypted for {recipient}."
 
 
 def _check_new_cluster_id(point: RestorePoint, cluster: InitialCluster) -> None:
@@ -95,10 +109,14 @@ def _check_new_cluster_id(point: RestorePoint, cluster: InitialCluster) -> None:
 def _complete_target(
     invocation: Invocation, point: RestorePoint, target: RestoreTarget
 ) -> RestoreTarget:
-    """Add the first revision and, if the new cluster takes the old one's place, its origin."""
+    """Add the first revision and the origin."""
     first = point.revision
     if target.revision_bump:
-        first = invocation["first-revision"] or point.highest_revision + target.revision_bump
+        first = invocation["first-revision"] or (
+            point.highest_revision + target.revision_bump
+            if "bump-revision" in invocation.explicit_flags
+            else point.choose_first_revision()
+        )
         if first <= point.highest_revision:
             raise CommandError(
                 f"the archive already has revision {point.highest_revision}. Run the command"
@@ -106,9 +124,11 @@ def _complete_target(
                 EXIT_BAD_ARGS,
             )
     # A line of history never has a revision twice.
-    is_successor = first >= point.highest_revision and not (target.to_etcd or invocation["prefix"])
-    origin = point.make_origin() if is_successor else None
-    return target._replace(revision_bump=first - point.revision, origin=origin)
+    is_successor = first >= point.highest_revision and not invocation["prefix"]
+    origin = point.make_origin() if is_successor else point.make_copy_origin()
+    return target._replace(
+        revision_bump=first - point.revision, origin=None if target.to_etcd else origin
+    )
 
 
 def _format_commands(

@@ -11,6 +11,8 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
+from kvorum.backup.first_revision import choose_first_revision, get_clock_revision
+from kvorum.backup.lineage import REVISION_BUMP
 from kvorum.cli.framework.argparser import Invocation
 from kvorum.cli.framework.backup_archives import (
     find_point,
@@ -25,6 +27,7 @@ from kvorum.cli.utl.data_dir_files import resolve_database_path, translate_file_
 from kvorum.cli.utl.snapshot_digest import DigestVerifier
 from kvorum.common import log
 from kvorum.common.fsync import durable_rename
+from kvorum.common.member_env_file import UNFINISHED_RESTORE_FILE
 from kvorum.common.private_files import write_private_file
 from kvorum.local_store.directory import WAL_SEGMENT_BYTES
 from kvorum.member.bootstrap.initial_cluster import build_initial_cluster
@@ -42,16 +45,16 @@ _MAX_BUMP: Final = 10**15
 def run_local_restore(invocation: Invocation) -> int:
     if len(invocation.args) != 1:
         raise CommandError("restore-local requires one snapshot or archive", EXIT_BAD_ARGS)
-    if not 0 < invocation["bump-revision"] <= _MAX_BUMP:
+    if not 0 < invocation.explicit_flags.get("bump-revision", 1) <= _MAX_BUMP:
         raise CommandError(
-            "--bump-revision must be between 1 and 10^15. Without it, the tokens of locks"
-            " would fall",
+            "--bump-revision must be between 1 and 10^15, so that the tokens of locks keep growing",
             EXIT_BAD_ARGS,
         )
     (source,), directory = invocation.args, MemberDir(os.path.expanduser(invocation["data-dir"]))
     with translate_file_errors():
         log.set_log_level("warn")
         _check_unused(directory)
+        _mark_unfinished(directory)
         restore = _restore_archive if is_archive_url(source) else _restore_snapshot
         revision, first = restore(invocation, source, directory)
     sys.stdout.write(
@@ -65,7 +68,8 @@ def _check_unused(directory: MemberDir) -> None:
     """Allow a mount point, and what an interrupted run has left."""
     if not os.path.exists(directory.path):
         return
-    ignored = "lost+found", _DOWNLOAD_DIR, os.path.basename(directory.bootstrap_data_dir)
+    staging = os.path.basename(directory.bootstrap_data_dir)
+    ignored = "lost+found", _DOWNLOAD_DIR, staging, UNFINISHED_RESTORE_FILE
     if any(name[0] != "." and name not in ignored for name in os.listdir(directory.path)):
         raise CommandError(
             f"{directory.path} is not empty, and nothing is overwritten. Stop all processes that"
@@ -76,6 +80,21 @@ def _check_unused(directory: MemberDir) -> None:
             f"{directory.path} belongs to the user with the ID {owner}, who could not open root's"
             " files: run this command as that user"
         )
+
+
+def _mark_unfinished(directory: MemberDir) -> None:
+    """If this command fails, an application that starts next must not create an empty store."""
+    directory.create()
+    note = "`kvorumutl restore-local` has not finished. Run it again.\n"
+    write_private_file(os.path.join(directory.path, UNFINISHED_RESTORE_FILE), note)
+
+
+def _choose_first_revision(invocation: Invocation, highest: int, saved_at: float) -> int:
+    # No store overtakes the clock by writing. Without a lead, later restores of older backups get
+    # higher tokens, too.
+    is_ahead = highest >= get_clock_revision(saved_at)
+    bump = invocation["bump-revision"] or (REVISION_BUMP if is_ahead else 0)
+    return choose_first_revision(highest, saved_at, bump)
 
 
 def _restore_snapshot(invocation: Invocation, file: str, directory: MemberDir) -> tuple[int, int]:
@@ -89,15 +108,17 @@ def _restore_snapshot(invocation: Invocation, file: str, directory: MemberDir) -
         open_database_readonly(path, invocation["timeout"]) as source,
     ):
         revision = read_last_revision(source.view)
-        _create_store(source, directory, invocation["bump-revision"], digest.check)
-    return revision, revision + invocation["bump-revision"]
+        # Unlike the time of its last modification, this is never older than the data.
+        first = _choose_first_revision(invocation, revision, path.stat().st_ctime)
+        _create_store(source, directory, first - revision, digest.check)
+    return revision, first
 
 
 def _restore_archive(invocation: Invocation, url: str, directory: MemberDir) -> tuple[int, int]:
     request = parse_request(invocation, invocation["at"])
     with resumable_download_dir(Path(directory.path, _DOWNLOAD_DIR)) as downloads:
         point = asyncio.run(find_point(url, invocation["identity"], request, downloads))
-        first = point.highest_revision + invocation["bump-revision"]
+        first = _choose_first_revision(invocation, point.highest_revision, point.line.last_time)
         with show_progress("Restoring the backups"), point.open_view() as (view, path):
             source = SourceDatabase(path, True, path.stat().st_size, view, point.revision)
             _create_store(source, directory, first - point.revision, lambda: None)
@@ -107,15 +128,14 @@ def _restore_archive(invocation: Invocation, url: str, directory: MemberDir) -> 
 def _create_store(
     source: SourceDatabase, directory: MemberDir, bump: int, verify: Callable[[], None]
 ) -> None:
-    """While this runs, and after a kill, ``embed.local`` refuses the directory."""
     store_id, staging = secrets.token_hex(16), Path(directory.bootstrap_data_dir)
     # The name lets `check_not_plain_restore` recognize the data. The member changes it.
     name = f"local-{store_id}"
     cluster = build_initial_cluster(f"{name}=http://localhost:2380", name, store_id)
-    directory.create()
     shutil.rmtree(staging, ignore_errors=True)
     target = RestoreTarget(staging, None, cluster, False, bump, wal_segment_bytes=WAL_SEGMENT_BYTES)
     create_local_copy(source, target, verify)
     _check_unused(directory)  # an application may have been faster
     durable_rename(staging, directory.data_dir)
     write_private_file(directory.local_id_file, f"{store_id}\n")
+    os.unlink(os.path.join(directory.path, UNFINISHED_RESTORE_FILE))

@@ -177,7 +177,8 @@ def join(
     `backup_to` is the URL of an archive for continuous backups, such as ``s3://bucket/app``. A new
     cluster starts with the newest backups in `restore_from`, if there are any. Otherwise, it starts
     empty, with `quota_backend_bytes`, `auto_compaction_retention` and `log_level`, which
-    ``kvorumctl config`` can change later.
+    ``kvorumctl config`` can change later. Without `restore_from`, it is only created if `backup_to`
+    has no backups yet.
 
     The member runs in a separate process, which is restarted if it fails and stops with the
     application. This function returns once it is safe to stop another instance. Until then, the

@@ -94,6 +94,11 @@ class JoinOptions(Options):
         return "" if self.backup_to == other.backup_to else "a different backup_to"
 
     @property
+    def has_archive(self) -> bool:
+        """Whether a new cluster has to look for the backups of an earlier one."""
+        return bool(self.restore_from or self.backup_to)
+
+    @property
     def secrets(self) -> list[str]:
         """All accepted secrets, starting with the current one."""
         return list(dict.fromkeys([self.secret, *self.fallback_secrets]))

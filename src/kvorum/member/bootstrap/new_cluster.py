@@ -3,6 +3,7 @@ list comes from ``--initial-cluster``, from DNS, or from a discovery service."""
 
 from __future__ import annotations
 
+from collections.abc import Awaitable, Callable
 from typing import Final
 
 from kvorum.common.log import get_logger
@@ -15,7 +16,11 @@ from kvorum.member.bootstrap.initial_cluster import (
     has_duplicate_url,
     validate_initial_cluster,
 )
-from kvorum.member.bootstrap.peer_queries import ClusterUnreachableError, PeerQueryClient
+from kvorum.member.bootstrap.peer_queries import (
+    ClusterUnreachableError,
+    PeerQueryClient,
+    RunningClusterInfo,
+)
 from kvorum.member.bootstrap.url_match import UrlListComparator
 from kvorum.member.peer.http_client import HttpClient
 from kvorum.member.server.bootstrap_result import BootstrapMembership
@@ -33,16 +38,22 @@ lg = get_logger()
 
 
 async def resolve_new_cluster(
-    config: ServerConfig, http: HttpClient, resolver: DnsResolver
+    config: ServerConfig,
+    http: HttpClient,
+    resolver: DnsResolver,
+    check_creation: Callable[[], Awaitable[None]] | None = None,
 ) -> BootstrapMembership:
-    """Return the ids of this member in the new cluster, and all members. Raises
-    BadInitialClusterError, DiscoveryError."""
+    """Return the ids of this member in the new cluster, and all members. ``check_creation`` is
+    called unless other members are running. Raises BadInitialClusterError, DiscoveryError."""
     initial = await _load_initial_cluster(config, resolver)
     validate_initial_cluster(initial)
     await check_advertised_peer_urls(
         config.initial_advertise_peer_urls, initial, UrlListComparator(resolver)
     )
-    await _check_not_bootstrapped(initial, http)
+    if running := await _fetch_running_cluster(initial, http):
+        _check_not_bootstrapped(initial, running)
+    elif check_creation is not None:
+        await check_creation()
     # This comes last, because it waits until all other members have registered, and an invalid flag
     # should be reported before that.
     if config.discovery_endpoints:
@@ -93,16 +104,21 @@ async def _run_v3_discovery(config: ServerConfig, local_only: InitialCluster) ->
     return discovered
 
 
-async def _check_not_bootstrapped(initial: InitialCluster, http: HttpClient) -> None:
-    """Raise AlreadyBootstrappedError if the cluster is already running and includes this member. In
-    that case, its data was lost. It must not start with an empty log, because its votes and
-    acknowledgements have been counted."""
+async def _fetch_running_cluster(
+    initial: InitialCluster, http: HttpClient
+) -> RunningClusterInfo | None:
     await http.wait_for_dns(initial.remote_peer_urls())
     try:
         queries = PeerQueryClient(http, MEMBERS_TIMEOUT_SECONDS)
-        running = await queries.fetch_cluster(initial.remote_peer_urls(), quiet=True)
+        return await queries.fetch_cluster(initial.remote_peer_urls(), quiet=True)
     except ClusterUnreachableError:
-        return
+        return None
+
+
+def _check_not_bootstrapped(initial: InitialCluster, running: RunningClusterInfo) -> None:
+    """Raise AlreadyBootstrappedError if the cluster is already running and includes this member. In
+    that case, its data was lost. It must not start with an empty log, because its votes and
+    acknowledgements have been counted."""
     # A member publishes its client URLs when it runs for the first time.
     if any(member.id == initial.local_id and member.client_urls for member in running.members):
         raise AlreadyBootstrappedError(f"member {initial.local_id:x} has already been bootstrapped")

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+from collections.abc import Awaitable, Callable
 from pathlib import Path
 
 from kvorum.common.log import get_logger
@@ -50,11 +51,12 @@ async def bootstrap(
     loop: asyncio.AbstractEventLoop,
     http: HttpClient,
     resolver: DnsResolver | None = None,
+    check_creation: Callable[[], Awaitable[None]] | None = None,
 ) -> BootState:
     """Open the data directory. If it is empty, start a new cluster or join an existing one.
 
     ``http`` sends requests to other members. If a start is interrupted at any point, it can be
-    repeated.
+    repeated. ``check_creation`` can prevent a new cluster, by raising an error.
 
     Raises:
         BadDataDirectoryError, BadInitialClusterError, ClusterJoinError, DiscoveryError: the member
@@ -69,7 +71,7 @@ async def bootstrap(
     warn_if_force_flag_ignored(config)
 
     async def resolve_identity() -> BootstrapMembership:
-        return await _resolve_identity(config, http, resolver or DnsResolver())
+        return await _resolve_identity(config, http, resolver or DnsResolver(), check_creation)
 
     if wal_exists(directories.wal):
         is_lost = DataHealth(manifest).state is HealthState.LOG_LOST
@@ -121,13 +123,16 @@ def _reject_managed_directory(config: ServerConfig) -> None:
 
 
 async def _resolve_identity(
-    config: ServerConfig, http: HttpClient, resolver: DnsResolver
+    config: ServerConfig,
+    http: HttpClient,
+    resolver: DnsResolver,
+    check_creation: Callable[[], Awaitable[None]] | None,
 ) -> BootstrapMembership:
     """Return the ids and the cluster of a member that has no data yet."""
     if config.is_new_cluster:
         from kvorum.member.bootstrap.new_cluster import resolve_new_cluster
 
-        return await resolve_new_cluster(config, http, resolver)
+        return await resolve_new_cluster(config, http, resolver, check_creation)
     from kvorum.member.bootstrap.initial_cluster import build_initial_cluster
     from kvorum.member.bootstrap.join import join_existing_cluster
     from kvorum.member.bootstrap.url_match import UrlListComparator

@@ -77,13 +77,14 @@ class MemberBackupService:
         self._insight = insight
         self._context = insight.context
         self._config = config = insight.context.config
-        self._archive, self._schedule = BackupConfig.from_server_config(config)
+        self._archive, flags = BackupConfig.from_server_config(config)
         self._unix_time = insight.context.unix_time
         self._source = MemberBackupSource(insight.context, insight.authors)
         self._scheduler = BackupScheduler(
             self._source,
             self._archive,
-            self._schedule,
+            flags,
+            full_interval=config.backup_full,
             directory=Path(config.data_dir) / SPOOL_DIRECTORY,
             unix_time=self._unix_time,
             member_dir=Path(config.member_dir),
@@ -250,7 +251,7 @@ class MemberBackupService:
             errors=[
                 f"{operation}: {reason}" for operation, reason in self._collect_errors().items()
             ],
-            encrypted=not self._schedule.verify,
+            encrypted=self._writer.recorder.is_encrypting or self._writer.chain.is_encrypted,
             damage=state.corruption,
             signing_key=self._archive.key,
         )

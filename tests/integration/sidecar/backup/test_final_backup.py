@@ -6,6 +6,7 @@ import asyncio
 import shutil
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
+from dataclasses import replace
 from itertools import count
 from pathlib import Path
 from typing import Any
@@ -18,6 +19,7 @@ from kvorum.backup.errors import BackupError
 from kvorum.backup.object_names import BackupObjectKind, format_time
 from kvorum.backup.scheduler import BackupScheduler
 from kvorum.backup.writer import BackupWriter
+from kvorum.config import ServerConfig
 from kvorum.embed import Member
 from kvorum.embed import member as member_module
 from kvorum.sidecar.backup import member_source, service
@@ -48,6 +50,12 @@ async def get_service(member: Member) -> Any:
     backups: Any = (await get_sidecar_insight(member)).backups
     await poll_until(lambda: backups._writer._known_keys)
     return backups
+
+
+async def roll_back_to_empty(config: ServerConfig) -> None:
+    shutil.rmtree(config.member_dir, ignore_errors=True)
+    async with run_member_with_config(replace(config, backup_to="")):
+        pass
 
 
 async def take_over_backups(member: Member) -> None:
@@ -110,7 +118,7 @@ async def test_earlier_history_with_higher_revisions_does_not_count_as_saved(
     config, storage = make_backup_config(tmp_path), ArchiveFixture(tmp_path)
     async with run_member_with_config(config) as (_, client):
         await RandomWriter().write(client, 9)
-    shutil.rmtree(Path(config.data_dir, "member"))
+    await roll_back_to_empty(config)
     writer = RandomWriter()
     async with run_member_with_config(config) as (member, client):
         (await get_sidecar_insight(member)).context.started_at += 60

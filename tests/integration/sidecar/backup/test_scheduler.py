@@ -14,6 +14,7 @@ from types import SimpleNamespace
 from typing import Any
 from unittest.mock import AsyncMock, Mock
 
+import pyrage
 import pytest
 
 from kvorum.backup import scheduler
@@ -26,9 +27,9 @@ from kvorum.backup.object_names import (
     BackupObject,
     BackupObjectKind,
 )
+from kvorum.backup.protection import ProtectionFlags
 from kvorum.backup.restore_point import RestoreRequest, find_restore_point
 from kvorum.backup.scheduler import (
-    BackupSchedule,
     BackupScheduler,
 )
 from kvorum.backup.source import HistoryGapError, LastArchivedRevision
@@ -413,7 +414,7 @@ async def test_backups_count_as_current_only_after_catching_up(tmp_path: Path) -
     scheduler = BackupScheduler(
         source,
         storage.archive,
-        BackupSchedule(verify=False),
+        ProtectionFlags(recipient=str(pyrage.x25519.Identity.generate().to_public())),
         directory=storage.work_dir,
         unix_time=time.time,
     )

@@ -20,6 +20,7 @@ from tests.integration.backup.archive_fixture import ArchiveFixture, choose
 from tests.integration.sidecar.backup.test_final_backup import (
     get_service,
     only_final_backups,  # noqa: F401
+    roll_back_to_empty,
     run_cluster,
     take_over_backups,
 )
@@ -79,7 +80,7 @@ async def test_rollback_that_overtakes_an_idle_timeline_is_a_fork(tmp_path: Path
     """The timeline's changes have no revisions, because the write came before its first backup."""
     config = make_backup_config(tmp_path)
     for key, count in (b"original", 1), (b"other", 3):
-        shutil.rmtree(config.data_dir, ignore_errors=True)
+        await roll_back_to_empty(config)
         async with run_member_with_config(config) as (member, client):
             for _ in range(count):
                 await client.put(key)
