@@ -169,3 +169,15 @@ async def test_checkpoint_does_not_shorten_new_lease_with_the_same_id(tmp_path: 
         assert get_lease(server).remaining < 0
         await scenario.restart_all()
         assert await scenario.measure_extra_hours() == 0
+
+
+@async_test
+async def test_leader_with_unapplied_entries_logs_no_checkpoint(tmp_path: Path) -> None:
+    async with run_scenario(tmp_path, "a") as scenario:
+        node = await scenario.find_leader()
+        server, raft = node.server, node.server.consensus.raft
+        age_lease(server, LEASE, HOUR)
+        for unapplied, is_proposed in (1, False), (0, True):
+            raft.committed = server.consensus.applier.index + unapplied
+            server.maintenance.lease_checkpoints.propose_due_checkpoints(server.loop.time())
+            assert get_lease(server).has_pending_checkpoint == is_proposed

@@ -66,6 +66,9 @@ class LeaseCheckpointer:
     def propose_due_checkpoints(self, now: float) -> None:
         if not (self.gate or self._try_choose_epoch()):
             return
+        # A client may know of a revocation that is not applied here yet, and grant that ID again.
+        if self.applier.index < self.raft.committed:
+            return
         if due := self.lessor.take_due_checkpoints(now):
             self._propose(due if self.gate else self._encode(due))
 
