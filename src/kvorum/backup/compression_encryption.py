@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -10,6 +11,7 @@ from typing import IO, Any, Final, NamedTuple
 
 from kvorum.backup.disk_space import check_free_space
 from kvorum.backup.errors import BackupError
+from kvorum.common.text_files import read_text
 from kvorum.common.worker_processes import Worker, WorkerError
 
 MISSING_LIBRARIES_MESSAGE: Final = (
@@ -135,10 +137,13 @@ def list_recipients(identity: str) -> list[str]:
 def _load_identities(identity: str) -> list[Any]:
     age = _import_pyrage()
     try:
-        words = Path(identity).read_text().split()
-        return [age.x25519.Identity.from_str(word) for word in words if word.startswith("AGE-")]
+        words = re.sub("#.*", "", read_text(identity)).split()
+        keys = [age.x25519.Identity.from_str(word) for word in words if word.startswith("AGE-")]
     except (OSError, ValueError, age.IdentityError) as error:
         raise BackupError(f"cannot read an age private key from {identity}: {error}") from None
+    if not keys:
+        raise BackupError(f"{identity} has no age private key, which starts with AGE-SECRET-KEY-")
+    return keys
 
 
 def _import_pyrage() -> Any:

@@ -7,8 +7,10 @@ import sys
 from collections.abc import Callable
 from pathlib import Path
 
+import pyrage
 import pytest
 
+from kvorum.backup.compression_encryption import list_recipients
 from kvorum.backup.errors import BackupError
 from kvorum.backup.signing import SigningKey
 from kvorum.common.member_env_file import format_env_file, read_env_file, read_env_file_or_empty
@@ -19,11 +21,13 @@ from kvorum.net.tls.certificate_files import _read_pem_blocks
 from kvorum.net.tls.config import TlsConfigError
 
 PEM = SigningKey.from_secret("a").encode().decode()
+IDENTITY = pyrage.x25519.Identity.generate()
 READERS: dict[str, tuple[str, Callable[[str], object]]] = {
     "env": ("AWS_REGION=a\nB=c=d\n", read_env_file_or_empty),
     "passwords": ("first password\nsecond\n", read_password_file),
     "config": ("name: a\nlog-level: warn\n", lambda path: read_config_file(path).as_written()),
     "signing key": (PEM, lambda path: SigningKey.load(Path(path)).public_key),
+    "identity": (f"{IDENTITY}\n", list_recipients),
     "PEM": (PEM, lambda path: _read_pem_blocks(path, "key", bool)),
 }
 
@@ -38,7 +42,8 @@ def test_same_result_however_it_is_saved(tmp_path: Path, kind: str) -> None:
 
     expected = read(text.encode())
     assert expected
-    for form in (text, f"# A=comment by a robot\n\n{text}", text.rstrip()):
+    comment = f"# A=retired {pyrage.x25519.Identity.generate()}"
+    for form in (text, f"{comment}\n\n{text}", text.rstrip()):
         for encoding in ("utf-8", "utf-8-sig"):
             for end in ("\n", "\r\n", "\r")[: 2 if kind == "PEM" else 3]:
                 assert read(form.replace("\n", end).encode(encoding)) == expected
