@@ -17,10 +17,12 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from kvorum.common.private_files import read_text_or_empty, write_private_file
-from kvorum.config import ServerConfig
+from kvorum.config import ConfigError, ServerConfig
+from kvorum.config.yaml_file import parse_config
 from kvorum.provisioning.backup_credentials import (
     choose_credentials,
     describe_credentials,
+    describe_temporary_login,
     load_credentials,
     save_credentials,
     use_credentials,
@@ -53,21 +55,29 @@ class BackupSetup(NamedTuple):
 
 def load_backup_config(member_dir: MemberDir) -> BackupSetup:
     """Return the backup configuration staged during a join, or else the member's own. It is empty
-    if there is none, or if the configuration file is invalid."""
-    import yaml
-
-    values = None
-    with suppress(yaml.YAMLError):
-        values = yaml.safe_load(
-            read_text_or_empty(member_dir.staged_backup_file)
-            or read_text_or_empty(member_dir.config_file)
-        )
-    if not isinstance(values, dict) or not values.get(_URL_SETTING):
+    if there is none. Raises SetupError and OSError."""
+    path = member_dir.staged_backup_file
+    if not os.path.exists(path):
+        path = member_dir.config_file
+    values = _parse_settings(read_text_or_empty(path), path)
+    if not values.get(_URL_SETTING):
         return BackupSetup({}, {})
-    settings = {name: values[name] for name in _INHERITED_SETTINGS if name in values}
-    if settings.get("backup-recipient") is False:  # which is how YAML reads off
-        settings["backup-recipient"] = BACKUPS_OFF
+    settings: dict[str, Any] = {
+        name: values[name] for name in _INHERITED_SETTINGS if name in values
+    }
     return BackupSetup(settings, load_credentials(member_dir))
+
+
+def _parse_settings(text: str, path: str) -> dict[str, Any]:
+    """Read a configuration file as the member does. Raises SetupError."""
+    try:
+        parsed = parse_config(text.encode(), path)
+    except ConfigError as error:
+        raise SetupError(str(error)) from None
+    # The member reads these as text, even if they look like something else, as off does.
+    return parsed.as_written() | {
+        name: value for name, value in parsed.values.items() if isinstance(value, str)
+    }
 
 
 def stage_backup_config(member_dir: MemberDir, config: BackupSetup) -> None:
@@ -75,7 +85,9 @@ def stage_backup_config(member_dir: MemberDir, config: BackupSetup) -> None:
     configuration file."""
     if config.url:
         save_credentials(member_dir, config.variables)
-        write_private_file(member_dir.staged_backup_file, json.dumps(config.settings))
+        write_private_file(
+            member_dir.staged_backup_file, json.dumps(config.settings, ensure_ascii=False)
+        )
 
 
 def add_signing_key(member_dir: MemberDir, config: ServerConfig) -> ServerConfig:
@@ -163,20 +175,39 @@ def save_backup_config(
     comments."""
     import yaml
 
-    save_credentials(member_dir, config.variables)
+    has_new_credentials = config.variables != load_credentials(member_dir)
     text = read_text_or_empty(member_dir.config_file)
-    current = yaml.safe_load(text)
+    current = _parse_settings(text, member_dir.config_file)
     changed = {name: value for name, value in config.settings.items() if current.get(name) != value}
     # The other backup settings are an error without an archive.
     pattern = "|".join(changed) if config.url else "backup-[a-z-]+"
-    edited = re.sub(rf"(?m)^(?:{pattern}):.*\n?", "", text) if pattern else text
+    edited = re.sub(rf"(?mi)^(?:{pattern}):.*\n?", "", text) if pattern else text
     if changed:
         edited = f"{edited.rstrip()}\n{yaml.safe_dump(changed, sort_keys=False, width=1000)}"
+    _check_edit(edited, config, member_dir.config_file)
+    save_credentials(member_dir, config.variables)
     if edited != text:
         write_private_file(member_dir.config_file, edited)
+    if edited != text or has_new_credentials:
         print_line(_describe_backup_config(member_dir, config))
+    elif config.url and (note := describe_temporary_login(config.url)):
+        print_line(note)
     with suppress(FileNotFoundError):
         os.unlink(member_dir.staged_backup_file)
+
+
+def _check_edit(text: str, config: BackupSetup, path: str) -> None:
+    """Raise SetupError unless the member would find these settings. Lines cannot be added to JSON,
+    for example, and are ignored in a second document."""
+    with suppress(SetupError):
+        values = _parse_settings(text, path)
+        has_all = all(values.get(name) == value for name, value in config.settings.items())
+        if has_all and (values.get(_URL_SETTING) or "") == config.url:
+            return
+    raise SetupError(
+        f"Cannot change the backup settings, because {path} is not a single YAML document with one"
+        " setting per line. Change them in that file, then run this command without their flags."
+    )
 
 
 def _describe_backup_config(member_dir: MemberDir, config: BackupSetup) -> str:

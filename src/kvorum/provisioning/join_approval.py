@@ -169,7 +169,11 @@ def handle_join_request(member_dir: MemberDir, client: Client, entry: Entry) -> 
     """Respond to the request in a token's key, if a machine with that token has written it. Raises
     client errors."""
     user = entry.key.removeprefix(JOIN_KEY_PREFIX)
-    token_id, secrets = parse_unexpired_token_id(user), _load_cluster_secrets(member_dir)
+    try:
+        token_id, secrets = parse_unexpired_token_id(user), _load_cluster_secrets(member_dir)
+    except (SetupError, OSError) as error:  # the new member must not miss the backup settings
+        lg.warn("cannot respond to a request to join", error=error)
+        return
     if token_id is None or secrets is None:
         return
     secret = derive_token_secret(token_id, secrets.shared_secret)

@@ -31,10 +31,12 @@ def test_joining_machine_inherits_backup_settings(
     first, second = machines("n1"), machines("n2")
     url = f"file://{tmp_path}/archive"
     token = first.up("--backup-to", url)
-    write_private_file(first.member_dir.backup_env_file, "AWS_SECRET_ACCESS_KEY=secret\n")
+    write_private_file(
+        first.member_dir.backup_env_file, "AWS_SECRET_ACCESS_KEY=secret\nAWS_OF_OTHERS=x\n"
+    )
     write_private_file(
         first.member_dir.config_file,
-        f"{read_text_or_empty(first.member_dir.config_file)}backup-keep: 9d\n",
+        f"{read_text_or_empty(first.member_dir.config_file)}Backup-Keep: 9d\n---\nignored\n",
     )
     second.up("--join", token)
     assert f"Backups go to {url}." in second.output
@@ -43,6 +45,8 @@ def test_joining_machine_inherits_backup_settings(
         {"AWS_SECRET_ACCESS_KEY": "secret"},
     )
     assert not os.path.exists(second.member_dir.staged_backup_file)
+    assert "OTHERS" not in read_text_or_empty(second.member_dir.backup_env_file)
+    assert all(Path(one.member_dir.path, ".gitignore").exists() for one in (first, second))
     wait_for(
         lambda: "any moment from" in second.run_ctl("backup", "list"),
         "a backup",
@@ -84,6 +88,17 @@ def test_saved_credentials_are_used_but_not_shown_in_errors(machines: SimulatedH
 def test_credentials_in_url_are_rejected_and_redacted(member_dir: MemberDir, url: str) -> None:
     with pytest.raises(SetupError, match=r"s3://<hidden>@bucket: .* must not contain"):
         backup_setup.resolve_backup_config(member_dir, url)
+
+
+@pytest.mark.parametrize("text", ['{"name": "n1"}', "name: n1\n---\n"])
+def test_setting_is_not_added_where_the_member_would_miss_it(
+    member_dir: MemberDir, tmp_path: Path, text: str
+) -> None:
+    write_private_file(member_dir.config_file, text)
+    config = backup_setup.resolve_backup_config(member_dir, f"file://{tmp_path}/archive")
+    with pytest.raises(SetupError, match="not a single YAML document"):
+        backup_setup.save_backup_config(member_dir, config, print)
+    assert read_text_or_empty(member_dir.config_file) == text
 
 
 def test_service_owned_files_cannot_escalate_to_root(member_dir: MemberDir, tmp_path: Path) -> None:
