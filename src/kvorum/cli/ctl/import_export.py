@@ -9,7 +9,9 @@ import sys
 from collections import deque
 from collections.abc import Iterator
 from contextlib import closing
+from math import ceil
 from pathlib import Path
+from typing import Final
 
 from kvorum.cli.ctl.connection import Connection, encode_arg, require_args
 from kvorum.cli.ctl.error_messages import to_command_error, to_partial_write_error
@@ -28,6 +30,10 @@ from kvorum.common.gocompat.text_format import format_byte_size
 from kvorum.common.types import KeyValuePair
 from kvorum.pb import etcdserverpb as pb
 from kvorum.pb import mvccpb
+
+_PAGE_BYTES: Final = 4096
+_RECORD_OVERHEAD_BYTES: Final = 64
+"""What the database stores with each key and value: revisions, lengths and a checksum."""
 
 
 def run_export(invocation: Invocation) -> int:
@@ -85,14 +91,22 @@ def _check_quota(connection: Connection, pairs: list[KeyValuePair]) -> None:
         status = connection.request(STATUS, pb.StatusRequest())
     except AccessDenied:
         return
-    size = sum(len(key) + len(value) for key, value in pairs)
+    size = sum(_estimate_stored_bytes(key, value) for key, value in pairs)
     free = max(0, status.dbSizeQuota - status.dbSizeInUse)
     # etcd 3.5 does not report its quota.
     if status.dbSizeQuota > 0 and size > free:
         raise CommandError(
-            f"the keys need {format_byte_size(size)}, but only {format_byte_size(free)} of the"
-            " quota are free. Raise the quota, or free some space. Nothing was changed"
+            f"the keys need about {format_byte_size(size)}, but only {format_byte_size(free)} of"
+            " the quota are free. Raise the quota, or free some space. Nothing was changed"
         )
+
+
+def _estimate_stored_bytes(key: bytes, value: bytes) -> int:
+    """Small records share a page of the database, and large ones take whole pages."""
+    record = len(key) + len(value) + _RECORD_OVERHEAD_BYTES
+    if record > _PAGE_BYTES:
+        return ceil(record / _PAGE_BYTES) * _PAGE_BYTES
+    return _PAGE_BYTES // (_PAGE_BYTES // record)
 
 
 def _check_batches(

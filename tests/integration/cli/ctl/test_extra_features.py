@@ -189,8 +189,10 @@ def test_import_checks_quota_and_permissions_before_first_write(
     kvorum: Path, members: MemberFactory
 ) -> None:
     server = members(kvorum, flags=[*FAST_SERVER_FLAGS, f"--quota-backend-bytes={2 << 20}"]).start()
-    large = json.dumps({f"a/{number}": "x" * 500_000 for number in range(6)}).encode()
-    assert "of the quota are free" in run_ctl(server, "import", stdin=large).error
+    # All but the first would fit without the database's overhead.
+    for count, size in ((6, 500_000), (40_000, 1), (700, 2100), (350, 4200)):
+        large = json.dumps({f"a/{number}": "x" * size for number in range(count)}).encode()
+        assert "of the quota are free" in run_ctl(server, "import", stdin=large).error
     for command in (
         "user add root:secret",
         "user add app:secret",
@@ -200,7 +202,7 @@ def test_import_checks_quota_and_permissions_before_first_write(
         "auth enable",
     ):
         assert run_ctl(server, *command.split()).code == 0
-    allowed = {f"a/{number}": "x" for number in range(200)}
+    allowed = {f"a/{number}": "x" * 3000 for number in range(200)}
     command_line = ("import", "--user=app:secret")
     refused = run_ctl(server, *command_line, stdin=json.dumps(allowed | {"b": "x"}).encode())
     assert 'cannot write "b": etcdserver: permission denied' in refused.error
