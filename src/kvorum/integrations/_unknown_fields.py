@@ -15,7 +15,7 @@ from typing import Any, Final, NamedTuple
 _WORD: Final = re.compile(r"[A-Z]+(?![a-z])|[A-Z]?[^\W\d_A-Z]+|\d+")
 _SHORT_WORD_LETTERS: Final = 4
 _SHORT_WORD_SIMILARITY: Final = 0.66  # allows one wrong letter of three
-_WORD_SIMILARITY: Final = 0.8  # keeps "internal" and "external" apart
+_WORD_SIMILARITY: Final = 0.75  # allows "maintainence" and "retrys"
 _NAME_SIMILARITY: Final = 0.9
 
 _FieldNames = dict[str, list[str]]
@@ -151,9 +151,17 @@ def is_typo(written: str, name: str) -> bool:
 
 
 def _is_similar_word(word: str, expected: str) -> bool:
+    if _has_other_prefix(word, expected):
+        return False
     is_short = max(len(word), len(expected)) <= _SHORT_WORD_LETTERS
     minimum = _SHORT_WORD_SIMILARITY if is_short else _WORD_SIMILARITY
     return sorted(word) == sorted(expected) or _get_similarity(word, expected) >= minimum
+
+
+def _has_other_prefix(word: str, expected: str) -> bool:
+    """Whether the starts differ by more than one slip, as with "secure" and "insecure"."""
+    is_one_slip = not {word, word[1:]}.isdisjoint({expected, expected[1:]})
+    return not is_one_slip and expected[0] != word[0] and expected[:2] != word[1::-1]
 
 
 def _get_similarity(first: str, second: str) -> float:

@@ -254,7 +254,10 @@ def _parse_settings(entry: Entry[Any]) -> Any:
         raise InvalidValue(f"the value of {entry.key!r} cannot be checked: {error}") from None
     typos = [f"{path!r} (did you mean {intended!r}?)" for path, intended in unknown if intended]
     if typos:
-        raise InvalidValue(f"the value of {entry.key!r} has a misspelled field: {', '.join(typos)}")
+        raise InvalidValue(
+            f"the value of {entry.key!r} has a misspelled field: {', '.join(typos)}. If these are"
+            " different fields, set both"
+        )
     if unknown:
         paths = ", ".join(repr(field.path) for field in unknown)
         log.warning("ignoring unknown fields in the settings in %r: %s", entry.key, paths)

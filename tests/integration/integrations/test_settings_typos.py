@@ -138,6 +138,11 @@ def test_any_single_slip_is_a_typo(name: str) -> None:
         assert [slip for slip in slips if not is_typo(slip, name)] == []
 
 
+@pytest.mark.parametrize("names", ["maintainence maintenance", "max_retrys max_retries"])
+def test_common_misspellings_are_typos(names: str) -> None:
+    assert is_typo(*names.split())
+
+
 @pytest.mark.parametrize(
     "names",
     [
@@ -149,6 +154,10 @@ def test_any_single_slip_is_a_typo(name: str) -> None:
         "host port",
         "enabled disabled",
         "internal_url external_url",
+        "secure insecure",
+        "encrypt decrypt",
+        "allowed_hosts disallowed_hosts",
+        "subscribe_url unsubscribe_url",
         "connect_timeout connect_timeout_ms",
         "x y",
     ],
