@@ -1,7 +1,8 @@
 """Finds the fields in JSON that a model has ignored, and tells typos from other releases' fields.
 
 It compares the JSON with the object that was made from it, whose classes already resolve unions,
-generics and forward references.
+generics and forward references. Only a ``TypedDict`` leaves no class behind, so its fields come
+from the model's annotations.
 """
 
 from __future__ import annotations
@@ -9,8 +10,9 @@ from __future__ import annotations
 import dataclasses
 import re
 from collections.abc import Iterator, Mapping
+from contextlib import suppress
 from difflib import SequenceMatcher
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, get_args, get_type_hints
 
 _WORD: Final = re.compile(r"[A-Z]+(?![a-z])|[A-Z]?[^\W\d_A-Z]+|\d+")
 _SHORT_WORD_LETTERS: Final = 4
@@ -29,15 +31,16 @@ class UnknownField(NamedTuple):
     """The missing field that it closely resembles, or empty if there is none."""
 
 
-def find_unknown_fields(document: Any, value: Any) -> list[UnknownField]:
+def find_unknown_fields(document: Any, value: Any, model: Any) -> list[UnknownField]:
     """Return the fields of a parsed JSON document that had no effect on the value made from it."""
     schema = getattr(value, "__pydantic_core_schema__", None)
     is_pydantic = hasattr(value, "model_validate_json")  # msgspec decodes everything else
-    return list(_FieldFinder(schema if is_pydantic else None).visit(document, value, ""))
+    return list(_FieldFinder(model, schema if is_pydantic else None).visit(document, value, ""))
 
 
 class _FieldFinder:
-    def __init__(self, pydantic_schema: Any) -> None:
+    def __init__(self, model: Any, pydantic_schema: Any) -> None:
+        self._model = model
         self._pydantic_names: dict[type, _FieldNames] = {}
         self._read_pydantic_schema(pydantic_schema, {})
 
@@ -47,12 +50,26 @@ class _FieldFinder:
         elif isinstance(document, list):
             for index, pair in enumerate(zip(document, _list_items(value), strict=False)):
                 yield from self.visit(*pair, f"{path}[{index}]")
+        elif isinstance(document, dict) and isinstance(value, dict) and len(value) < len(document):
+            yield from self._visit_typed_dict(document, value, path)
         elif isinstance(document, dict) and isinstance(value, Mapping):
             # Keys may have been converted, for example to numbers, but they keep their order.
             for (key, part), item in zip(document.items(), value.values(), strict=False):
                 yield from self.visit(part, value.get(key, item), f"{path}[{key!r}]")
         elif isinstance(document, dict) and (names := self._get_field_names(type(value))):
             yield from self._visit_model(document, value, names, f"{path}." if path else "")
+
+    def _visit_typed_dict(
+        self, document: dict[str, Any], value: dict[Any, Any], path: str
+    ) -> Iterator[UnknownField]:
+        candidates = [names for names in _list_typed_dicts(self._model, []) if names >= set(value)]
+        missing = sorted(set().union(*candidates) - set(value))
+        for key, part in document.items():
+            if key in value:
+                yield from self.visit(part, value[key], f"{path}[{key!r}]")
+            else:
+                intended = next((name for name in missing if is_typo(key, name)), "")
+                yield UnknownField(f"{path}[{key!r}]", "" if key in missing else intended)
 
     def _visit_model(
         self, document: dict[str, Any], value: Any, names: _FieldNames, prefix: str
@@ -119,6 +136,20 @@ def _list_aliases(attribute: str, field: dict[str, Any], config: dict[str, Any])
         aliases = [path[0] for path in alias] if isinstance(alias[0], list) else alias[:1]
     by_name = config.get("validate_by_name") or config.get("populate_by_name")
     return [*aliases, attribute] if by_name else aliases
+
+
+def _list_typed_dicts(kind: Any, seen: list[Any]) -> Iterator[set[str]]:
+    """Yield the field names of each ``TypedDict`` in a type, at any depth."""
+    if kind in seen:
+        return
+    seen.append(kind)
+    if hasattr(kind, "__optional_keys__"):
+        yield kind.__required_keys__ | kind.__optional_keys__
+    parts = list(get_args(kind))
+    with suppress(NameError, TypeError):  # not a class, or its annotations need local names
+        parts += get_type_hints(kind).values()
+    for part in parts:
+        yield from _list_typed_dicts(part, seen)
 
 
 def _list_items(value: Any) -> list[Any]:

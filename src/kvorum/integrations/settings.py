@@ -249,7 +249,7 @@ def _parse_settings(entry: Entry[Any]) -> Any:
     Only log other unknown fields, because releases add and remove fields."""
     value = entry.value
     try:
-        unknown = find_unknown_fields(entry.json(), value)
+        unknown = find_unknown_fields(entry.json(), value, entry.model)
     except (ValueError, RecursionError) as error:  # the model's parser has other limits
         raise InvalidValue(f"the value of {entry.key!r} cannot be checked: {error}") from None
     typos = [f"{path!r} (did you mean {intended!r}?)" for path, intended in unknown if intended]

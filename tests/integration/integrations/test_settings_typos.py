@@ -14,6 +14,7 @@ import msgspec
 import pydantic
 import pytest
 from pydantic.alias_generators import to_camel
+from typing_extensions import TypedDict
 
 from kvorum import Client, Entry, InvalidValue
 from kvorum.integrations._unknown_fields import find_unknown_fields, is_typo
@@ -53,13 +54,27 @@ class CamelModel(pydantic.BaseModel, alias_generator=to_camel):
     by_id: dict[int, CamelModel] = {}
 
 
+class Flags(TypedDict, total=False):
+    maintenance: bool
+    plain: Plain
+
+
+@dataclass
+class PlainWithFlags:
+    flags: list[Flags]
+
+
+class ModelWithFlags(pydantic.BaseModel):
+    flags: list[Flags]
+
+
 def make_entry(raw: bytes, model: Any) -> Entry[Any]:
     return Entry("app", raw, 1, 1, 1, 0, model)
 
 
 def find(model: Any, document: object) -> list[tuple[str, str]]:
     value = make_entry(json.dumps(document).encode(), model).value
-    return list(find_unknown_fields(document, value))
+    return list(find_unknown_fields(document, value, model))
 
 
 @pytest.mark.parametrize("model", [Plain, Struct, Model, CamelModel])
@@ -87,6 +102,15 @@ def test_fields_are_checked_at_any_depth(model: Any, seed: int) -> None:
             )
             expected = {f"{step}.{path}": name for path, name in expected.items()}
         assert dict(find(model, document)) == expected, document
+
+
+def test_typed_dicts_are_checked() -> None:
+    assert find(Flags, {"maintenance": True}) == []
+    assert find(Flags, {"maintenence": True}) == [("['maintenence']", "maintenance")]
+    assert find(Flags, {"removed": {"page_sise": 1}, "plain": {}}) == [("['removed']", "")]
+    for model in (PlainWithFlags, ModelWithFlags):
+        found = find(model, {"flags": [{"maintenence": True}]})
+        assert found == [("flags[0]['maintenence']", "maintenance")]
 
 
 def test_struct_tag_is_known() -> None:
