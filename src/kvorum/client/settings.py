@@ -11,9 +11,12 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias
 from kvorum.client import validation
 from kvorum.client.errors import InvalidRequest
 from kvorum.common.member_env_file import (
+    CLIENT_ENV_FILE,
     DIR_ENV_VAR,
+    MEMBERS_VARIABLE,
     DirectoryMode,
     find_directory_mode,
+    read_env_file_or_empty,
     read_member_client_env,
 )
 from kvorum.common.run_dir import RUN_DIR, check_run_dir
@@ -181,15 +184,43 @@ def _read_environment(*, has_user: bool) -> Mapping[str, str]:
             "ETCDCTL_DISCOVERY_SRV is set, but the client cannot look up SRV records: list the"
             " servers in ETCDCTL_ENDPOINTS instead"
         )
-    if "ETCDCTL_ENDPOINTS" in variables or DIR_ENV_VAR not in os.environ:
+    if DIR_ENV_VAR not in os.environ:
         return os.environ
     try:
+        if "ETCDCTL_ENDPOINTS" in variables:
+            check_same_cluster(variables["ETCDCTL_ENDPOINTS"], os.environ[DIR_ENV_VAR])
+            return os.environ
         stored = read_member_client_env(os.environ[DIR_ENV_VAR])
     except ValueError as error:
         raise InvalidRequest(str(error)) from None
     if has_user or variables.keys() & _IDENTITY_VARIABLES:
         stored = {name: value for name, value in stored.items() if name not in _IDENTITY_VARIABLES}
     return stored | variables
+
+
+def check_same_cluster(endpoints: str, directory: str) -> None:
+    """Raise ValueError if the values of ``ETCDCTL_ENDPOINTS`` and ``KVORUM_DIR`` have no server in
+    common. Either may be left over in a shell, so neither can win."""
+    try:
+        stored = read_member_client_env(directory)
+    except ValueError:
+        return  # it names no cluster: the container image sets it even if there is no member
+    known = [stored["ETCDCTL_ENDPOINTS"], stored.get(MEMBERS_VARIABLE, "")]
+    # For a local store, the file has the socket's path in the member's container.
+    in_file = read_env_file_or_empty(os.path.join(directory, CLIENT_ENV_FILE))
+    known.append(in_file.get("ETCDCTL_ENDPOINTS", ""))
+    if _parse_addresses(endpoints).isdisjoint(_parse_addresses(",".join(filter(None, known)))):
+        # The variable's value is not repeated, because it may contain a password.
+        raise ValueError(
+            f"ETCDCTL_ENDPOINTS and {DIR_ENV_VAR} may name different clusters, because the member"
+            f" in {os.path.abspath(directory)} is at {known[0]}: unset one of the two variables"
+        )
+
+
+def _parse_addresses(text: str) -> set[str]:
+    """Return the servers in a connection string, in a form that can be compared."""
+    urls = (parse_endpoint(one, secure=False) for one in _parse_connection_string(text).endpoints)
+    return {os.path.realpath(url.socket_path) if url.is_unix else url.netloc for url in urls}
 
 
 def _parse_bool_variable(variables: Mapping[str, str], name: str, *, default: bool) -> bool:

@@ -6,7 +6,7 @@ import threading
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from kvorum.common.member_env_file import format_env_file, read_env_file_or_empty
+from kvorum.common.member_env_file import MEMBERS_VARIABLE, format_env_file, read_env_file_or_empty
 from kvorum.common.private_files import read_text_or_empty, write_private_file
 
 # Every start of a member imports this module, but does not need a client. So only the functions
@@ -14,9 +14,6 @@ from kvorum.common.private_files import read_text_or_empty, write_private_file
 if TYPE_CHECKING:
     from kvorum.client import Client
 
-MEMBERS_VARIABLE: Final = "KVORUM_MEMBERS"
-"""The variable in ``kvorumctl.env`` that lists the other members for ``kvorumctl doctor``. They are
-not among the endpoints, because commands such as ``defrag`` would then run on all of them."""
 _ACCESS_FILE_LOCK: Final = threading.Lock()
 
 

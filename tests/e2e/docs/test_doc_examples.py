@@ -99,7 +99,7 @@ def test_examples_behave_as_documented(
     with kvorum_factory.member() as member:
         env = {"ETCDCTL_ENDPOINTS": member.endpoint}
         if any("KVORUM_DIR=" in example.text for example in extract_doc_examples(page)):
-            env = {}  # the endpoint would take precedence
+            env = {}  # the two variables would conflict
         monkeypatch.chdir(project.directory)
         for name, value in env.items():
             monkeypatch.setenv(name, value)

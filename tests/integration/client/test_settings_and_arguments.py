@@ -255,8 +255,38 @@ def test_settings_are_read_from_member_directory(
     (tmp_path / "kvorumctl.env").write_text(text)
     assert resolve_settings() == ("http://a:1", "kvorum", "secret")
     assert resolve_settings(user="ada") == ("http://a:1", "ada", "")
-    clean_env.setenv("ETCDCTL_ENDPOINTS", "b:1")
-    assert resolve_settings() == ("http://b:1", "", "")
+    clean_env.setenv("ETCDCTL_ENDPOINTS", "a:1")
+    assert resolve_settings() == ("http://a:1", "", "")
+
+
+def test_endpoints_must_belong_to_cluster_in_member_directory(
+    clean_env: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    def check(accepted: list[str], refused: list[str]) -> None:
+        for endpoints in accepted:
+            clean_env.setenv("ETCDCTL_ENDPOINTS", endpoints)
+            Client().close()
+        for endpoints in refused:
+            clean_env.setenv("ETCDCTL_ENDPOINTS", endpoints)
+            with pytest.raises(InvalidRequest, match="unset one of the two variables") as caught:
+                Client()
+            assert "hunter2" not in str(caught.value)
+
+    check(accepted=["other:1"], refused=[])  # there is no member yet
+    file = tmp_path / "kvorumctl.env"
+    file.write_text("ETCDCTL_ENDPOINTS=http://a:2379\nKVORUM_MEMBERS=http://b:1,http://c:1\n")
+    check(
+        accepted=["http://a:2379", "a", "new:1, c:1", "etcd://ada:x@b:1/app/"],
+        refused=["a:1", "other:2379", "etcd://ada:hunter2@other:1"],
+    )
+
+    (tmp_path / "local.id").touch()
+    file.write_text("ETCDCTL_ENDPOINTS=unix:///volume/run/kvorum.sock\n")
+    clean_env.chdir(tmp_path)
+    check(
+        accepted=["unix:///volume/run/kvorum.sock", "unix://run/kvorum.sock"],
+        refused=["a:2379", "unix://other/run/kvorum.sock"],
+    )
 
 
 @pytest.mark.parametrize(

@@ -11,6 +11,7 @@ from kvorum.cli.framework.argparser import Invocation
 from kvorum.cli.framework.errors import EXIT_BAD_ARGS, CommandError
 from kvorum.common.member_env_file import (
     DIR_ENV_VAR,
+    MEMBERS_VARIABLE,
     DirectoryMode,
     find_directory_mode,
     read_env_file_or_empty,
@@ -18,7 +19,6 @@ from kvorum.common.member_env_file import (
 )
 from kvorum.common.run_dir import CLIENT_SOCKET, RUN_DIR, check_run_dir
 from kvorum.net.unix_sockets import shorten_socket_path
-from kvorum.provisioning.admin_access import MEMBERS_VARIABLE
 from kvorum.provisioning.member_dir import MemberDir, find_local_member_dir
 from kvorum.provisioning.wait_reasons import load_wait_reason
 
@@ -36,7 +36,14 @@ not a flag. Only ``doctor`` and ``ui`` connect to them."""
 def apply_local_member_defaults(invocation: Invocation, environ: Mapping[str, str]) -> None:
     """Set the remaining flags from the member's file. If a flag or a variable specifies a server,
     nothing is set, because the password in the file must not be sent to other servers. Raises
-    `CommandError` if ``KVORUM_DIR`` is set, and cannot be used."""
+    `CommandError` if ``KVORUM_DIR`` cannot be used, or conflicts with ``ETCDCTL_ENDPOINTS``."""
+    if DIR_ENV_VAR in environ and environ.get("ETCDCTL_ENDPOINTS"):
+        from kvorum.client.settings import check_same_cluster
+
+        try:
+            check_same_cluster(environ["ETCDCTL_ENDPOINTS"], environ[DIR_ENV_VAR])
+        except ValueError as error:
+            raise CommandError(str(error), EXIT_BAD_ARGS) from None
     if _ENDPOINT_FLAGS.intersection(invocation.explicit_flags):
         return
     if DIR_ENV_VAR in environ:

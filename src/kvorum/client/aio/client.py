@@ -133,7 +133,8 @@ class AsyncClient(Generic[V]):
 
     `timeout` limits each call, including retries, in seconds. The client connects when you first
     use it. Invalid arguments raise TypeError or ValueError, and certificate files or a
-    ``KVORUM_DIR`` that cannot be used raise InvalidRequest.
+    ``KVORUM_DIR`` that cannot be used raise InvalidRequest. So does a ``KVORUM_DIR`` whose cluster
+    has none of the servers in ``ETCDCTL_ENDPOINTS``.
 
     The client belongs to the event loop that first uses it.
     """

@@ -135,7 +135,8 @@ class Client(Generic[V]):
 
     `timeout` limits each call, including retries, in seconds. The client connects when you first
     use it. Invalid arguments raise TypeError or ValueError, and certificate files or a
-    ``KVORUM_DIR`` that cannot be used raise InvalidRequest.
+    ``KVORUM_DIR`` that cannot be used raise InvalidRequest. So does a ``KVORUM_DIR`` whose cluster
+    has none of the servers in ``ETCDCTL_ENDPOINTS``.
 
     All threads can share one client. After a fork, the child process opens its own
     connections, and whatever was held stays with the parent.

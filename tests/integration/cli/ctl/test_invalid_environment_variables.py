@@ -38,3 +38,18 @@ def test_invalid_variable_value_is_rejected(
     monkeypatch.setenv("ETCDCTL_INSECURE_TRANSPORT", "no")
     assert main(["get", "key"]) == 128
     assert "ETCDCTL_INSECURE_TRANSPORT cannot be used" in capfd.readouterr().err
+
+
+@pytest.mark.parametrize("is_same", [True, False])
+def test_endpoints_of_another_cluster_than_kvorum_dir_are_rejected(
+    is_same: bool,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    capfd: pytest.CaptureFixture[str],
+) -> None:
+    ours, other = f"unix://{tmp_path}/ours", f"unix://{tmp_path}/other"
+    (tmp_path / "kvorumctl.env").write_text(f"ETCDCTL_ENDPOINTS={ours}\n")
+    monkeypatch.setenv("ETCDCTL_ENDPOINTS", ours if is_same else other)
+    assert main(["del"]) == 128
+    expected = "del command needs" if is_same else "unset one of the two variables"
+    assert expected in capfd.readouterr().err
