@@ -7,7 +7,7 @@ set -eu
 remote_script=$(cat <<'EOF'
     set -eu
     if ! systemctl is-active --quiet kvorum; then
-        # The first run is not under systemd, because its output contains a password that must not be logged.
+        # The first run is not under systemd, because a service does not create a cluster.
         output=$(mktemp)
         echo "$token" | kvorum up ${token:+--join -} >"$output" 2>&1 &
         until grep -q 'kvorum up --join' "$output"; do

@@ -117,7 +117,7 @@ def assert_no_write_is_lost(cluster: list[Container]) -> Iterator[WriteLoadGener
 def test_member_is_compiled_and_confined(containers: ContainerFactory, image: str) -> None:
     member = containers()
     member.up(image)
-    assert "Created the cluster's root user with password" in member.log.read_text()
+    assert "To choose its password, run: kvorumctl user passwd root" in member.log.read_text()
     member.execute("python", "-c", "import kvorum.compiled_modules as m; assert m.is_compiled()")
     status = member.read_file("/proc/1/status")
     for line in ("Uid:\t65532\t", "CapBnd:\t0000000000000000", "NoNewPrivs:\t1", "Seccomp:\t2"):

@@ -247,7 +247,7 @@ def test_install_checks_that_configured_files_are_readable(
 
 
 def test_up_does_not_bootstrap_when_logging_to_journal(tmp_path: Path) -> None:
-    """Bootstrapping prints the root password, which must not end up in the journal."""
+    """A service whose directory is missing must not start an empty cluster."""
     journal = tmp_path / "journal"
     with journal.open("wb") as output:
         stat = os.fstat(output.fileno())

@@ -32,14 +32,13 @@ from tests.harness.simulated_hosts import (
 
 
 class ThreeMemberCluster:
-    """A three-member cluster, with its join tokens and root password."""
+    """A three-member cluster, with its join tokens."""
 
     def __init__(self, machines: SimulatedHostFactory) -> None:
         self.machines = machines
         self.members = [machines(name) for name in ("n1", "n2", "n3")]
         self.first, self.second, self.third = self.members
         self.tokens = [self.first.up()]
-        self.password = re.findall(r"password (\w+)", self.first.output)[0]
         for member in (self.second, self.third):
             self.tokens.append(member.up("--join", self.tokens[-1]))
 
@@ -83,9 +82,22 @@ def test_cluster_requires_authentication_and_tls(cluster: ThreeMemberCluster) ->
         anonymous.get("a")
     with Client(f"http://{address}", timeout=1.0) as plaintext, pytest.raises(Unavailable):
         plaintext.get("a")
-    second_url = f"https://{cluster.second.address}"
-    with Client(second_url, cacert=cacert, user="root", password=cluster.password) as root:
-        assert root.auth.roles(user="root") == ["root"]
+
+
+def test_root_password_is_shown_only_in_a_terminal(
+    cluster: ThreeMemberCluster, machines: SimulatedHostFactory
+) -> None:
+    assert "root user. To choose its password, run: kvorumctl user passwd" in cluster.first.output
+    assert not re.search(r"\b[0-9a-f]{20}\b", cluster.first.output)
+
+    host = machines("n1")
+    screen, terminal = os.openpty()
+    with open(screen) as lines, open(terminal, "wb") as output:
+        command = [str(KVORUM_BINARY), "up", *host.flags]
+        host.process = get_fork_server().spawn(command, host.env, output)
+        [password] = re.findall(r"with password (\w+)", next(lines))
+        next(line for line in lines if "is ready" in line)
+        assert "root" in host.run_ctl("--user", f"root:{password}", "user", "get", "root")
 
 
 def test_flags_override_saved_credentials(cluster: ThreeMemberCluster) -> None:

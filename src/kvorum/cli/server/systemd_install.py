@@ -34,9 +34,9 @@ START_COMMAND: Final = ("systemctl", "enable", "--now", "--no-block", UNIT_PATH.
 
 _DESCRIPTION: Final = """\
 Run this machine's member under systemd. By default, this is the member that `kvorum up` created in
-/var/lib/kvorum, or in the directory in KVORUM_DIR. Run `kvorum up` in a terminal first, because it
-prints a password and a join command. The service also gets this terminal's variables for Kvorum, a
-proxy and the archive, except temporary logins. They are stored in a file that only root can read.
+/var/lib/kvorum, or in the directory in KVORUM_DIR. The service also gets this terminal's variables
+for Kvorum, a proxy and the archive, except temporary logins. They are stored in a file that only
+root can read.
 """
 
 ENV_PREFIXES: Final = ("ETCD_", "KVORUM_")

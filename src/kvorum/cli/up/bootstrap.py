@@ -104,4 +104,10 @@ def create_empty_data(
         raise SetupError(
             f"The member could not start: {error}. See its log: {member_dir.log_file}"
         ) from None
-    print_line(f"Created the cluster's root user with password {password} (shown only once)")
+    if os.isatty(1):
+        print_line(f"Created the cluster's root user with password {password} (shown only once)")
+    else:  # the output is probably a log, and this password never expires
+        print_line(
+            "Created the cluster's root user. To choose its password, run: kvorumctl user passwd"
+            " root"
+        )

@@ -127,8 +127,8 @@ def _create_cluster(member_dir: MemberDir, args: argparse.Namespace) -> None:
         raise SetupError("--replace requires --join TOKEN.")
     if is_stdout_journal():
         raise SetupError(
-            f"There is no member in {member_dir.path}. Creating a cluster here would write root's"
-            " password to the system's journal. Run `kvorum up` in a terminal first. If the member"
+            f"There is no member in {member_dir.path}, and a service does not create a cluster,"
+            " because its disk may be missing. Run `kvorum up` in a terminal first. If the member"
             f" is in another directory, set {DIR_ENV_VAR} to that directory."
         )
     addresses = default_settings.choose_addresses(
