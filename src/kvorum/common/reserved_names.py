@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Final
 
-KEY_PREFIX: Final = "kvorum/"
-"""The prefix of all such keys."""
+JOIN_KEY_PREFIX: Final = "kvorum/join/"
+"""The prefix of the keys in which a joining machine and the members exchange messages."""
 ADMIN_USER: Final = "kvorum"
 """The user that the members' machines share. It has the role ``root``, so that the password of the
 user ``root`` can be changed without updating the machines."""
@@ -25,7 +25,7 @@ AUTOPILOT_PAUSED_ROLE: Final = "kvorum-autopilot-paused"
 
 def is_reserved_key(key: bytes, range_end: bytes = b"") -> bool:
     """Whether this is a single reserved key, and not a range or an application's key."""
-    return not range_end and key.startswith(KEY_PREFIX.encode())
+    return not range_end and key.startswith(JOIN_KEY_PREFIX.encode())
 
 
 def describe_author(user: str, address: str) -> str:

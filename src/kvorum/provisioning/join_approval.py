@@ -18,9 +18,10 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from kvorum.client.errors import AccessDenied, Error
 from kvorum.client.results import Entry
-from kvorum.common import errors, reserved_names
+from kvorum.common import errors
 from kvorum.common.log import get_logger
 from kvorum.common.member_env_file import DirectoryMode
+from kvorum.common.reserved_names import JOIN_KEY_PREFIX
 from kvorum.net.urls import parse_url
 from kvorum.provisioning.backup_setup import load_backup_config
 from kvorum.provisioning.ca import CertificateAuthority, compute_ca_hash, is_valid_ca
@@ -53,7 +54,6 @@ from kvorum.provisioning.member_replacement import (
 if TYPE_CHECKING:
     from kvorum.client import Client
 
-JOIN_KEY_PREFIX: Final = f"{reserved_names.KEY_PREFIX}join/"
 _MESSAGE_TTL_SECONDS: Final = 60
 """The TTL of requests and responses. An interrupted machine resends its request."""
 _RESEND_INTERVAL_SECONDS: Final = 5.0

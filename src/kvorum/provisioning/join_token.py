@@ -11,6 +11,7 @@ from __future__ import annotations
 import base64
 import hashlib
 import hmac
+import re
 import secrets
 import time
 from typing import Final, NamedTuple
@@ -24,6 +25,7 @@ HASH_BYTES: Final = 16
 SECRET_BYTES: Final = 16
 _EXPIRY_BYTES: Final = 4
 _ID_BYTES: Final = _EXPIRY_BYTES + 8
+_TOKEN_USER: Final = re.compile(f"{JOIN_USER_PREFIX}[0-9a-f]{{{2 * _ID_BYTES}}}")
 _CHECKSUM_BYTES: Final = 1
 """The length of the checksum, which distinguishes a corrupt token from an expired one."""
 _VERSION_PREFIX: Final = "kv1"
@@ -84,19 +86,18 @@ def derive_token_secret(token_id: bytes, shared_secret: str) -> bytes:
 
 
 def is_token_user(name: str) -> bool:
-    """Whether a user or role belongs to a token."""
-    return name.startswith(JOIN_USER_PREFIX)
+    """Whether a user or role belongs to a token. The whole name must fit, because such users are
+    deleted when the token expires."""
+    return _TOKEN_USER.fullmatch(name) is not None
 
 
 def parse_unexpired_token_id(user: str) -> bytes | None:
     """Return the id of the token with this user. None if the token has expired, or if the name is
     malformed."""
-    try:
-        token_id = bytes.fromhex(user.removeprefix(JOIN_USER_PREFIX))
-    except ValueError:
+    if not is_token_user(user):
         return None
-    is_valid = len(token_id) == _ID_BYTES and f"{JOIN_USER_PREFIX}{token_id.hex()}" == user
-    return token_id if is_valid and not is_token_expired(token_id) else None
+    token_id = bytes.fromhex(user.removeprefix(JOIN_USER_PREFIX))
+    return None if is_token_expired(token_id) else token_id
 
 
 def is_token_expired(token_id: bytes) -> bool:

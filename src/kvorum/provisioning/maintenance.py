@@ -13,12 +13,12 @@ from typing import TYPE_CHECKING, Final, NoReturn
 from kvorum.client.errors import Error, OutcomeUnknown, Unavailable
 from kvorum.common.log import get_logger
 from kvorum.common.member_env_file import DirectoryMode
+from kvorum.common.reserved_names import JOIN_KEY_PREFIX
 from kvorum.common.supervision import start_thread_with_restarts
 from kvorum.common.thread_pool import run_in_thread_to_completion
 from kvorum.config import ServerConfig
 from kvorum.provisioning.errors import SetupError
 from kvorum.provisioning.join_approval import (
-    JOIN_KEY_PREFIX,
     JoinRequestIds,
     handle_new_join_requests,
     remove_expired_tokens,

@@ -100,6 +100,17 @@ def test_root_password_is_shown_only_in_a_terminal(
         assert "root" in host.run_ctl("--user", f"root:{password}", "user", "get", "root")
 
 
+def test_only_names_of_tokens_are_cleaned_up(cluster: ThreeMemberCluster) -> None:
+    own, expired = "kvorum-join-team", f"kvorum-join-{bytes(12).hex()}"
+    with cluster.first.make_client() as db:
+        for name in own, expired:
+            db.auth.add_role(name)
+            db.put(f"kvorum/join/{name}", "")
+        cluster.first.run_ctl("member", "token")
+        assert {own, expired} & set(db.auth.roles()) == {own}
+        assert db.get(f"kvorum/join/{own}") is not None
+
+
 def test_flags_override_saved_credentials(cluster: ThreeMemberCluster) -> None:
     output = cluster.first.run_ctl("--user", "root:wrong", "get", "a", code=2)
     assert "invalid user ID or password" in output

@@ -301,8 +301,8 @@ async def test_join_tokens_do_not_clutter_users_leases_and_events(tmp_path: Path
         before = (await call_insight(server.root, "Rights")).users
         await server.add_user(token, (READ_WRITE, b"kvorum/join/a", b""))
         await server.add_user(misused, (READ_WRITE, b"kvorum/join/b", b"\0"))
-        for lease, key in ((1, b"kvorum/join/a"), (2, b"kvorum/join/b"), (2, b"/app")):
-            if key != b"/app":
+        for lease, key in ((1, b"kvorum/join/a"), (2, b"kvorum/join/b"), (2, b"kvorum/app")):
+            if key != b"kvorum/app":
                 await server.root.call(LEASE_GRANT, ID=lease, TTL=100)
             await server.root.put(key, lease=lease)
         await (await server.login(token)).call(LEASE_GRANT, ID=3, TTL=100)
