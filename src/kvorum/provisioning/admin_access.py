@@ -53,6 +53,14 @@ def _get_env_name(field: str) -> str:
     return MEMBERS_VARIABLE if field == "members" else f"ETCDCTL_{field.upper()}"
 
 
+def explain_refused_password(path: str) -> str:
+    """Return what to do if the cluster refuses the password in this access file."""
+    return (
+        f"The password is from {path}. If it was changed, or restored from a backup, put the"
+        " cluster's current one into that file as ETCDCTL_PASSWORD, on every machine."
+    )
+
+
 def read_access_file(path: str) -> AdminConnectionSettings | None:
     """Return None if the file is missing or incomplete, or if this user cannot read it."""
     variables = {MEMBERS_VARIABLE: "", **read_env_file_or_empty(path)}

@@ -111,6 +111,22 @@ def test_only_names_of_tokens_are_cleaned_up(cluster: ThreeMemberCluster) -> Non
         assert db.get(f"kvorum/join/{own}") is not None
 
 
+def test_outdated_saved_password_is_explained(machines: SimulatedHostFactory) -> None:
+    host = machines("n1")
+    host.up()
+    advice = f"The password is from {host.member_dir.access_file}"
+    assert advice not in host.run_ctl("--user", "kvorum:wrong", "get", "a", code=2)
+    with host.make_client() as db:
+        db.auth.change_password("kvorum", "new")
+    assert advice in host.run_ctl("get", "a", code=2)
+    assert advice in host.run_doctor()
+    host.stop()
+    host.spawn_kvorum_up()
+    host.wait_for_line(advice)
+    host.member_dir.update_access(password="new")
+    assert host.run_ctl("put", "a", "b") == "OK\n"
+
+
 def test_flags_override_saved_credentials(cluster: ThreeMemberCluster) -> None:
     output = cluster.first.run_ctl("--user", "root:wrong", "get", "a", code=2)
     assert "invalid user ID or password" in output

@@ -5,6 +5,7 @@ from __future__ import annotations
 import sys
 from typing import Final
 
+from kvorum.cli.ctl.local_member_defaults import PASSWORD_FILE_KEY
 from kvorum.cli.framework.argparser import Invocation
 from kvorum.cli.framework.errors import EXIT_BAD_CONNECTION, EXIT_ERROR, CommandError
 from kvorum.client.errors import (
@@ -14,6 +15,7 @@ from kvorum.client.errors import (
     QuotaExceeded,
     Unavailable,
 )
+from kvorum.provisioning.admin_access import explain_refused_password
 
 _AUTH_FAILED_MESSAGE: Final = "etcdserver: authentication failed, invalid user ID or password"
 _SERVER_ERROR_PREFIXES: Final = ("etcdserver: ", "etcdserver/", "raft")
@@ -89,6 +91,8 @@ def to_command_error(
     message = format_error(error)
     if template:
         message = template.format(message)
+    if error.message == _AUTH_FAILED_MESSAGE and PASSWORD_FILE_KEY in invocation.explicit_flags:
+        hint = explain_refused_password(invocation.explicit_flags[PASSWORD_FILE_KEY])
     return CommandError(
         f"{message}\n{hint}" if hint else message + get_error_hint(error, invocation),
         code or (EXIT_BAD_CONNECTION if error.message == _AUTH_FAILED_MESSAGE else EXIT_ERROR),

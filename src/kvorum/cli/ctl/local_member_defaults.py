@@ -31,6 +31,8 @@ _IDENTITY_FLAGS: Final = _LOGIN_FLAGS | {"auth-jwt-token", "cert"}
 OTHER_MEMBERS_KEY: Final = "other members"
 """The entry of `Invocation.explicit_flags` that has the other members' URLs from the file. It is
 not a flag. Only ``doctor`` and ``ui`` connect to them."""
+PASSWORD_FILE_KEY: Final = "password file"
+"""A similar entry with the path of the file, if the password is from there."""
 
 
 def apply_local_member_defaults(invocation: Invocation, environ: Mapping[str, str]) -> None:
@@ -66,6 +68,8 @@ def apply_local_member_defaults(invocation: Invocation, environ: Mapping[str, st
         value = variables.get(f"ETCDCTL_{flag.name.upper()}")
         if value and flag.name not in skipped:
             invocation.explicit_flags[flag.name] = flag.parse_value(value)
+    if "password" not in skipped:
+        invocation.explicit_flags[PASSWORD_FILE_KEY] = find_local_member_dir(environ).access_file
     invocation.explicit_flags[OTHER_MEMBERS_KEY] = [
         url for url in variables.get(MEMBERS_VARIABLE, "").split(",") if url
     ]

@@ -12,8 +12,9 @@ from typing import TYPE_CHECKING, Final
 from kvorum.cli.framework.progress_bar import show_progress
 from kvorum.client.errors import Error, OutcomeUnknown, Unavailable
 from kvorum.client.results import Member
+from kvorum.common import errors
 from kvorum.config import ServerConfig
-from kvorum.provisioning.admin_access import AdminConnectionSettings
+from kvorum.provisioning.admin_access import AdminConnectionSettings, explain_refused_password
 from kvorum.provisioning.errors import SetupError
 from kvorum.provisioning.join_approval import (
     issue_join_token,
@@ -58,6 +59,8 @@ def finish_setup_with_retries(
                 print_line(
                     f"The member is running, but its setup is incomplete. Retrying after: {error}"
                 )
+                if isinstance(error, Error) and error.message == errors.AuthFailed.message:
+                    print_line(explain_refused_password(member_dir.access_file))
         time.sleep(_RETRY_SECONDS)
 
 
