@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import random
 import re
 import signal
@@ -133,6 +134,19 @@ def test_reset_returns_to_values_of_new_store(tmp_path: Path, mode: str) -> None
             assert f"is now {initial[name]}, the default" in config("reset", name)
         assert json.loads(config("get", "-w=json")) == initial
         assert fetch_quotas(db) == [quota]
+
+
+def test_quota_for_etcd_fits_uncompressed_values(members: MemberFactory, kvorum: Path) -> None:
+    member = members(kvorum).start()
+    config = ["kvorumctl", "--endpoints", member.endpoint, "config", "set", QUOTA, "16MiB"]
+    assert run_cli_tool(config, BASE_ENV).code == 0
+    with Client(member.endpoint) as db:
+        for number in range(400):
+            db.put(str(number), os.urandom(12_000) * 5)
+    member.stop()
+    migrate = ["kvorumutl", "migrate", "--to-etcd", "--data-dir", str(member.data_dir)]
+    quota = int(run_cli_tool(migrate, BASE_ENV).stdout.rpartition(f"--{QUOTA}=")[2])
+    assert quota > member.database_path().stat().st_size > 16 << 20
 
 
 def test_setting_beside_etcd_and_after_moving_back(

@@ -31,6 +31,7 @@ from kvorum.member.server.apply.meta_bucket import (
     read_consistent_index,
     write_storage_version,
 )
+from kvorum.member.server.kv.quota import DEFAULT_QUOTA_BYTES
 from kvorum.member.server.repair import datadir_manifest
 from kvorum.member.server.versions.storage_version import (
     FIRST_STORED_VERSION,
@@ -51,6 +52,8 @@ from kvorum.provisioning.database_io import (
 MIN_TARGET_VERSION = Version(3, 5)
 BACKUP_SUFFIX = ".old"
 """Added to the name of Kvorum's database after it was converted to etcd's."""
+_MAX_QUOTA_USAGE = 0.8
+"""The share of the quota above which etcd needs a larger one, to leave space for new writes."""
 
 lg = get_logger()
 
@@ -180,8 +183,16 @@ def _convert_to_etcd(data_dir: Path, timeout: float) -> None:
         fsync_directory(snap_dir.parent)
         durable_rename(kvorum_db, backup_path)
     _print(f"etcd can start on {data_dir} now. Kvorum's database is kept as {backup_path}\n")
-    if QUOTA in settings:
-        settings[QUOTA] = str(parse_quota(settings[QUOTA]))
+    quota = parse_quota(settings[QUOTA]) if QUOTA in settings else DEFAULT_QUOTA_BYTES
+    size = (snap_dir / ETCD_DB_NAME).stat().st_size
+    if size > _MAX_QUOTA_USAGE * quota:
+        _print(
+            f"etcd does not compress values, so its database has {size:,} bytes. If it exceeds"
+            " etcd's quota, the whole cluster refuses writes.\n"
+        )
+        settings[QUOTA] = str(2 * size)
+    elif QUOTA in settings:
+        settings[QUOTA] = str(quota)
     if settings:
         flags = format_command(*(f"--{name}={value}" for name, value in sorted(settings.items())))
         _print(f"etcd ignores the cluster's settings, so start it with: {flags}\n")
