@@ -22,7 +22,7 @@ from kvorum.version import VERSION
 from tests.harness.user_project import ROOT
 
 ETCD3_DIR = ROOT / "packages" / "etcd3"
-INSTALL_HINT = "install Kvorum with the extra `server`, as in: pip install '.[server]'"
+INSTALL_HINT = "install Kvorum with the extra `server`. In its clone, run: pip install '.[server]'"
 MISSING_LIBRARY = (
     "needs the Kvorum server, but its library bcrypt is missing."
     f" To get all of them, {INSTALL_HINT}"
