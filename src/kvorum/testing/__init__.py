@@ -1,7 +1,7 @@
 """Fixtures to test software that uses etcd, and checkers for the responses of a cluster.
 
 In pytest, the fixtures ``kvorum`` and ``kvorum_cluster`` are available as soon as
-the server is installed. They give each test a new `Member`, or a `Cluster` of three.
+the extra ``server`` is installed. They give each test a new `Member`, or a `Cluster` of three.
 Without pytest, use a `Factory`::
 
     with Factory() as factory, factory.member() as member:
