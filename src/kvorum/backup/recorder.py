@@ -151,9 +151,13 @@ class LineageRecorder:
             self._stored = lineage
         self._member_dir = None
 
-    async def store_origin(self) -> None:
-        """Store the origin once, if this member has one. Members that have joined later do not."""
-        if self._member_dir is not None and (self._member_dir / FILE_NAME).exists():
+    async def store_as_standby(self) -> None:
+        """Store once what the member that takes the backups may lack: the origin, if it has joined
+        later, and this member's flags, which it can only follow if they are signed."""
+        if self._member_dir is None:
+            return
+        has_signed_flags = self._archive.key and self._flags != ProtectionFlags()
+        if has_signed_flags or (self._member_dir / FILE_NAME).exists():
             await self.store()
 
     async def _add_origin(self, member_dir: Path) -> None:

@@ -156,7 +156,7 @@ class BackupScheduler:
             self.writer.stop_collecting()
             self.writer.chain = Chain()
             self.writer.has_uploads.set()
-            await self.writer.recorder.store_origin()
+            await self.writer.recorder.store_as_standby()
             return
         try:
             if not self.writer.is_active:
