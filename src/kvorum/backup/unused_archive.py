@@ -25,8 +25,8 @@ async def require_no_backups(url: str, caller: Caller) -> None:
         raise BackupError(f"cannot tell whether an earlier cluster has backups: {reason}") from None
     if cluster is not None:
         raise BackupError(
-            f"{url} has backups of cluster {cluster:x}, so an empty cluster was not created."
-            f" {_describe_options(url, caller)}"
+            f"the archive {url} has backups of cluster {cluster:x}, so an empty cluster was not"
+            f" created. {_describe_options(url, caller)}"
         )
 
 

@@ -44,7 +44,9 @@ def test_restored_cluster_of_up_is_protected_like_its_ancestor(
     old.stop(signal.SIGKILL)
 
     first, second = machines("first"), machines("second")
-    assert f"add --restore-from {url}" in first.expect_up_failure(f"--backup-to={url}")
+    refusal = first.expect_up_failure(f"--backup-to={url}")
+    assert f"{url} has backups" in refusal
+    assert f"add --restore-from {url}" in refusal
     flags = f"--restore-from={url}", f"--backup-to={url}", f"--identity={identity}"
     second.up("--join", first.up(*flags))
     expected = {"backup-to": url, "backup-recipient": recipient, "backup-keep": "90d"}
