@@ -32,7 +32,6 @@ from kvorum.embed.app.secret_text import encode_secret
 from kvorum.embed.app.supervisor import MemberSupervisor
 
 _POLL_SECONDS: Final = 0.05
-"""The estimate for 20 random hex digits is about 60."""
 
 
 class _InstanceStatus:

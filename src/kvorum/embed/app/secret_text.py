@@ -21,6 +21,7 @@ from kvorum.common.text_files import UTF16_PATTERN
 MIN_SECRET_BYTES: Final = 20
 """Anyone who can connect to an instance can test guesses of the secret offline."""
 MIN_SECRET_BITS: Final = 40
+"""The estimate for 20 random hex digits is about 60."""
 EXACT_PREFIX: Final = "kvorum-exact:"
 """What follows this prefix is the secret, whatever it looks like."""
 _MAX_LINES: Final = 8
