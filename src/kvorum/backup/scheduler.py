@@ -137,9 +137,14 @@ class BackupScheduler:
         return is_requested or is_old or has_changed or SURVEY in self.state.errors
 
     def _is_encryption_outdated(self) -> bool:
-        """Whether encryption was turned on or off since the last full backup."""
-        full = self.writer.chain.full
-        return full is not None and full.is_encrypted != self.writer.recorder.is_encrypting
+        """Whether the recipient has changed since the last full backup. Until the next one, a
+        restore would need both keys."""
+        full, recorder = self.writer.chain.full, self.writer.recorder
+        if full is None:
+            return False
+        # Both numbers are times, in milliseconds.
+        is_new = full.sequence < recorder.lineage.recipient.number <= 1000 * self.writer.unix_time()
+        return full.is_encrypted != recorder.is_encrypting or (is_new and full.is_encrypted)
 
     async def _collect_changes_loop(self) -> None:
         while True:

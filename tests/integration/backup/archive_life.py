@@ -221,6 +221,9 @@ class Life:
             self.protector.choose(self.cluster)
         self.cluster.start()
         await self.settle()
+        full = self._find_newest_full()
+        if not self.loses_objects:
+            self.protector.check_upload(self.cluster, full, self.store.objects[full.name].data)
 
     def _maybe_lose_flags(self, cluster: ModelCluster) -> None:
         # If the records vanish, too, nothing is left that could protect the backups.
