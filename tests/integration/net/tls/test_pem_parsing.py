@@ -104,7 +104,7 @@ INVALID_VARIANTS: dict[str, tuple[Callable[[bytes, bytes], bytes], str]] = {
         "tls: failed to parse private key",
     ),
     "binary": (lambda cert, key: b"\x30\x82", "failed to find any PEM data"),
-    "UTF-16": (lambda cert, key: (cert + key).decode().encode("utf-16"), "find any PEM data"),
+    "UTF-16": (lambda cert, key: (cert + key).decode().encode("utf-16"), "UTF-16"),
 }
 
 
