@@ -21,7 +21,7 @@ from pathlib import Path
 from typing import Final
 from xml.etree import ElementTree
 
-from kvorum.integrations.celery_broker import BROKER_URL
+from kvorum.integrations.celery.broker.transport import BROKER_URL
 from kvorum.testing import Factory
 from tests.harness.build_cache import get_cache_dir, lock_directory
 from tests.harness.free_ports import free_port

@@ -12,8 +12,10 @@ import time
 
 from celery import Celery, chord, group
 
-from kvorum.integrations import _celery_queues, celery_backend
-from kvorum.integrations.celery import configure
+from kvorum import Delete, Put
+from kvorum.integrations.celery import backend, configure
+from kvorum.recipes.task_queue.consumer import Consumer
+from kvorum.recipes.task_queue.tickets import Ticket
 
 app = Celery("tasks")
 configure(app, os.environ["TEST_STORE"])
@@ -97,17 +99,17 @@ def produce(batch, seconds):
 
 match os.environ.get("TEST_CELERY_BUG"):
     case "claims are not returned":
-        _celery_queues.Ticket.put_back = lambda *_, **__: _celery_queues.Put("lost", os.urandom(1))
-        _celery_queues.Consumer._move_back = lambda self, entries, **_: self._commit(
-            *(_celery_queues.Delete(entry.key) for entry in entries)
+        Ticket.put_back = lambda *_, **__: Put("lost", os.urandom(1))
+        Consumer._move_back = lambda self, entries, **_: self._commit(
+            *(Delete(entry.key) for entry in entries)
         )
     case "acknowledgments are late":
-        settle = _celery_queues.Consumer.settle
-        _celery_queues.Consumer.settle = lambda self, *arguments: (
+        settle = Consumer.settle
+        Consumer.settle = lambda self, *arguments: (
             settle(self, *arguments) if random.random() < 0.8 else None
         )
     case "results do not wait":
-        celery_backend.keep_trying = lambda attempt, *_: attempt()
+        backend.keep_trying = lambda attempt, *_: attempt()
 
 if __name__ == "__main__":
     produce(sys.argv[1], float(sys.argv[2]))

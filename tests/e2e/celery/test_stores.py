@@ -13,8 +13,8 @@ import pytest
 from celery import Celery, chord
 
 from kvorum import Client, OutcomeUnknown, Put
-from kvorum.integrations._celery_client import get_shared_client
 from kvorum.integrations.celery import configure
+from kvorum.integrations.celery.store import get_shared_client
 from kvorum.testing import Factory
 from tests.e2e.celery.workers import Site, SiteFactory, stop_warmly
 from tests.harness.certificates import CertificateAuthority

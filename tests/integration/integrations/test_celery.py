@@ -25,7 +25,8 @@ from celery.exceptions import Reject
 from celery.schedules import BaseSchedule, crontab, schedstate, schedule, solar
 
 from kvorum import AsyncClient, Client, OutcomeUnknown
-from kvorum.integrations.celery import Entries, Once, Scheduler, _BeatEntrySchedule
+from kvorum.integrations.celery import Entries, Once, Scheduler
+from kvorum.integrations.celery.beat.calendars import Calendar
 from tests.harness.free_ports import free_port
 from tests.harness.member_process import MemberProcess
 from tests.harness.polling import wait_for
@@ -33,19 +34,17 @@ from tests.harness.polling import wait_for
 # --- due times ----------------------------------------------------------------------------------
 
 
-def make_plan(rule: Any, zone: str = "UTC", **options: Any) -> _BeatEntrySchedule:
+def make_plan(rule: Any, zone: str = "UTC", **options: Any) -> Calendar:
     app = Celery(set_as_current=False)
     app.conf.timezone = zone
-    return _BeatEntrySchedule(
-        beat.ScheduleEntry("a", "task", schedule=rule, options=options, app=app)
-    )
+    return Calendar(beat.ScheduleEntry("a", "task", schedule=rule, options=options, app=app))
 
 
 def parse_time_ms(text: str) -> int:
     return round(datetime.fromisoformat(text).timestamp() * 1000)
 
 
-def format_next_due_times(plan: _BeatEntrySchedule, start: str, count: int) -> str:
+def format_next_due_times(plan: Calendar, start: str, count: int) -> str:
     timestamps = [parse_time_ms(start)]
     plan.last_run_at = timestamps[0]
     for _ in range(count):

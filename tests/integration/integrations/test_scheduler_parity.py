@@ -44,6 +44,7 @@ from celery.utils import time as celery_time
 
 from kvorum.integrations import celery as kvorum_celery
 from kvorum.integrations.apscheduler import KvorumJobStore
+from kvorum.integrations.celery.beat import calendars
 from tests.harness.member_process import MemberProcess
 from tests.harness.polling import wait_for
 
@@ -123,7 +124,7 @@ SCHEDULES: dict[str, Callable[[Celery], Any]] = {
 def clock(monkeypatch: pytest.MonkeyPatch) -> SimpleNamespace:
     state = SimpleNamespace(now=START_TIMESTAMP)
     fake = SimpleNamespace(time=lambda: state.now, time_ns=lambda: round(state.now * 1e9))
-    monkeypatch.setattr(kvorum_celery, "time", fake)
+    monkeypatch.setattr(calendars, "time", fake)
     monkeypatch.setattr(Celery, "now", lambda app: datetime.fromtimestamp(state.now, app.timezone))
     return state
 
@@ -152,7 +153,7 @@ def test_due_times_match_builtin_celery_scheduler(clock: SimpleNamespace, zone: 
         expected: list[float] = []
         builtin = beat.Scheduler(app)
         builtin.apply_entry = lambda *_, to=expected, **__: to.append(clock.now)
-        plan = kvorum_celery._BeatEntrySchedule(
+        plan = calendars.Calendar(
             beat.ScheduleEntry(name, "task", schedule=make_schedule(app), app=app)
         )
         plan.last_run_at = round(START_TIMESTAMP * 1000)
@@ -160,7 +161,7 @@ def test_due_times_match_builtin_celery_scheduler(clock: SimpleNamespace, zone: 
         for tick in range(1, 4 * DAY_SECONDS // TICK_SECONDS):
             clock.now = START_TIMESTAMP + tick * TICK_SECONDS
             builtin.tick()
-            now = kvorum_celery._now_ms()
+            now = calendars.now_ms()
             if (
                 plan.poll_schedule()
                 if plan.is_polled

@@ -33,7 +33,7 @@ from kvorum.client.errors import (
     QuotaExceeded,
     Unavailable,
 )
-from kvorum.integrations._celery_client import get_shared_client, is_too_large, keep_trying, log
+from kvorum.integrations.celery.store import get_shared_client, is_too_large, keep_trying, log
 
 _MIN_CHORD_SECONDS: Final = 7 * 86_400
 """How long the parts of a chord are kept at least, because they must outlast the slowest one."""

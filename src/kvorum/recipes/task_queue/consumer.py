@@ -1,18 +1,9 @@
-"""How the broker for Celery stores messages. This module does not depend on Celery.
-
-- ``bodies/ID.SIZE``: a message. It is written once, and only its small *ticket* moves.
-- ``queues/QUEUE/TICKET``: the messages that wait, in order.
-- ``waiting/QUEUE/``: the consumers that have room for one (`WaitingLine`).
-- ``claims/LEASE/QUEUE/TICKET``: the messages that a consumer has not acknowledged yet.
-- ``state/alive/LEASE`` is on a consumer's lease, and ``state/consumers/LEASE`` outlasts it. When
-  only the latter is left, any consumer moves the claims back.
-- ``state/delayed/TIME/QUEUE/TICKET``: a message that has been interrupted more than once.
-"""
+"""Claims messages, and moves those of dead consumers back."""
 
 from __future__ import annotations
 
 import asyncio
-import random
+import logging
 import time
 from collections import deque
 from collections.abc import Callable, Sequence
@@ -20,13 +11,10 @@ from contextlib import suppress
 from functools import partial
 from itertools import accumulate
 from math import inf
-from secrets import token_hex
-from statistics import fmean
 from typing import Final, NamedTuple, NoReturn
 
 from kvorum.client import (
     AsyncClient,
-    Client,
     CommitResult,
     Delete,
     Entry,
@@ -36,145 +24,17 @@ from kvorum.client import (
     Put,
     TxnGuard,
 )
-from kvorum.client.backoff import get_retry_delay
 from kvorum.client.errors import Compacted, LeaseLost, QuotaExceeded, Unavailable
-from kvorum.client.internal import send
-from kvorum.client.rpc_methods import STATUS
 from kvorum.client.txn_ops import Scan, TxnOp
-from kvorum.integrations._celery_client import log
-from kvorum.pb import etcdserverpb as pb
 from kvorum.recipes.aio.call_context import RecipeCallContext
 from kvorum.recipes.aio.waiting_line import Place, WaitingLine
-from kvorum.recipes.blocking.call_context import RecipeCallContext as BlockingCallContext
+from kvorum.recipes.task_queue.tickets import MAX_MOVES, Claim, Ticket
 
-MAX_PRIORITY: Final = 255
-_MAX_MOVES: Final = 60
-"""Messages per transaction. Each takes two of the 128 operations that etcd allows by default."""
+log: Final = logging.getLogger(__name__)
+
 _MAX_CLAIMS: Final = 16
 _MAX_CLAIM_BYTES: Final = 1 << 20
 _MAX_SCAN: Final = 8 * _MAX_CLAIMS
-_MAX_USED_SHARE: Final = 0.8
-"""Of the quota. The autopilot frees space from 70% on."""
-_MAX_BACKLOG_SHARE: Final = 0.35
-"""Of the quota. Claims, results and their history need about as much again."""
-_RESERVED_SHARE: Final = 0.1
-"""How far running tasks may exceed both limits."""
-_OVERHEAD_BYTES: Final = 400
-"""What a message needs in the store, besides its body."""
-_ETCD_QUOTA_BYTES: Final = 2 << 30
-"""The default of etcd 3.5, which does not report its quota."""
-_FENCE: Final = "queues/fence"
-
-
-class Ticket(NamedTuple):
-    """Stands for a message in keys, which sort by priority and age."""
-
-    queue: str
-    """It contains no slash."""
-    id: str
-    size: int
-    eta: int
-    """When a consumer is going to start it, in seconds since 1970; 0 if at once."""
-    interruptions: int = 0
-
-    @classmethod
-    def parse(cls, key: str) -> Ticket:
-        queue, name = key.split("/")[-2:]
-        id, *numbers = name.split(".")
-        return cls(queue, id, *map(int, numbers))
-
-    def __str__(self) -> str:
-        return f"{self.queue}/{self.id}.{self.size}.{self.eta}.{self.interruptions}"
-
-    @property
-    def body_key(self) -> str:
-        return f"bodies/{self.id}.{self.size}"
-
-    def put_back(self, *, is_interrupted: bool) -> Put:
-        """Only the first interruption is retried at once. The delays are random, so a message that
-        kills its workers soon loses the company of those that were prefetched with it."""
-        if not is_interrupted or self.eta > time.time():
-            return Put(f"queues/{self}", "")
-        ticket = self._replace(interruptions=self.interruptions + 1)
-        if not self.interruptions:
-            return Put(f"queues/{ticket}", "")
-        due = time.time() + get_retry_delay(1, self.interruptions) * random.uniform(0.5, 1.5)
-        return Put(f"state/delayed/{due:016.3f}/{ticket}", "")
-
-
-class Publisher:
-    """Adds messages to queues. Only one thread may use it."""
-
-    def __init__(self, db: Client) -> None:
-        self._db = db
-        self._state: CommitResult | None = None
-        self._stale_at = self._last_time = 0.0
-        self._spare_bytes = inf
-        """How much more this may publish before it checks the space again."""
-        self._excess = 0.0
-        """The share of the quota by which the store is over a limit."""
-
-    def publish(self, queue: str, body: bytes, priority: int, eta: int, *, is_work: bool) -> None:
-        """Add a message once, even if a response is lost. Raises the client's errors.
-
-        If it ``is_work`` of a task that was accepted, such as the next one of a chain, this uses
-        the reserve of space, and waits through outages.
-        """
-        start = partial(BlockingCallContext, self._db, f"the queue {queue!r}", None)
-        context = start() if is_work else BlockingCallContext.without_waiting(*start.args)
-        self._last_time = now = max(time.time(), self._last_time + 1e-6)
-        id = f"{MAX_PRIORITY - priority:02x}{round(now * 1e6):014x}{token_hex(6)}"
-        ticket = Ticket(queue, id, len(body), eta)
-        puts = [Put(f"queues/{ticket}", ""), Put(ticket.body_key, body)]
-        self._spare_bytes -= len(body) + _OVERHEAD_BYTES
-        while True:
-            if self._state is None or self._spare_bytes < 0 or time.monotonic() > self._stale_at:
-                context.retry_while_unavailable(partial(self._refresh, context.db))
-            if self._excess > (_RESERVED_SHARE if is_work else 0):
-                raise QuotaExceeded(
-                    "the store accepts no more tasks, because the rest of its quota is for workers"
-                    " and locks. Let the workers catch up, lower result_expires, or run"
-                    " `kvorumctl config set quota-backend-bytes`"
-                )
-            state, self._state = self._state, None
-            assert state is not None
-            if context.write_at_most_once(
-                puts, state=state, fence=_FENCE, prefix="queues/", when=[]
-            ):
-                self._state = state
-                return
-
-    def _refresh(self, db: Client) -> None:
-        started_at, status = time.monotonic(), send(db, STATUS, pb.StatusRequest())
-        quota, used = status.dbSizeQuota or _ETCD_QUOTA_BYTES, status.dbSizeInUse
-        self._state, backlog = db.commit(Get(_FENCE), retry=True), 0.0
-        # Counting is slow, so it needs a reason. In a burst, the reported size lags behind.
-        if used > _MAX_BACKLOG_SHARE * quota or self._spare_bytes < 0:
-            sample = db.commit(Scan("bodies/", _MAX_SCAN), retry=True)
-            size = fmean([int(key.rpartition(".")[2]) for key in sample.found] or [0])
-            backlog = sample.counts[0] * (size + _OVERHEAD_BYTES)
-        self._excess = max(used / quota - _MAX_USED_SHARE, backlog / quota - _MAX_BACKLOG_SHARE)
-        self._spare_bytes, now = quota / 100, time.monotonic()
-        self._stale_at = now + max(1, 20 * (now - started_at) * bool(backlog))
-
-
-def purge(db: Client, queue: str) -> int:
-    """Delete the messages that wait in a queue, and return their number."""
-    deleted = 0
-    while found := db.commit(Scan(f"queues/{queue}/", _MAX_MOVES), retry=True).found:
-        keys = [*found, *(Ticket.parse(key).body_key for key in found)]
-        if db.commit(*map(Delete, keys), when=list(found.values()), retry=True):
-            deleted += len(found)
-    return deleted
-
-
-class Claim(NamedTuple):
-    lease: int
-    ticket: Ticket
-
-    @property
-    def key(self) -> str:
-        return f"claims/{self.lease:x}/{self.ticket}"
 
 
 class _View(NamedTuple):
@@ -297,7 +157,7 @@ class Consumer:
             if is_idle and (key := self._own_places.pop(queue, "")):
                 await self._commit(Delete(key))
         while self._settled:
-            batch = [self._settled.popleft() for _ in range(min(len(self._settled), _MAX_MOVES))]
+            batch = [self._settled.popleft() for _ in range(min(len(self._settled), MAX_MOVES))]
             # The claims of an earlier lease have been moved back.
             if batch := [(claim, op) for claim, op in batch if claim.lease == self._lease.id]:
                 ops = [one for claim, op in batch for one in (Delete(claim.key), op)]
@@ -397,7 +257,7 @@ class Consumer:
             state = await self._commit(
                 Get(prefix="state/consumers/"),
                 Scan("state/alive/"),
-                Scan("state/delayed/", _MAX_MOVES),
+                Scan("state/delayed/", MAX_MOVES),
             )
             due, pause = list[Entry](), inf
             for key, entry in state.found.items():
@@ -420,7 +280,7 @@ class Consumer:
             await self._context.poll_event(changes, seconds)
 
     async def _return_claims(self, lease: str, *, is_interrupted: bool) -> None:
-        while found := (await self._commit(Scan(f"claims/{lease}/", _MAX_MOVES))).found:
+        while found := (await self._commit(Scan(f"claims/{lease}/", MAX_MOVES))).found:
             await self._move_back(list(found.values()), is_interrupted=is_interrupted)
         await self._commit(Delete(f"state/consumers/{lease}"))
 

@@ -1,0 +1,1 @@
+"""A scheduler for Celery beat with failover."""

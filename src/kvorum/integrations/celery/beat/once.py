@@ -1,0 +1,64 @@
+"""A base class for tasks whose scheduled runs must not be repeated."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable
+from contextlib import ExitStack, suppress
+from functools import cached_property, partial
+from typing import Any
+
+from celery import Task
+from celery.exceptions import Ignore, Reject
+
+from kvorum.client import Client
+from kvorum.client.errors import Error, LeaseLost, OutcomeUnknown, Unavailable
+from kvorum.integrations.celery.beat.calendars import (
+    DAY_SECONDS,
+)
+from kvorum.integrations.celery.store import create_client, get_ttl_setting, log
+
+
+class Once(Task):  # type: ignore[misc]
+    """A base class for tasks that drop a scheduled run if any worker has already done it."""
+
+    remember = 2 * DAY_SECONDS
+    """How long an ID is remembered, in seconds."""
+
+    @cached_property
+    def _db(self) -> Client:
+        return create_client(self.app)
+
+    def __init_subclass__(cls, **options: Any) -> None:
+        # Many base classes, such as the one from Flask's documentation, override __call__ without
+        # calling super(). So this wraps whichever one the task ends up with.
+        super().__init_subclass__(**options)
+        own_call = vars(cls).get("__call__")
+
+        def call_once(self: Once, *args: Any, **kwargs: Any) -> Any:
+            call = partial(own_call, self) if own_call else super(cls, self).__call__
+            request = self.request
+            if not request.get("due") or request.get("kvorum_once"):  # not scheduled, or nested
+                return call(*args, **kwargs)
+            request.kvorum_once = True
+            return self._run_once(lambda: call(*args, **kwargs))
+
+        cls.__call__ = call_once
+
+    def _run_once(self, run: Callable[[], Any]) -> Any:
+        key = f"done/{self.request.id}.{self.request.retries}"
+        while True:
+            with suppress(LeaseLost, Unavailable, OutcomeUnknown), ExitStack() as stack:
+                # If a worker dies in the task, its lock expires, and the next message runs.
+                stack.enter_context(self._db.lock(key, ttl=get_ttl_setting(self.app)))
+                is_done, lock = self._db.get(key), stack.pop_all()
+                break
+            log.warning("Task %s is waiting for the store", self.request.id)
+        try:
+            if is_done:
+                raise Ignore("repetition")
+            return run()
+        finally:
+            with suppress(Error), lock:
+                if not is_done and not isinstance(sys.exception(), SystemExit | Reject):
+                    self._db.put(key, "", ttl=self.remember, retry=True)

@@ -1,0 +1,172 @@
+"""Passes messages from the client's thread to Celery's."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+import time
+from collections import deque
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from functools import cached_property, partial
+from math import inf
+from typing import Any, Final
+from weakref import WeakValueDictionary
+
+from celery import Celery
+from celery.exceptions import ImproperlyConfigured
+from kombu.transport import virtual
+
+from kvorum.client import AsyncClient, Client
+from kvorum.client.errors import (
+    OutcomeUnknown,
+    Unavailable,
+)
+from kvorum.client.internal import create_client, get_background, get_view
+from kvorum.integrations.celery.broker.channel import Channel
+from kvorum.integrations.celery.store import (
+    get_shared_client,
+)
+from kvorum.version import VERSION
+
+BROKER_URL: Final = "kvorum://"
+APP_OPTION: Final = "kvorum_app"
+apps: Final[WeakValueDictionary[int, Celery]] = WeakValueDictionary()
+"""By the number in that option. A transport gets no application, and its options must be JSON."""
+_CLOSE_SECONDS: Final = 10.0
+_BUSY_POLL_SECONDS: Final = 0.02
+"""Celery only passes on the acknowledgments of other threads when it has stopped waiting."""
+
+
+class Transport(virtual.Transport):  # type: ignore[misc]
+    Channel = Channel
+    driver_type = driver_name = "kvorum"
+    can_parse_url = True
+    implements = virtual.Transport.implements.extend(
+        asynchronous=True, exchange_type=frozenset(("direct", "topic", "fanout"))
+    )
+    connection_errors = (*virtual.Transport.connection_errors, OutcomeUnknown, Unavailable)
+
+    def __init__(self, client: Any, **options: Any) -> None:
+        super().__init__(client, **options)
+        self.temporary: dict[str, dict[tuple[str, str], int | None]] = {}
+        """For each temporary queue and binding, the revision at which it was declared."""
+        self._inbox: deque[Callable[[], bool]] = deque()
+        """What other threads have for Celery's. Each returns whether it has delivered a message."""
+        self._sockets: tuple[socket.socket, ...] = ()
+        self._hub: Any = None
+
+    def driver_version(self) -> str:
+        return VERSION
+
+    def as_uri(self, uri: str, *_: Any, **__: Any) -> str:
+        return uri
+
+    @cached_property
+    def app(self) -> Celery:
+        if (app := apps.get(self.client.transport_options.get(APP_OPTION))) is None:
+            raise ImproperlyConfigured(
+                "Kvorum's broker needs configure(app), and no broker_transport_options"
+            )
+        return app
+
+    @cached_property
+    def db(self) -> Client:
+        return get_shared_client(self.app)
+
+    def establish_connection(self) -> Any:
+        if not get_view(self.db).session.has_reached_server:
+            self.db.revision()  # so that Celery reports a wrong address as it would for any broker
+        return super().establish_connection()
+
+    def close_connection(self, connection: Any) -> None:
+        super().close_connection(connection)
+        if self._hub is not None and self._sockets:
+            self._hub.remove(self._sockets[0])
+        for one in self._sockets:
+            one.close()
+        self._sockets = ()
+
+    # The client's thread
+
+    @cached_property
+    def async_db(self) -> AsyncClient:
+        return create_client(AsyncClient, get_view(self.db), get_background(self.db).transport)
+
+    def call_soon(self, function: Callable[..., object], *arguments: object) -> None:
+        with suppress(RuntimeError):  # the program is exiting
+            get_background(self.db).call_soon(partial(function, *arguments))
+
+    def start_task(self, work: Callable[[], Awaitable[None]]) -> asyncio.Task[None]:
+        """Run this in the client's thread, and raise its error in Celery's."""
+
+        def fail(error: BaseException) -> bool:
+            raise error.exceptions[0] if isinstance(error, ExceptionGroup) else error
+
+        async def run() -> None:
+            try:
+                await work()
+            except Exception as error:
+                self.post(fail, error)
+
+        async def start() -> asyncio.Task[None]:
+            return background.transport.start_task(run())
+
+        background = get_background(self.db)
+        return background.run(start)
+
+    def finish_task(self, task: asyncio.Task[None]) -> None:
+        async def finish() -> None:
+            await asyncio.wait([task], timeout=_CLOSE_SECONDS)
+            task.cancel()
+
+        with suppress(RuntimeError):  # the program is exiting
+            get_background(self.db).run(finish)
+
+    # Celery's thread
+
+    def open_inbox(self) -> None:
+        if not self._sockets:
+            self._sockets = socket.socketpair()
+            for one in self._sockets:
+                one.setblocking(False)
+
+    def post(self, deliver: Callable[..., bool], *arguments: object) -> None:
+        self._inbox.append(partial(deliver, *arguments))
+        if len(self._inbox) == 1:
+            self._wake()
+
+    def _wake(self) -> None:
+        with suppress(OSError, IndexError):  # it is full, or closed
+            self._sockets[1].send(b"\0")
+
+    def _deliver_next(self) -> bool:
+        """Return whether there was a message. The socket stays readable while there are more, so
+        Celery can acknowledge a task, or stop, before the next one."""
+        is_delivered = False
+        while self._inbox and not is_delivered:
+            is_delivered = self._inbox.popleft()()
+        if not self._inbox:
+            with suppress(OSError, IndexError):
+                self._sockets[0].recv(4096)
+            if self._inbox:  # its byte may have been among those
+                self._wake()
+        return is_delivered
+
+    def drain_events(self, connection: Any, timeout: float | None = None) -> None:
+        self.open_inbox()
+        if timeout and any(channel.is_full for channel in self.channels):
+            timeout = min(timeout, _BUSY_POLL_SECONDS)
+        deadline = inf if timeout is None else time.monotonic() + timeout
+        while not self._deliver_next():
+            if (left := deadline - time.monotonic()) <= 0:
+                raise TimeoutError
+            self._sockets[0].settimeout(min(left, 1))  # select() fails with many open files
+            with suppress(TimeoutError):
+                self._sockets[0].recv(1, socket.MSG_PEEK)
+            self._sockets[0].setblocking(False)
+
+    def register_with_event_loop(self, connection: Any, loop: Any) -> None:
+        self.open_inbox()
+        self._hub = loop
+        loop.add_reader(self._sockets[0], self._deliver_next)
