@@ -47,7 +47,7 @@ SERVER_REQUIREMENTS = [
 EXTRAS = {
     "server": SERVER_REQUIREMENTS,
     "backup": [*SERVER_REQUIREMENTS, "obstore>=0.12", "pyrage>=1.2.1", "zstandard>=0.22"],
-    "celery": ["celery>=5.5,<5.7"],  # the broker relies on private names
+    "celery": ["celery>=5.5,<5.8"],  # the broker relies on private names
     "tracing": ["opentelemetry-exporter-otlp-proto-grpc>=1.27", "opentelemetry-sdk>=1.27"],
     "typed": ["msgspec>=0.18"],
 }
