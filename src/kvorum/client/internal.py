@@ -61,6 +61,11 @@ def create_unconnected_view() -> SessionWithOptions:
     return SessionWithOptions(SharedConnectionState(settings))
 
 
+def is_closed(db: Client[Any]) -> bool:
+    """Return whether the client's connections have been closed."""
+    return db._transport._closed
+
+
 def get_background(db: Client[Any]) -> BackgroundRunner:
     """Return the thread that runs what the client holds in this process."""
     return db._transport.background

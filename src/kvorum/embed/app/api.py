@@ -33,6 +33,9 @@ from kvorum.embed.app.supervisor import MemberSupervisor
 
 _POLL_SECONDS: Final = 0.05
 
+_joined: Final[weakref.WeakValueDictionary[str, InstanceClient]] = weakref.WeakValueDictionary()
+"""The latest client that `join` has returned for each directory."""
+
 
 class _InstanceStatus:
     _supervisor: MemberSupervisor
@@ -210,7 +213,19 @@ def join(
         restore_from=check_archive("restore_from", restore_from),
         settings=_check_settings(quota_backend_bytes, auto_compaction_retention, log_level),
     )
-    return run_instance(options, wait=wait, timeout=_check_timeout(timeout, wait=wait))
+    client = run_instance(options, wait=wait, timeout=_check_timeout(timeout, wait=wait))
+    _joined[options.data_dir] = client
+    return client
+
+
+def find_joined_client(real_path: str) -> InstanceClient | None:
+    """Return the client that `join` has returned for a directory, if the program still has it."""
+    return _joined.get(real_path)
+
+
+def get_data_dir(db: Client[Any] | AsyncClient[Any]) -> str | None:
+    """Return the directory of a client that comes from `local` or `join`, or None for others."""
+    return db._supervisor.data_dir if isinstance(db, _InstanceStatus) else None
 
 
 def run_instance(options: Options, *, wait: bool, timeout: float | None = None) -> InstanceClient:
