@@ -3,37 +3,31 @@
 from __future__ import annotations
 
 import logging
-import os
 import time
 from collections.abc import Callable
-from functools import cache
 from typing import Any, Final, TypeVar
 from weakref import WeakKeyDictionary
 
-from kvorum import embed
 from kvorum.client import Client
 from kvorum.client.backoff import OutageBackoff
 from kvorum.client.errors import Error, OutcomeUnknown, Unavailable
-from kvorum.integrations._scheduler_utils import connect_with_prefix
+from kvorum.integrations.stores import connect
 
 T = TypeVar("T")
 
 log: Final = logging.getLogger("kvorum.integrations.celery")
 
+DEFAULT_WORKER_TTL: Final = 60
+"""In seconds. A task may block the interpreter, and with it the lease's renewal, for half a minute.
+A renewal is due after a third of the TTL, which leaves 40 seconds."""
+_DEFAULT_BEAT_TTL: Final = 10
+
 _clients: Final[WeakKeyDictionary[Any, Client]] = WeakKeyDictionary()
 
 
-@cache
-def _open_local(directory: str) -> Client:
-    return embed.local(directory)
-
-
 def create_client(app: Any) -> Client:
-    """Return a client for the store in ``kvorum_url``. Servers have a colon, unlike a directory."""
-    store = app.conf.get("kvorum_url")
-    if isinstance(store, os.PathLike) or (isinstance(store, str) and store and ":" not in store):
-        store = _open_local(os.path.abspath(os.path.expanduser(store)))
-    return connect_with_prefix(store, "celery/")
+    """Return a client for the store in ``kvorum_url``."""
+    return connect(app.conf.get("kvorum_url"), "celery/")
 
 
 def get_shared_client(app: Any) -> Client:
@@ -41,8 +35,18 @@ def get_shared_client(app: Any) -> Client:
     return _clients.get(app) or _clients.setdefault(app, create_client(app))
 
 
-def get_ttl_setting(app: Any) -> int:
-    value = app.conf.get("kvorum_ttl", 10)  # text, if it comes from an environment variable
+def get_worker_ttl(app: Any) -> int:
+    """Return the seconds after which others take over the tasks of an unresponsive worker."""
+    return _get_ttl(app, DEFAULT_WORKER_TTL)
+
+
+def get_beat_ttl(app: Any) -> int:
+    """Return the seconds after which an unresponsive leader of beat is replaced."""
+    return _get_ttl(app, _DEFAULT_BEAT_TTL)
+
+
+def _get_ttl(app: Any, default: int) -> int:
+    value = app.conf.get("kvorum_ttl", default)  # text, if it comes from an environment variable
     if not str(value).isdigit() or not int(value):
         raise ValueError(f"kvorum_ttl must be a positive whole number of seconds, not {value!r}")
     return int(value)

@@ -16,7 +16,7 @@ from kvorum.client.errors import Error, LeaseLost, OutcomeUnknown, Unavailable
 from kvorum.integrations.celery.beat.calendars import (
     DAY_SECONDS,
 )
-from kvorum.integrations.celery.store import create_client, get_ttl_setting, log
+from kvorum.integrations.celery.store import create_client, get_worker_ttl, log
 
 
 class Once(Task):  # type: ignore[misc]
@@ -50,7 +50,7 @@ class Once(Task):  # type: ignore[misc]
         while True:
             with suppress(LeaseLost, Unavailable, OutcomeUnknown), ExitStack() as stack:
                 # If a worker dies in the task, its lock expires, and the next message runs.
-                stack.enter_context(self._db.lock(key, ttl=get_ttl_setting(self.app)))
+                stack.enter_context(self._db.lock(key, ttl=get_worker_ttl(self.app)))
                 is_done, lock = self._db.get(key), stack.pop_all()
                 break
             log.warning("Task %s is waiting for the store", self.request.id)

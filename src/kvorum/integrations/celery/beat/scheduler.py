@@ -24,7 +24,7 @@ from kvorum.integrations.celery.beat.calendars import (
     now_ms,
 )
 from kvorum.integrations.celery.beat.entries import KEY_KINDS, decode_entry
-from kvorum.integrations.celery.store import create_client, get_ttl_setting, log
+from kvorum.integrations.celery.store import create_client, get_beat_ttl, log
 
 _MAX_BACKOFF_SECONDS: Final = 600
 _UNUSED_HOOKS: Final = ("apply_entry", "is_due", "populate_heap", "reserve")
@@ -53,7 +53,7 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
             except Exception as error:
                 reason = str(error) or f"its schedule raised {error!r}"
                 raise ValueError(f"beat_schedule[{entry.name!r}] is invalid: {reason}") from None
-        self._ttl = get_ttl_setting(self.app)
+        self._ttl = get_beat_ttl(self.app)
         self._db, self._closed = create_client(self.app).namespace("beat/"), Event()
         self._changed_keys = SimpleQueue[str]()
         self._next_poll_times: dict[str, int] = {}
