@@ -21,7 +21,7 @@ from pathlib import Path
 from typing import Final
 from xml.etree import ElementTree
 
-from kvorum.integrations.celery.broker.transport import BROKER_URL
+from kvorum.integrations.stores import UNNAMED
 from kvorum.testing import Factory
 from tests.harness.build_cache import get_cache_dir, lock_directory
 from tests.harness.free_ports import free_port
@@ -82,7 +82,8 @@ def run_tests(sources: Path, arguments: list[str], store: str) -> dict[str, bool
         if store != "redis":
             shutil.copy(Path(__file__).with_name("plugin.py"), directory / "kvorum_plugin.py")
             command += "-p", "kvorum_plugin"
-            env |= {"TEST_STORE": str(directory / "data"), "TEST_BROKER": BROKER_URL}
+            env |= {"TEST_STORE": str(directory / "data"), "TEST_BROKER": UNNAMED}
+            env["TEST_BACKEND"] = UNNAMED
         if store == "cluster":
             cluster = stack.enter_context(stack.enter_context(Factory()).cluster(3))
             env["TEST_STORE"] = ",".join(cluster.endpoints)

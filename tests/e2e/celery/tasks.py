@@ -1,4 +1,4 @@
-"""An application with the recommended settings. Its tasks record each start in ``journal``.
+"""An application with the default settings. Its tasks record each start in ``journal``.
 
 TEST_STORE is its store, and TEST_CELERY_BUG names a bug to plant. As a script, it is a producer.
 """
@@ -19,7 +19,7 @@ from kvorum.recipes.task_queue.tickets import Ticket
 
 app = Celery("tasks")
 configure(app, os.environ["TEST_STORE"])
-app.conf.update(task_acks_late=True, task_reject_on_worker_lost=True, worker_lost_wait=1)
+app.conf.update(worker_lost_wait=1)
 app.conf.update(json.loads(os.environ.get("TEST_SETTINGS", "{}")))
 
 

@@ -213,7 +213,7 @@ def test_many_messages_return_without_stalling_the_worker(make_site: SiteFactory
 @pytest.mark.parametrize(
     ("settings", "name"),
     [
-        ({"broker_transport_options": {"visibility_timeout": 1}}, "broker_transport_options"),
+        ({"broker_transport_options": {"priority_steps": [0, 1]}}, "priority_steps"),
         ({"broker_url": "memory://"}, "broker_url is set"),
         ({"broker_write_url": "memory://"}, "broker_write_url is set"),
         ({"worker_disable_prefetch": True}, "worker_disable_prefetch"),

@@ -33,7 +33,8 @@ from kvorum.client.errors import (
     QuotaExceeded,
     Unavailable,
 )
-from kvorum.integrations.celery.store import get_shared_client, is_too_large, keep_trying, log
+from kvorum.integrations.celery.store import get_backend_client, is_too_large, keep_trying, log
+from kvorum.integrations.stores import UNNAMED, hide_password
 
 _MIN_CHORD_SECONDS: Final = 7 * 86_400
 """How long the parts of a chord are kept at least, because they must outlast the slowest one."""
@@ -46,10 +47,11 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
 
     @cached_property
     def _db(self) -> Client:
-        return get_shared_client(self.app)
+        return get_backend_client(self.app, self.url)
 
     def as_uri(self, include_password: bool = False) -> str:
-        return "kvorum://"
+        url: str = self.url or UNNAMED
+        return url if include_password else hide_password(url)
 
     @property
     def _ttl(self) -> int | None:

@@ -2,21 +2,51 @@
 
 from __future__ import annotations
 
-import os
-from typing import Any, Final
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any, Final, NamedTuple
 
 import celery
 from celery import Celery
 from celery.exceptions import ImproperlyConfigured
+from celery.utils.imports import symbol_by_name
+from kombu import Connection
 
-from kvorum.client import AsyncClient, Client
+from kvorum.integrations.celery.beat.scheduler import Scheduler
+from kvorum.integrations.celery.broker.late_acks import default_to_late_acks
+from kvorum.integrations.celery.broker.options import find_connection_problem
+from kvorum.integrations.celery.broker.transport import Transport
+from kvorum.integrations.celery.conf import is_set, override
+from kvorum.integrations.celery.store import read_store
+from kvorum.integrations.celery.store_url import StoreUrl
+from kvorum.integrations.stores import (
+    UNNAMED,
+    ResolvedStore,
+    Store,
+    describe_store,
+    get_directory_url,
+    hide_password,
+    is_kvorum_url,
+    resolve_store,
+)
 
 _MIN_CELERY_VERSION: Final = (5, 5)
+_SCHEDULER: Final = "kvorum.integrations.celery:Scheduler"
+_BROKER_URLS: Final = ("broker_url", "broker_read_url", "broker_write_url")
+
+
+class Choice(NamedTuple):
+    """The arguments of `configure`."""
+
+    store: ResolvedStore
+    broker: bool
+    results: bool
+    beat: bool
 
 
 def configure(
     app: Celery,
-    store: str | os.PathLike[str] | Client[Any] | AsyncClient[Any] | None = None,
+    store: Store = None,
     *,
     broker: bool = True,
     results: bool = True,
@@ -25,38 +55,115 @@ def configure(
     """Make Kvorum the application's broker, result backend and scheduler.
 
     `store` is a directory for `kvorum.embed.local`, a cluster's URL, or a client, such as that of
-    `kvorum.embed.join`. By default, it is the setting ``kvorum_url``. Nothing is opened until it is
-    needed. Set `broker`, `results` or `beat` to False to keep another one.
+    `kvorum.embed.join`. By default, the settings or the environment name it. Nothing is opened
+    until it is needed. Set `broker`, `results` or `beat` to False to keep another one.
 
-    Raises ImproperlyConfigured for a version of Celery that is too old. The program exits with a
-    message if other settings override these, and a worker if they cannot work.
+    Raises ImproperlyConfigured for a version of Celery that is too old, and TypeError or ValueError
+    for an invalid `store`. If other settings conflict with these, the program exits with a message
+    when Celery reads them.
     """
+    check_celery_version()
+    app.kvorum_choice = Choice(resolve_store(store), broker, results, beat)
+
+    def apply(**_: object) -> None:
+        with exit_on_invalid_settings():
+            apply_choice(app, app.kvorum_choice)
+
+    # Reading a setting now would load Django's settings too early, or before `config_from_object`.
+    app.on_after_configure.connect(apply, weak=False)
+    if app.configured:
+        apply()
+
+
+def check_celery_version() -> None:
     if celery.VERSION < _MIN_CELERY_VERSION:
         raise ImproperlyConfigured(f"Kvorum needs Celery 5.5 or later, not {celery.__version__}")
-    if store is not None:
-        app.conf.kvorum_url = store
-    expected: dict[str, str] = {}
-    if broker:
-        from kvorum.integrations.celery.broker.setup import install
-        from kvorum.integrations.celery.broker.transport import BROKER_URL
 
-        install(app)
-        expected = dict.fromkeys(("broker_url", "broker_read_url", "broker_write_url"), BROKER_URL)
-    if results:
-        expected["result_backend"] = "kvorum.integrations.celery.backend:Backend"
-        app.conf.result_backend = expected["result_backend"]
-    if beat:
-        app.conf.beat_scheduler = "kvorum.integrations.celery:Scheduler"
 
-    def check(**_: object) -> None:
-        for name, value in expected.items():
-            if getattr(app.conf, name) != value:
-                # Celery only logs the exceptions of a signal's receivers.
-                raise SystemExit(
-                    f"Celery would not use Kvorum, because {name} is set. Remove it, and"
-                    f" CELERY_{name.upper()} from the settings and the environment"
-                )
+def get_choice(app: Celery) -> Choice | None:
+    """Return None for an application that has only settings."""
+    return getattr(app, "kvorum_choice", None)
 
-    app.on_after_configure.connect(check, weak=False)
-    if app.configured:
-        check()
+
+@contextmanager
+def exit_on_invalid_settings() -> Iterator[None]:
+    """Celery only logs the exceptions of a signal's receivers, and continues."""
+    try:
+        yield
+    except (ImproperlyConfigured, TypeError, ValueError) as error:
+        raise SystemExit(str(error)) from None
+
+
+def apply_choice(app: Celery, choice: Choice) -> None:
+    """Write the settings. Raises ValueError if those that exist conflict with the choice."""
+    conf = app.conf
+    _refuse_other_parts(app, choice)
+    store = _choose_store(conf, choice)
+    url = store if is_kvorum_url(store) else StoreUrl.describe(store)
+    if store != UNNAMED:
+        override(conf, "kvorum_url", StoreUrl.describe(store))
+    if choice.results:
+        override(conf, "result_backend", url)
+    if choice.beat and not is_set(conf, "beat_scheduler"):
+        override(conf, "beat_scheduler", _SCHEDULER)
+    if choice.broker:
+        override(conf, "broker_url", url)
+        default_to_late_acks(app)
+        if problem := find_connection_problem(app.connection_for_write()):
+            raise ValueError(problem)
+
+
+def _refuse_other_parts(app: Celery, choice: Choice) -> None:
+    conf = app.conf
+    if choice.broker:
+        for name in _BROKER_URLS:
+            if (url := getattr(conf, name)) and not is_kvorum_url(url):
+                raise ValueError(describe_conflict(name, url, "broker"))
+        if (transport := conf.broker_transport) and not _is_our_transport(transport):
+            raise ValueError(describe_conflict("broker_transport", transport, "broker"))
+    backend = app.backend_cls or conf.result_backend
+    if choice.results and backend and not is_kvorum_url(backend):
+        raise ValueError(describe_conflict("result_backend", backend, "results"))
+    if choice.beat and is_set(conf, "beat_scheduler") and not is_our_scheduler(conf.beat_scheduler):
+        raise ValueError(describe_conflict("beat_scheduler", conf.beat_scheduler, "beat"))
+
+
+def describe_conflict(name: str, value: object, part: str) -> str:
+    return (
+        f"configure() selects Kvorum, but {name} is set to {hide_password(str(value))}. To use"
+        f" Kvorum, remove {name} and CELERY_{name.upper()} from the settings, the environment and"
+        f" the command line. To keep the setting, pass {part}=False to configure()"
+    )
+
+
+def _is_our_transport(transport: object) -> bool:
+    return issubclass(Connection(UNNAMED, transport=transport).get_transport_cls(), Transport)
+
+
+def is_our_scheduler(scheduler: object) -> bool:
+    """Return whether a class, or the name of one, is Kvorum's scheduler or a subclass of it."""
+    try:
+        return issubclass(symbol_by_name(scheduler, {"kvorum": _SCHEDULER}), Scheduler)
+    except Exception:  # django-celery-beat, for one, cannot be imported before Django is set up
+        return False
+
+
+def _choose_store(conf: Any, choice: Choice) -> ResolvedStore:
+    """Return the store on which the argument and the settings agree. Raises ValueError."""
+    values = {"configure()": choice.store, "kvorum_url": conf.get("kvorum_url")}
+    if choice.broker:
+        values |= {name: getattr(conf, name) for name in _BROKER_URLS}
+    if choice.results:
+        values["result_backend"] = conf.result_backend
+    stores = {name: read_store(value) for name, value in values.items()}
+    named = [(name, store) for name, store in stores.items() if store != UNNAMED]
+    if not named:
+        return UNNAMED
+    first_name, first = named[0]
+    for name, store in named:
+        if (get_directory_url(store) or store) != (get_directory_url(first) or first):
+            raise ValueError(
+                f"{first_name} names the store {describe_store(first)}, but {name} names"
+                f" {describe_store(store)}. Remove one of them"
+            )
+    return first

@@ -6,12 +6,23 @@ import logging
 import time
 from collections.abc import Callable
 from typing import Any, Final, TypeVar
-from weakref import WeakKeyDictionary
+
+from celery._state import _get_active_apps
+from celery.exceptions import ImproperlyConfigured
 
 from kvorum.client import Client
 from kvorum.client.backoff import OutageBackoff
 from kvorum.client.errors import Error, OutcomeUnknown, Unavailable
-from kvorum.integrations.stores import connect
+from kvorum.integrations.celery.conf import override
+from kvorum.integrations.celery.store_url import StoreUrl
+from kvorum.integrations.stores import (
+    UNNAMED,
+    ResolvedStore,
+    connect,
+    connect_shared,
+    is_kvorum_url,
+    resolve_store,
+)
 
 T = TypeVar("T")
 
@@ -22,17 +33,86 @@ DEFAULT_WORKER_TTL: Final = 60
 A renewal is due after a third of the TTL, which leaves 40 seconds."""
 _DEFAULT_BEAT_TTL: Final = 10
 
-_clients: Final[WeakKeyDictionary[Any, Client]] = WeakKeyDictionary()
+_KEY_PREFIX: Final = "celery/"
+
+
+def read_store(value: Any) -> ResolvedStore:
+    """Return the store that a setting names. Raises ImproperlyConfigured, and the errors of
+    `resolve_store`."""
+    if not isinstance(value, StoreUrl):
+        return resolve_store(value)
+    return _find_client(value) if value.store is None else value.store
+
+
+def _find_client(url: StoreUrl) -> ResolvedStore:
+    """A spawned process gets a copy of the application without its client. It then imports the
+    tasks, which creates the original again."""
+    for app in list(_get_active_apps()):
+        original = app.conf.get("kvorum_url")
+        if isinstance(original, StoreUrl) and str(original) == url and original.store is not None:
+            return original.store
+    raise ImproperlyConfigured(
+        f"the client for {url} cannot be sent to this process: call configure() in a module that"
+        " the worker imports, or name the store by its URL"
+    )
+
+
+def find_store(app: Any) -> ResolvedStore:
+    """Return the store in ``kvorum_url``, or else that of the broker or the result backend."""
+    conf = app.conf
+    urls = filter(is_kvorum_url, (conf.broker_url, conf.result_backend))
+    stores = map(read_store, (conf.get("kvorum_url"), *urls))
+    return next((store for store in stores if store != UNNAMED), UNNAMED)
+
+
+def pin_store(app: Any) -> None:
+    """Make ``kvorum_url`` absolute, so that it keeps its meaning after ``os.chdir``."""
+    value = app.conf.get("kvorum_url")
+    if not isinstance(value, StoreUrl) and (store := resolve_store(value)) != UNNAMED:
+        override(app.conf, "kvorum_url", StoreUrl.describe(store))
+
+
+def _find_store_of_unnamed_broker() -> ResolvedStore:
+    """kombu does not tell a transport which application it belongs to."""
+    stores = set()
+    for app in list(_get_active_apps()):
+        if app.configured and app.conf.broker_url in (UNNAMED, f"{UNNAMED}/"):
+            pin_store(app)
+            stores.add(find_store(app))
+    if len(stores) > 1:
+        raise ImproperlyConfigured(
+            f"several applications in this process have the broker_url {UNNAMED}, but different"
+            " stores: name each store in broker_url"
+        )
+    return stores.pop() if stores else UNNAMED
 
 
 def create_client(app: Any) -> Client:
-    """Return a client for the store in ``kvorum_url``."""
-    return connect(app.conf.get("kvorum_url"), "celery/")
+    """Return a new client for the application's store."""
+    pin_store(app)
+    return connect(find_store(app), _KEY_PREFIX)
 
 
 def get_shared_client(app: Any) -> Client:
-    """Celery has a backend for each thread, and many connections. They all use this client."""
-    return _clients.get(app) or _clients.setdefault(app, create_client(app))
+    """Return this process's client for the application's store."""
+    pin_store(app)
+    return connect_shared(find_store(app), _KEY_PREFIX)
+
+
+def get_backend_client(app: Any, url: str | None) -> Client:
+    """Return this process's client for a backend's URL. A backend that was pickled has none."""
+    url = url or app.conf.result_backend
+    if is_kvorum_url(url) and (store := read_store(url)) != UNNAMED:
+        return connect_shared(store, _KEY_PREFIX)
+    return get_shared_client(app)
+
+
+def get_broker_client(url: str) -> Client:
+    """Return this process's client for a broker's URL."""
+    store = read_store(url)
+    return connect_shared(
+        _find_store_of_unnamed_broker() if store == UNNAMED else store, _KEY_PREFIX
+    )
 
 
 def get_worker_ttl(app: Any) -> int:

@@ -17,9 +17,6 @@ from kvorum.client.errors import (
 )
 from kvorum.integrations.celery.broker.declarations import escape
 from kvorum.integrations.celery.broker.publishing import PublishingChannel
-from kvorum.integrations.celery.store import (
-    get_worker_ttl,
-)
 from kvorum.recipes.aio.call_context import RecipeCallContext
 from kvorum.recipes.task_queue.consumer import Consumer
 from kvorum.recipes.task_queue.tickets import Claim
@@ -61,7 +58,7 @@ class Channel(PublishingChannel):
             bindings.update(dict.fromkeys(bindings))  # a later consumer must not get these again
             self._watches[consumer_tag] = list(map(self.connection.start_task, watches))
         elif self._consumer is None:
-            ttl, db = get_worker_ttl(self.connection.app), self.connection.async_db
+            ttl, db = self.connection.worker_ttl, self.connection.async_db
             self._consumer = Consumer(db, ttl, partial(self.connection.post, self._deliver_claim))
             self._consumer_task = self.connection.start_task(self._consumer.run)
         self._update_consumer()

@@ -40,6 +40,11 @@ def _is_retry(headers: dict[str, Any], request: Any) -> bool:
     return bool(headers.get("id") == request.id and headers["retries"] > request.retries)
 
 
+def _is_event(message: Any) -> bool:
+    """The name of their exchange is a setting, but only Celery's events have just this header."""
+    return bool(message["headers"].keys() == {"hostname"})
+
+
 def _explain(error: Error, size: int) -> Error:
     if not is_too_large(error):
         return error
@@ -60,7 +65,7 @@ class PublishingChannel(DeclaringChannel):
         data = f"{json.dumps(message)}\n".encode() + (
             body.encode() if isinstance(body, str) else body
         )
-        is_event = self._is_for_events(exchange)
+        is_event = _is_event(message)
         if is_event and time.monotonic() < self._drops_events_until:
             return
         task = None if is_event else get_current_worker_task()
@@ -79,9 +84,6 @@ class PublishingChannel(DeclaringChannel):
                 task.backend.mark_as_failure(task.request.id, problem, request=task.request)
             raise problem from None
 
-    def _is_for_events(self, exchange: str) -> bool:
-        return bool(exchange == self.connection.app.conf.event_exchange)
-
     def _route(
         self, message: Any, data: bytes, exchange: str, routing_key: str, is_work: bool
     ) -> None:
@@ -96,7 +98,7 @@ class PublishingChannel(DeclaringChannel):
         for queue in queues:
             self._publisher.publish(escape(queue), data, priority, max(eta, 0), is_work=is_work)
         declared = self.state.exchanges.get(exchange)
-        is_event = self._is_for_events(exchange)
+        is_event = _is_event(message)
         if declared and (is_event or declared["type"] == "fanout" or not declared["durable"]):
             key = f"broadcasts/{escape(exchange)}/{escape(routing_key.partition('.')[0])}"
             self._db.put(key, data, ttl=_BROADCAST_SECONDS)

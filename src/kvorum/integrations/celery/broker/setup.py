@@ -1,41 +1,58 @@
-"""Makes the broker known to Celery, and checks a worker's settings."""
+"""Makes the broker known to Celery, and prepares a worker that uses it."""
 
 from __future__ import annotations
 
 from typing import Any
 
-from celery import Celery, signals
+from celery import Celery
 from celery.worker.consumer import Gossip, Mingle
 from kombu.transport import TRANSPORT_ALIASES
 
-from kvorum.integrations.celery.broker.transport import APP_OPTION, BROKER_URL, Transport, apps
+from kvorum.integrations.celery.broker.late_acks import make_tasks_ack_late
+from kvorum.integrations.celery.broker.options import (
+    TTL_OPTION,
+    describe_refusal,
+    find_connection_problem,
+)
+from kvorum.integrations.celery.broker.transport import Transport
+from kvorum.integrations.celery.conf import override
+from kvorum.integrations.celery.store import get_worker_ttl, read_store
 
 
-def install(app: Celery) -> None:
+def register_transport() -> None:
     """kombu has no entry point for transports."""
-    TRANSPORT_ALIASES["kvorum"], apps[id(app)] = f"{Transport.__module__}:Transport", app
-    app.conf.update(broker_url=BROKER_URL, broker_transport_options={APP_OPTION: id(app)})
-    signals.worker_init.connect(_check_worker)
+    for scheme in ("kvorum", "kvorums"):
+        TRANSPORT_ALIASES[scheme] = f"{Transport.__module__}:Transport"
 
 
-def _check_worker(sender: Any, **_: Any) -> None:
-    """Refuse what cannot work, and tell Celery that this broker can do mingle and gossip."""
-    conf = sender.app.conf
-    if id(sender.app) not in apps:
-        return
+def is_broker(app: Celery) -> bool:
+    """Return whether the application's workers get their tasks from Kvorum."""
+    return issubclass(app.connection_for_read().get_transport_cls(), Transport)
+
+
+def prepare_worker(worker: Any) -> None:
+    """Raises ValueError for settings that cannot work."""
+    app = worker.app
+    connection = app.connection_for_read()
+    if problem := find_connection_problem(connection) or _find_worker_problem(worker):
+        raise ValueError(problem)
+    read_store(connection.hostname)  # an invalid URL is easier to see here than in a traceback
     Mingle.compatible_transports.add(Transport.driver_type)
     Gossip.compatible_transports.add(Transport.driver_type)
+    options = {**app.conf.broker_transport_options, TTL_OPTION: get_worker_ttl(app)}
+    override(app.conf, "broker_transport_options", options)
+    make_tasks_ack_late(app)
+
+
+def _find_worker_problem(worker: Any) -> str | None:
+    conf = worker.app.conf
     is_used = {
         "a temporary queue with a direct exchange that is not durable": any(
             queue.auto_delete and queue.exchange.type == "direct" and not queue.exchange.durable
-            for queue in sender.app.amqp.queues.values()
+            for queue in worker.app.amqp.queues.values()
         ),
-        "broker_transport_options": conf.broker_transport_options.keys() != {APP_OPTION},
-        "broker_use_ssl": conf.broker_use_ssl,
         "worker_disable_prefetch": conf.get("worker_disable_prefetch"),
-        "the eventlet pool": "eventlet" in str(sender.pool_cls),
+        "the eventlet pool": "eventlet" in str(worker.pool_cls),
         "the rpc backend": str(conf.result_backend).startswith("rpc"),
     }
-    if refused := [name for name in is_used if is_used[name]]:
-        # Celery only logs the exceptions of a signal's receivers.
-        raise SystemExit(f"Kvorum's broker does not support {refused[0]}: remove it")
+    return next((describe_refusal(name) for name in is_used if is_used[name]), None)

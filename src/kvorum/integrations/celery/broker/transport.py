@@ -11,34 +11,28 @@ from contextlib import suppress
 from functools import cached_property, partial
 from math import inf
 from typing import Any, Final
-from weakref import WeakValueDictionary
 
-from celery import Celery
 from celery.exceptions import ImproperlyConfigured
 from kombu.transport import virtual
 
 from kvorum.client import AsyncClient, Client
-from kvorum.client.errors import (
-    OutcomeUnknown,
-    Unavailable,
-)
+from kvorum.client.errors import OutcomeUnknown, Unavailable
 from kvorum.client.internal import create_client, get_background, get_view
 from kvorum.integrations.celery.broker.channel import Channel
-from kvorum.integrations.celery.store import (
-    get_shared_client,
-)
+from kvorum.integrations.celery.broker.options import TTL_OPTION, find_connection_problem
+from kvorum.integrations.celery.store import DEFAULT_WORKER_TTL, get_broker_client
+from kvorum.integrations.celery.store_url import StoreUrl
+from kvorum.integrations.stores import UNNAMED, hide_password, is_kvorum_url
 from kvorum.version import VERSION
 
-BROKER_URL: Final = "kvorum://"
-APP_OPTION: Final = "kvorum_app"
-apps: Final[WeakValueDictionary[int, Celery]] = WeakValueDictionary()
-"""By the number in that option. A transport gets no application, and its options must be JSON."""
 _CLOSE_SECONDS: Final = 10.0
 _BUSY_POLL_SECONDS: Final = 0.02
 """Celery only passes on the acknowledgments of other threads when it has stopped waiting."""
 
 
 class Transport(virtual.Transport):  # type: ignore[misc]
+    """Kvorum as a broker. Without `configure`, name this class in ``broker_transport``."""
+
     Channel = Channel
     driver_type = driver_name = "kvorum"
     can_parse_url = True
@@ -49,6 +43,9 @@ class Transport(virtual.Transport):  # type: ignore[misc]
 
     def __init__(self, client: Any, **options: Any) -> None:
         super().__init__(client, **options)
+        url = client.hostname
+        if type(url) is str and hide_password(url) != url:
+            client.hostname = StoreUrl(hide_password(url), url)  # `inspect stats` shows it
         self.temporary: dict[str, dict[tuple[str, str], int | None]] = {}
         """For each temporary queue and binding, the revision at which it was declared."""
         self._inbox: deque[Callable[[], bool]] = deque()
@@ -59,20 +56,20 @@ class Transport(virtual.Transport):  # type: ignore[misc]
     def driver_version(self) -> str:
         return VERSION
 
-    def as_uri(self, uri: str, *_: Any, **__: Any) -> str:
-        return uri
+    def as_uri(self, uri: str | None, include_password: bool = False, *_: Any) -> str:
+        if include_password and isinstance(uri, StoreUrl) and is_kvorum_url(uri.store):
+            return str(uri.store)
+        return str(uri or UNNAMED)
 
-    @cached_property
-    def app(self) -> Celery:
-        if (app := apps.get(self.client.transport_options.get(APP_OPTION))) is None:
-            raise ImproperlyConfigured(
-                "Kvorum's broker needs configure(app), and no broker_transport_options"
-            )
-        return app
+    @property
+    def worker_ttl(self) -> int:
+        return int(self.client.transport_options.get(TTL_OPTION, DEFAULT_WORKER_TTL))
 
     @cached_property
     def db(self) -> Client:
-        return get_shared_client(self.app)
+        if problem := find_connection_problem(self.client):
+            raise ImproperlyConfigured(problem)
+        return get_broker_client(self.client.hostname)
 
     def establish_connection(self) -> Any:
         if not get_view(self.db).session.has_reached_server:
