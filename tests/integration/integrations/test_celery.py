@@ -20,7 +20,7 @@ from uuid import uuid4
 from zoneinfo import ZoneInfo
 
 import pytest
-from celery import Celery, Task, beat
+from celery import VERSION, Celery, Task, beat
 from celery.exceptions import Reject
 from celery.schedules import BaseSchedule, crontab, schedstate, schedule, solar
 
@@ -252,7 +252,8 @@ def test_changed_schedule_has_no_missed_runs(harness: CeleryBeatHarness) -> None
     [
         {"schedule": 0},
         {"schedule": None},
-        {"schedule": crontab(0, 0, "*", 30, 2)},
+        # Later versions refuse February 30 themselves.
+        *([{"schedule": crontab(0, 0, "*", 30, 2)}] if VERSION < (5, 7) else []),
         {"schedule": schedule(60, relative=True)},
         {"args": [object()]},
         {"options": {"catch_up": None}},
