@@ -20,6 +20,7 @@ def pytest_configure(config):
     config.add_cleanup(db.close)
     sys.modules["mysite.store"] = SimpleNamespace(db=db)
 
+    os.environ["DATA_DIR"] = directory.name
     os.environ["DJANGO_SETTINGS_MODULE"] = "mysite.settings"
     database = {"ENGINE": "django.db.backends.sqlite3", "NAME": f"{directory.name}/shop.sqlite3"}
     settings.DATABASES["default"] = database

@@ -1,4 +1,4 @@
-"""The settings of Django and Celery. Kvorum needs none."""
+"""The settings of Django and Celery."""
 
 import os
 from pathlib import Path
@@ -34,6 +34,9 @@ if "EMAIL_HOST" in os.environ:
 else:
     EMAIL_BACKEND = "django.core.mail.backends.console.EmailBackend"
 
-# Repeat a task if its worker dies.
-CELERY_TASK_ACKS_LATE = CELERY_TASK_REJECT_ON_WORKER_LOST = True
+DATA_DIR = Path(os.environ.get("DATA_DIR", Path(__file__).parents[1] / "data")).absolute()
+
+CELERY_BROKER_URL = CELERY_RESULT_BACKEND = f"kvorum://{DATA_DIR}"
+CELERY_BROKER_TRANSPORT = "kvorum.integrations.celery:Transport"
+CELERY_BEAT_SCHEDULER = "kvorum"
 CELERY_BEAT_SCHEDULE = {"total": {"task": "mysite.tasks.send_total", "schedule": crontab(0, 22)}}

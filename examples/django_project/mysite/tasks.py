@@ -1,17 +1,15 @@
-"""Celery's tasks. The store is also their broker, result backend and scheduler."""
+"""Celery's tasks. The settings make the store their broker, result backend and scheduler."""
 
 import os
 
 from celery import Celery
 from django.core.mail import send_mail
 
-from kvorum.integrations.celery import configure
 from mysite.store import db
 
 os.environ.setdefault("DJANGO_SETTINGS_MODULE", "mysite.settings")
 app = Celery("mysite")
 app.config_from_object("django.conf:settings", namespace="CELERY")
-configure(app, db)
 
 
 @app.task(autoretry_for=[OSError], retry_backoff=True, max_retries=20)

@@ -77,7 +77,7 @@ class DjangoSite:
         """Replace one line, as the README says, and add ``arguments`` to it."""
         store = self.directory / "mysite/store.py"
         line = find_readme_line("db = ").removesuffix(")") + f", **{arguments!r})"
-        store.write_text("\n".join([*store.read_text().splitlines()[:-1], line]))
+        store.write_text("\n".join([*store.read_text().splitlines()[:-1], "import os", line]))
         self.environment |= {"INSTANCES": ",".join(instances), "SECRET": CLUSTER_SECRET}
 
     def start(self, server: str, *options: str, prefix: str = "") -> None:
