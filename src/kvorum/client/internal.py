@@ -19,6 +19,7 @@ if TYPE_CHECKING:
     from kvorum.client.aio.resource_lifecycle import Resource
     from kvorum.client.blocking.background_runner import BackgroundRunner
     from kvorum.client.blocking.client import Client
+    from kvorum.client.plan import Plan
     from kvorum.client.rpc_methods import RpcMethod
 
 C = TypeVar("C", bound="Client[Any] | AsyncClient[Any]")
@@ -31,6 +32,16 @@ _NO_ENDPOINT: Final = "127.0.0.1:0"
 def send(db: Client[Any], method: RpcMethod[M], request: Message) -> M:
     """Send a raw request, with the client's retries and timeout. Raises the client's errors."""
     return db._transport.run(db._view.call(method, request))
+
+
+def run_plan(db: Client[Any], plan: Plan[M]) -> M:
+    """Carry out steps that blocking and async callers share."""
+    return db._transport.run(plan)
+
+
+async def run_plan_async(db: AsyncClient[Any], plan: Plan[M]) -> M:
+    """Like `run_plan`."""
+    return await db._transport.run(plan)
 
 
 def get_view(db: Client[Any] | AsyncClient[Any]) -> SessionWithOptions:

@@ -1,0 +1,206 @@
+"""How full a store is, so that caches and tasks stop short of the quota, and locks keep working.
+
+Before a write, ask `has_room` for the writer's `Level`. All clients that share connections share
+one gauge, which asks the server about once per second, and more often near a limit.
+
+A server reports its size with a delay, and other processes write too. So a process uses only a
+part of the free space at a time, and near a limit it pauses until the size includes its writes.
+This module is not public.
+"""
+
+from __future__ import annotations
+
+import os
+import threading
+from collections import deque
+from enum import Enum, auto
+from math import inf
+from time import monotonic
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from weakref import WeakKeyDictionary
+
+from kvorum.client.errors import QuotaExceeded
+from kvorum.client.internal import get_view, run_plan, run_plan_async
+from kvorum.client.plan import Plan, SleepStep
+from kvorum.client.rpc_methods import STATUS
+from kvorum.pb import etcdserverpb as pb
+
+if TYPE_CHECKING:
+    from kvorum.client import AsyncClient, Client
+    from kvorum.client.operations.kv import SessionWithOptions
+
+OVERHEAD_BYTES: Final = 400
+"""What a value needs in the store besides its own bytes: its keys, and their revisions."""
+_ETCD_QUOTA_BYTES: Final = 2 << 30
+"""The default of etcd 3.5, which does not report its quota."""
+_LAG_SECONDS: Final = 0.25
+"""How long it takes until the reported size includes a write. Servers commit every 0.1 seconds."""
+_ASSUMED_WRITERS: Final = 16
+"""How many processes may be writing as much as this one, without showing in the size yet."""
+_FILL_BYTES_PER_SECOND: Final = 100 << 20
+"""How fast others may fill the store. A reading is valid until they could have used up the room."""
+_MIN_VALID_SECONDS: Final = 0.02
+_MAX_VALID_SECONDS: Final = 1.0
+_MAX_PAUSES: Final = 2
+"""Per call, so that a thread gets its answer even if other threads keep writing."""
+
+
+class Level(float, Enum):
+    """The share of the quota at which a kind of writer stops. The rest is for locks,
+    acknowledgments and deletions."""
+
+    CACHE = 0.75
+    """Above the 70% at which the autopilot frees history, or a cache could stay off for an hour."""
+    NEW_WORK = 0.8
+    """Messages from outside a task."""
+    CLAIMS = 0.85
+    """Workers stop taking more tasks."""
+    RESERVE = 0.9
+    """Results and messages of tasks that are already running."""
+
+
+class Usage(NamedTuple):
+    """What a server has reported, in bytes. ``quota`` is infinite if there is none."""
+
+    used: int
+    quota: float
+    read_at: float
+    """When the server was asked, on the monotonic clock."""
+
+    def get_room(self, level: Level) -> float:
+        return level * self.quota - self.used
+
+
+class Verdict(Enum):
+    FITS = auto()
+    FULL = auto()
+    UNCERTAIN = auto()
+    """It depends on writes that the reported size does not include yet."""
+
+
+def judge(room: float, size: int, unreported: int) -> Verdict:
+    """Decide about a write of ``size`` bytes, after this process has written ``unreported``."""
+    if size > room:
+        return Verdict.FULL
+    return Verdict.FITS if size + unreported * _ASSUMED_WRITERS <= room else Verdict.UNCERTAIN
+
+
+def get_valid_seconds(room: float) -> float:
+    """Return for how long a reading can be trusted, if it has left this many bytes of room."""
+    return min(max(room / _FILL_BYTES_PER_SECOND, _MIN_VALID_SECONDS), _MAX_VALID_SECONDS)
+
+
+class Gauge:
+    """The latest reading, and what this process has written that it may not include."""
+
+    def __init__(self) -> None:
+        self.pid = os.getpid()
+        self.usage = Usage(0, 0, -inf)
+        self._lock = threading.RLock()
+        self._writes: deque[tuple[float, int]] = deque()
+        self._unreported = 0
+
+    def is_valid(self, level: Level) -> bool:
+        usage = self.usage
+        return monotonic() - usage.read_at < get_valid_seconds(usage.get_room(level))
+
+    def update(self, usage: Usage) -> None:
+        with self._lock:
+            if usage.read_at < self.usage.read_at:
+                return  # another thread has asked later
+            self.usage = usage
+            while self._writes and self._writes[0][0] < usage.read_at - _LAG_SECONDS:
+                self._unreported -= self._writes.popleft()[1]
+
+    def take(self, level: Level, size: int, *, must_decide: bool = False) -> Verdict:
+        """Count a write if it fits. With ``must_decide``, assume that nobody else is writing."""
+        with self._lock:
+            room = self.usage.get_room(level)
+            if must_decide:
+                verdict = judge(room - self._unreported, size, 0)
+            else:
+                verdict = judge(room, size, self._unreported)
+            if verdict is Verdict.FITS and size:
+                self.count(size)
+            return verdict
+
+    def count(self, size: int) -> None:
+        with self._lock:
+            self._writes.append((monotonic(), size))
+            self._unreported += size
+
+
+_gauges: Final[WeakKeyDictionary[object, Gauge]] = WeakKeyDictionary()
+
+
+def _get_gauge(view: SessionWithOptions) -> Gauge:
+    gauge = _gauges.get(view.session)
+    if gauge is None or gauge.pid != os.getpid():  # at a fork, another thread may hold its lock
+        gauge = _gauges[view.session] = Gauge()
+    return gauge
+
+
+def _read(view: SessionWithOptions, gauge: Gauge) -> Plan[None]:
+    read_at = monotonic()
+    status = yield from view.call(STATUS, pb.StatusRequest())
+    quota = inf if status.dbSizeQuota < 0 else status.dbSizeQuota or _ETCD_QUOTA_BYTES
+    gauge.update(Usage(status.dbSizeInUse, quota, read_at))
+
+
+def count_write(view: SessionWithOptions, size: int) -> None:
+    """Count a write again, because it comes so long after `has_room` that it is forgotten."""
+    _get_gauge(view).count(size)
+
+
+def plan_usage(view: SessionWithOptions) -> Plan[Usage]:
+    gauge = _get_gauge(view)
+    if monotonic() - gauge.usage.read_at >= _MAX_VALID_SECONDS:
+        yield from _read(view, gauge)
+    return gauge.usage
+
+
+def plan_has_room(view: SessionWithOptions, level: Level, size: int) -> Plan[bool]:
+    gauge = _get_gauge(view)
+    if gauge.is_valid(level) and (verdict := gauge.take(level, size)) is not Verdict.UNCERTAIN:
+        return verdict is Verdict.FITS
+    pauses = 0
+    while True:
+        yield from _read(view, gauge)
+        verdict = gauge.take(level, size, must_decide=pauses == _MAX_PAUSES)
+        if verdict is not Verdict.UNCERTAIN:
+            return verdict is Verdict.FITS
+        yield SleepStep(_LAG_SECONDS)
+        pauses += 1
+
+
+def has_room(db: Client[Any], level: Level, size: int = 0) -> bool:
+    """Return whether ``size`` more bytes fit below the level, and if so, count them as written.
+
+    This never waits for space, but near the level it can take half a second. Raises the client's
+    errors.
+    """
+    return run_plan(db, plan_has_room(get_view(db), level, size))
+
+
+async def has_room_async(db: AsyncClient[Any], level: Level, size: int = 0) -> bool:
+    """Like `has_room`."""
+    return await run_plan_async(db, plan_has_room(get_view(db), level, size))
+
+
+def get_usage(db: Client[Any]) -> Usage:
+    """Return a reading that is at most a second old. Raises the client's errors."""
+    return run_plan(db, plan_usage(get_view(db)))
+
+
+async def get_usage_async(db: AsyncClient[Any]) -> Usage:
+    """Like `get_usage`."""
+    return await run_plan_async(db, plan_usage(get_view(db)))
+
+
+def make_full_error(level: Level, size: int) -> QuotaExceeded:
+    """Return the error for a write that `has_room` has refused."""
+    return QuotaExceeded(
+        f"the store has no space for {size:,} more bytes, because the last {1 - level:.0%} of its"
+        " quota are reserved. Let the workers catch up, let results expire sooner, or run"
+        " `kvorumctl config set quota-backend-bytes`"
+    )
