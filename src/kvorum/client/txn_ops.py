@@ -214,8 +214,8 @@ class Touch(Put[bytes]):
 
     __slots__ = ()
 
-    def __init__(self, key: str) -> None:
-        super().__init__(key, b"")
+    def __init__(self, key: str, *, ttl: int | None = None) -> None:
+        super().__init__(key, b"", ttl=ttl)
 
 
 TxnOp: TypeAlias = Put[V_co] | Get | Delete
