@@ -59,7 +59,7 @@ class Project:
         self.elsewhere.mkdir()
         self.processes: list[subprocess.Popen[str]] = []
         # If a process overlooked the settings, it would use these, and find no server.
-        machine.env |= {"C_FORCE_ROOT": "1", "ETCDCTL_ENDPOINTS": "127.0.0.1:1"}
+        machine.env |= {"C_FORCE_ROOT": "1", "ETCDCTL_ENDPOINTS": f"unix://{self.elsewhere}/none"}
 
     def write(self, setup: str) -> None:
         directory: Path = self.machine.directory
@@ -115,3 +115,13 @@ def test_program_names_the_setting_that_stops_it(
     project.write(f"{SETUPS[name]}\n{extra}")
     assert project.start_celery(command).wait(HANG_SECONDS)
     assert message in project.log.read_text()
+
+
+def test_commands_hide_the_password_if_only_beat_uses_the_store(project: Project) -> None:
+    url = "etcd://shop:hunter2@a:1,b:1/"
+    project.write(f"app.conf.update(broker_url='memory://', kvorum_url={url!r})")
+    for command in ("report", "kvorum"):
+        assert project.start_celery(command).wait(HANG_SECONDS) == 0
+    output = project.log.read_text()
+    assert "hunter2" not in output
+    assert output.count("://shop:**@a:1,b:1/") == 2

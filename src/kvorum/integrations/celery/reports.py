@@ -7,11 +7,14 @@ several hosts, or overlooks a setting with Django's prefix, depending on the ver
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from typing import Any
+from typing import Any, Final
 
 from celery.app import utils
 
 from kvorum.integrations.stores import hide_password, is_kvorum_url
+
+_SCHEMES: Final = ("kvorum://", "kvorums://", "etcd://", "etcds://")
+"""Reports include all of Django's settings, such as the location of a cache."""
 
 
 def hide_passwords() -> None:
@@ -24,7 +27,7 @@ def hide_passwords() -> None:
 
 def _names_store(key: object, value: object) -> bool:
     is_our_setting = str(key).lower().endswith("kvorum_url")
-    return is_kvorum_url(value) or (is_our_setting and isinstance(value, str))
+    return isinstance(value, str) and (is_our_setting or value.lstrip().startswith(_SCHEMES))
 
 
 def _wrap_settings_filter(original: Callable[..., dict[Any, Any]]) -> Callable[..., dict[Any, Any]]:
