@@ -21,7 +21,6 @@ from pathlib import Path
 from typing import Final
 from xml.etree import ElementTree
 
-from kvorum.integrations.stores import UNNAMED
 from kvorum.testing import Factory
 from tests.harness.build_cache import get_cache_dir, lock_directory
 from tests.harness.free_ports import free_port
@@ -70,7 +69,6 @@ def run_tests(sources: Path, arguments: list[str], store: str) -> dict[str, bool
         stack.callback(redis.terminate)
         url, report = f"redis://127.0.0.1:{port}", OUTPUT_DIR / f"{store}.xml"
         env = os.environ | {"REDIS_HOST": "127.0.0.1", "REDIS_PORT": str(port)}
-        env |= {"TEST_BROKER": url, "TEST_BACKEND": url, "C_FORCE_ROOT": "1"}
         command = [sys.executable, "-m", "pytest", "-v", f"--junitxml={report}", "--timeout=90"]
         command += [
             "-o",
@@ -82,11 +80,11 @@ def run_tests(sources: Path, arguments: list[str], store: str) -> dict[str, bool
         if store != "redis":
             shutil.copy(Path(__file__).with_name("plugin.py"), directory / "kvorum_plugin.py")
             command += "-p", "kvorum_plugin"
-            env |= {"TEST_STORE": str(directory / "data"), "TEST_BROKER": UNNAMED}
-            env["TEST_BACKEND"] = UNNAMED
+            url = f"kvorum://{directory}/data"
         if store == "cluster":
             cluster = stack.enter_context(stack.enter_context(Factory()).cluster(3))
-            env["TEST_STORE"] = ",".join(cluster.endpoints)
+            url = f"kvorum://{','.join(cluster.endpoints)}/"
+        env |= {"TEST_BROKER": url, "TEST_BACKEND": url, "C_FORCE_ROOT": "1"}
         with (OUTPUT_DIR / f"{store}.log").open("w") as log:
             subprocess.run([*command, *arguments], cwd=directory, env=env, stdout=log, stderr=log)
     return {

@@ -1,4 +1,4 @@
-"""A plugin for Celery's own tests, which gives their applications the store in TEST_STORE."""
+"""A plugin for Celery's own tests, which gives their applications the store in TEST_BROKER."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ _create_app = testing.TestApp
 def _create_configured_app(*arguments: Any, **options: Any) -> Any:
     app = _create_app(*arguments, **options)
     app.conf.get("broker_url")  # this loads the tests' own settings
-    configure(app, os.environ["TEST_STORE"])
+    configure(app, os.environ["TEST_BROKER"])
     return app
 
 
