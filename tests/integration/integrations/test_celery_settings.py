@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import pickle
 from collections.abc import Callable
+from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
@@ -15,6 +16,7 @@ from celery.exceptions import ImproperlyConfigured
 from kvorum import Client
 from kvorum.integrations.celery import Scheduler, configure
 from kvorum.integrations.celery.broker.late_acks import make_tasks_ack_late
+from kvorum.integrations.celery.configuration import is_our_scheduler
 from kvorum.integrations.celery.store import find_store, get_beat_ttl, get_worker_ttl
 from kvorum.integrations.celery.store_url import StoreUrl
 
@@ -89,6 +91,22 @@ def test_any_setting_names_the_store_but_two_must_agree(make_app: AppFactory, na
         load(make_app(**{name: URL}), "data")
 
 
+@pytest.mark.parametrize("name", ["broker_read_url", "broker_write_url"])
+def test_separate_url_without_a_name_stands_for_the_same_store(
+    make_app: AppFactory, name: str
+) -> None:
+    assert getattr(load(make_app(**{name: "kvorum://"}), URL), name) == URL
+    assert find_store(make_app(**{name: URL})) == URL
+
+
+def test_store_survives_loading_more_settings(make_app: AppFactory) -> None:
+    load(app := make_app(), URL)
+    app.config_from_object({})
+    assert (app.conf.broker_url, app.conf.result_backend) == (URL, URL)
+    assert app.conf.task_acks_late
+    assert is_our_scheduler(app.conf.beat_scheduler)
+
+
 def test_options_that_mean_nothing_are_ignored(make_app: AppFactory) -> None:
     options = {"visibility_timeout": 1, "queue_order_strategy": "round_robin", "max_retries": 1}
     assert load(make_app(broker_transport_options=options), URL).broker_url == URL
@@ -105,19 +123,19 @@ def test_options_that_mean_nothing_are_ignored(make_app: AppFactory) -> None:
     ],
 )
 def test_options_that_would_have_no_effect_are_refused(
-    make_app: AppFactory, settings: dict[str, Any], message: str
+    make_app: AppFactory, tmp_path: Path, settings: dict[str, Any], message: str
 ) -> None:
     with pytest.raises(SystemExit, match=message):
-        load(make_app(**settings), URL)
+        load(make_app(**settings), tmp_path)
     with pytest.raises(ImproperlyConfigured, match=message):
-        make_app(broker_url=URL, **settings).connection().connect()
+        make_app(broker_url=f"kvorum://{tmp_path}", **settings).connection().connect()
 
 
 @pytest.mark.parametrize(
-    ("url", "message"), [("redis://127.0.0.1:1", "must start with"), (f"{URL};{URL}", "a list")]
+    ("url", "message"), [("{0}", "must start with"), ("kvorum://{0};kvorum://{0}", "a list")]
 )
-def test_transport_refuses_other_urls(url: str, message: str) -> None:
-    app = Celery(broker=url, broker_transport=TRANSPORT, set_as_current=False)
+def test_transport_refuses_other_urls(tmp_path: Path, url: str, message: str) -> None:
+    app = Celery(broker=url.format(tmp_path), broker_transport=TRANSPORT, set_as_current=False)
     with pytest.raises(ImproperlyConfigured, match=message):
         app.connection().connect()
 
@@ -142,6 +160,13 @@ def test_password_is_never_shown(make_app: AppFactory, way: str) -> None:
     assert find_store(app) == url
 
 
+@pytest.mark.parametrize("scheme", ["kvorums", "etcd"])
+def test_password_of_a_cache_is_not_shown(scheme: str) -> None:
+    app = Celery(set_as_current=False)
+    app.conf.CACHES = {"default": {"LOCATION": f"{scheme}://shop:hunter2@a:1,b:1/"}}
+    assert app.conf.table()["CACHES"]["default"]["LOCATION"] == f"{scheme}://shop:**@a:1,b:1/"
+
+
 @pytest.mark.realtime
 def test_celery_still_hides_other_passwords() -> None:
     app = Celery(broker="memory://", backend="redis://:hunter2@127.0.0.1:1", set_as_current=False)
@@ -164,10 +189,13 @@ def test_late_acks_are_the_default_only_for_our_broker(make_app: AppFactory) -> 
     assert not load(make_app(broker_url="memory://"), URL, broker=False).task_acks_late
 
 
-def test_old_name_of_acks_late_wins() -> None:
-    app = Celery(config_source={"CELERY_ACKS_LATE": False}, set_as_current=False)
+@pytest.mark.parametrize("value", [False, True])
+@pytest.mark.parametrize("namespace", [None, "CELERY"])
+def test_old_name_of_acks_late_wins(namespace: str | None, value: bool) -> None:
+    app = Celery(set_as_current=False)
+    app.config_from_object({"CELERY_ACKS_LATE": value}, namespace=namespace)
     conf = load(app, URL)
-    assert (conf.task_acks_late, conf.task_reject_on_worker_lost) == (False, True)
+    assert (conf.task_acks_late, conf.task_reject_on_worker_lost) == (value, True)
 
 
 @pytest.mark.parametrize("setting", [{}, {"task_acks_late": False}])

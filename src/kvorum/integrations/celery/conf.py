@@ -15,10 +15,18 @@ def _list_keys(conf: Any, name: str) -> list[str]:
     return [*conf._to_keys(name), _new_key_to_old(name)]
 
 
+def get_own_value(conf: Any, name: str, default: object = None) -> Any:
+    """Return what the user has written, even under a name that Celery overlooks."""
+    for source in conf.finalize().maps[:-1]:
+        for key in _list_keys(conf, name):
+            if key in source:
+                return source[key]
+    return default
+
+
 def is_set(conf: Any, name: str) -> bool:
     """Return whether a setting comes from anywhere but the defaults."""
-    conf.finalize()
-    return any(key in source for source in conf.maps[:-1] for key in _list_keys(conf, name))
+    return get_own_value(conf, name) is not None
 
 
 def set_default(conf: Any, name: str, value: object) -> None:
@@ -29,6 +37,7 @@ def set_default(conf: Any, name: str, value: object) -> None:
 
 def override(conf: Any, name: str, value: object) -> None:
     """Replace a setting, even if the user has written it with a prefix."""
+    set_default(conf, name, value)  # before Celery 5.7, `config_from_object` clears all changes
     for key in _list_keys(conf, name):
         conf[key] = value
         if conf.get(name) is value:

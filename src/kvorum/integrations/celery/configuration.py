@@ -17,7 +17,7 @@ from kvorum.integrations.celery.broker.late_acks import default_to_late_acks
 from kvorum.integrations.celery.broker.options import find_connection_problem
 from kvorum.integrations.celery.broker.transport import Transport
 from kvorum.integrations.celery.conf import is_set, override
-from kvorum.integrations.celery.store import read_store
+from kvorum.integrations.celery.store import BROKER_URLS, read_store
 from kvorum.integrations.celery.store_url import StoreUrl
 from kvorum.integrations.stores import (
     UNNAMED,
@@ -32,7 +32,6 @@ from kvorum.integrations.stores import (
 
 _MIN_CELERY_VERSION: Final = (5, 5)
 _SCHEDULER: Final = "kvorum.integrations.celery:Scheduler"
-_BROKER_URLS: Final = ("broker_url", "broker_read_url", "broker_write_url")
 
 
 class Choice(NamedTuple):
@@ -107,7 +106,9 @@ def apply_choice(app: Celery, choice: Choice) -> None:
     if choice.beat and not is_set(conf, "beat_scheduler"):
         override(conf, "beat_scheduler", _SCHEDULER)
     if choice.broker:
-        override(conf, "broker_url", url)
+        for name in BROKER_URLS:
+            if name == "broker_url" or is_set(conf, name):
+                override(conf, name, url)
         default_to_late_acks(app)
         if problem := find_connection_problem(app.connection_for_write()):
             raise ValueError(problem)
@@ -116,7 +117,7 @@ def apply_choice(app: Celery, choice: Choice) -> None:
 def _refuse_other_parts(app: Celery, choice: Choice) -> None:
     conf = app.conf
     if choice.broker:
-        for name in _BROKER_URLS:
+        for name in BROKER_URLS:
             if (url := getattr(conf, name)) and not is_kvorum_url(url):
                 raise ValueError(describe_conflict(name, url, "broker"))
         if (transport := conf.broker_transport) and not _is_our_transport(transport):
@@ -152,7 +153,7 @@ def _choose_store(conf: Any, choice: Choice) -> ResolvedStore:
     """Return the store on which the argument and the settings agree. Raises ValueError."""
     values = {"configure()": choice.store, "kvorum_url": conf.get("kvorum_url")}
     if choice.broker:
-        values |= {name: getattr(conf, name) for name in _BROKER_URLS}
+        values |= {name: getattr(conf, name) for name in BROKER_URLS}
     if choice.results:
         values["result_backend"] = conf.result_backend
     stores = {name: read_store(value) for name, value in values.items()}

@@ -33,6 +33,7 @@ DEFAULT_WORKER_TTL: Final = 60
 A renewal is due after a third of the TTL, which leaves 40 seconds."""
 _DEFAULT_BEAT_TTL: Final = 10
 
+BROKER_URLS: Final = ("broker_url", "broker_read_url", "broker_write_url")
 _KEY_PREFIX: Final = "celery/"
 
 
@@ -60,8 +61,8 @@ def _find_client(url: StoreUrl) -> ResolvedStore:
 def find_store(app: Any) -> ResolvedStore:
     """Return the store in ``kvorum_url``, or else that of the broker or the result backend."""
     conf = app.conf
-    urls = filter(is_kvorum_url, (conf.broker_url, conf.result_backend))
-    stores = map(read_store, (conf.get("kvorum_url"), *urls))
+    urls = [getattr(conf, name) for name in (*BROKER_URLS, "result_backend")]
+    stores = map(read_store, (conf.get("kvorum_url"), *filter(is_kvorum_url, urls)))
     return next((store for store in stores if store != UNNAMED), UNNAMED)
 
 
@@ -72,11 +73,15 @@ def pin_store(app: Any) -> None:
         override(app.conf, "kvorum_url", StoreUrl.describe(store))
 
 
+def _is_unnamed(url: object) -> bool:
+    return url in (UNNAMED, f"{UNNAMED}/")
+
+
 def _find_store_of_unnamed_broker() -> ResolvedStore:
     """kombu does not tell a transport which application it belongs to."""
     stores = set()
     for app in list(_get_active_apps()):
-        if app.configured and app.conf.broker_url in (UNNAMED, f"{UNNAMED}/"):
+        if app.configured and any(_is_unnamed(getattr(app.conf, name)) for name in BROKER_URLS):
             pin_store(app)
             stores.add(find_store(app))
     if len(stores) > 1:

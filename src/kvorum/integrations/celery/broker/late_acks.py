@@ -11,7 +11,7 @@ from typing import Any, Final
 from celery import Celery
 from celery.app.annotations import resolve_all
 
-from kvorum.integrations.celery.conf import is_set, override, set_default
+from kvorum.integrations.celery.conf import get_own_value, override, set_default
 
 _SETTINGS: Final = {
     "acks_late": "task_acks_late",
@@ -23,16 +23,15 @@ _SETTINGS: Final = {
 def default_to_late_acks(app: Celery) -> None:
     """Change the defaults for the tasks that Celery has not bound yet."""
     for setting in _SETTINGS.values():
-        if not is_set(app.conf, setting):
-            set_default(app.conf, setting, True)
+        set_default(app.conf, setting, get_own_value(app.conf, setting, default=True))
 
 
 def make_tasks_ack_late(app: Celery) -> None:
     """Also change the tasks that have copied Celery's defaults. With settings alone, a worker binds
     its tasks before it imports the transport."""
+    default_to_late_acks(app)
     for attribute, setting in _SETTINGS.items():
-        if not is_set(app.conf, setting):
-            override(app.conf, setting, True)  # a spawned process would not get a default
+        override(app.conf, setting, app.conf[setting])  # a spawned process gets no defaults
         for task in app.tasks.values():
             if not _has_chosen(task, attribute):
                 setattr(task, attribute, app.conf[setting])
