@@ -11,6 +11,7 @@ from typing import Any
 from celery import Celery, signals
 
 from kvorum.common.member_env_file import DIR_ENV_VAR
+from kvorum.integrations.celery import accepted_work
 from kvorum.integrations.celery.broker.setup import is_broker, prepare_worker
 from kvorum.integrations.celery.conf import is_set
 from kvorum.integrations.celery.configuration import (
@@ -25,6 +26,7 @@ from kvorum.integrations.celery.store import pin_store
 
 
 def connect_signals() -> None:
+    accepted_work.connect_signals()
     signals.worker_init.connect(_on_worker_init)
     signals.beat_init.connect(_on_beat_init)
 

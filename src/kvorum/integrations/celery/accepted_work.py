@@ -1,0 +1,43 @@
+"""Tells the work on an accepted task, which waits for the store, from callers that must not."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from celery import signals
+from celery._state import _task_stack
+
+_is_worker = False
+
+
+def connect_signals() -> None:
+    """A worker that a test runs in a thread does not send the first signal, which is right, because
+    its process is also a sender. A pool's processes and an embedded beat inherit the flag."""
+    signals.celeryd_after_setup.connect(_on_worker_setup)
+    signals.beat_embedded_init.connect(_on_embedded_beat)
+
+
+def _on_worker_setup(**_: Any) -> None:
+    global _is_worker
+    _is_worker = True
+
+
+def _on_embedded_beat(**_: Any) -> None:
+    global _is_worker
+    _is_worker = False
+
+
+def get_running_task() -> Any:
+    """Return the task that a worker is running in this thread, or None. One that is called
+    directly or eagerly does not count, because a web process can do that."""
+    for task in _task_stack.stack:
+        request = task.request_stack.stack[0] if task.request_stack.stack else task.request
+        if not request.called_directly and not request.is_eager:
+            return task
+    return None
+
+
+def is_accepted_work() -> bool:
+    """Whether the caller works for a task that was accepted: in the task, in a thread that it has
+    started, or in the worker's main process, which sends the errbacks of tasks that it ends."""
+    return _is_worker or get_running_task() is not None
