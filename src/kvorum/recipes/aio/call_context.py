@@ -248,7 +248,7 @@ class RecipeCallContext:
         unchanged = state.found.get(fence) or Key(fence).missing
         try:
             # If the server hangs, half of the time is left to find out what has happened.
-            db = derive(self.db, ends_at=self._get_halfway_time())
+            db = derive(self.db, ends_at=self.get_halfway_time())
             return bool(await db.commit(*puts, when=[unchanged, *when]))
         except Unavailable as error:
             await self.wait_before_retry(error)
@@ -263,7 +263,8 @@ class RecipeCallContext:
             raise unknown from None
         return get_view(self.db).encode_value(puts[0].value) in written
 
-    def _get_halfway_time(self) -> float | None:
+    def get_halfway_time(self) -> float | None:
+        """Return when half of the remaining time has passed, on the monotonic clock."""
         ends_at = get_view(self.db).ends_at
         return None if ends_at is None else (monotonic() + ends_at) / 2
 

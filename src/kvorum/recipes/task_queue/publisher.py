@@ -1,40 +1,82 @@
-"""Adds messages to queues, while the store has space for them."""
+"""Adds messages to queues exactly once, while the store has space for them.
+
+Each transaction requires that ``queues/fence`` is unchanged. If its response is lost, the publisher
+writes that key, so that the transaction cannot succeed later, and looks for it in the history.
+"""
 
 from __future__ import annotations
 
+import logging
 import time
+from collections.abc import Callable, Sequence
 from functools import partial
-from math import inf
 from secrets import token_hex
-from statistics import fmean
-from typing import Final
+from typing import Final, NamedTuple, TypeVar
 
-from kvorum.client import (
-    Client,
-    CommitResult,
-    Get,
-    Put,
+from kvorum.client import Client, CommitResult, Get, Key, Put, TxnGuard, TxnOp
+from kvorum.client.errors import (
+    Compacted,
+    Error,
+    OutcomeUnknown,
+    QuotaExceeded,
+    Unavailable,
+    convert_error,
 )
-from kvorum.client.errors import QuotaExceeded
-from kvorum.client.internal import send
-from kvorum.client.rpc_methods import STATUS
-from kvorum.client.txn_ops import Scan
-from kvorum.pb import etcdserverpb as pb
-from kvorum.recipes.blocking.call_context import RecipeCallContext as BlockingCallContext
-from kvorum.recipes.task_queue.tickets import MAX_PRIORITY, Ticket
+from kvorum.client.internal import derive, get_view
+from kvorum.recipes.blocking.call_context import RecipeCallContext
+from kvorum.recipes.large_values import Staged, check_size, stage
+from kvorum.recipes.space import Level
+from kvorum.recipes.task_queue.backlog import Backlog
+from kvorum.recipes.task_queue.messages import BROADCAST_TTL, Broadcast, Message
 
-_MAX_USED_SHARE: Final = 0.8
-"""Of the quota. The autopilot frees space from 70% on."""
-_MAX_BACKLOG_SHARE: Final = 0.35
-"""Of the quota. Claims, results and their history need about as much again."""
-_RESERVED_SHARE: Final = 0.1
-"""How far running tasks may exceed both limits."""
-_OVERHEAD_BYTES: Final = 400
-"""What a message needs in the store, besides its body."""
-_ETCD_QUOTA_BYTES: Final = 2 << 30
-"""The default of etcd 3.5, which does not report its quota."""
-_SAMPLE_SIZE: Final = 128
+T = TypeVar("T")
+
+log: Final = logging.getLogger(__name__)
+
 _FENCE: Final = "queues/fence"
+_RECEIPT: Final = "queues/receipt"
+"""Shows in the history that a transaction without a ticket has succeeded."""
+_FENCE_VALID_SECONDS: Final = 1.0
+"""An older reading would mean more history to search, which may have been compacted."""
+_SPACE_POLL_SECONDS: Final = 0.5
+_LARGE_TIMEOUT_FACTOR: Final = 4
+"""For a transaction that makes a server write up to 32 MiB."""
+_DESCRIPTION: Final = "the sender of a task"
+
+
+class _Transaction(NamedTuple):
+    marker: Put
+    """One of its operations: a write below ``queues/`` that no other transaction makes."""
+    ops: list[TxnOp]
+    conditions: list[TxnGuard]
+    values: list[Staged]
+
+
+def wait_for_space(attempt: Callable[[], T]) -> T:
+    """Repeat an attempt for as long as it raises QuotaExceeded."""
+    has_warned = False
+    while True:
+        try:
+            return attempt()
+        except QuotaExceeded as error:
+            if not has_warned:
+                log.warning("A task is waiting for space: %s", error)
+            has_warned = True
+        time.sleep(_SPACE_POLL_SECONDS)
+
+
+def send_broadcast(db: Client, broadcast: Broadcast, level: Level | None) -> None:
+    """Send a broadcast without waiting, and without finding out about a lost response. Raises the
+    errors of `stage`."""
+    staged = stage(db, broadcast.make_key(), broadcast.body, ttl=BROADCAST_TTL, level=level)
+    if staged.keep:
+        db = _allow_more_time(db)
+    if not db.commit(staged.put, *staged.keep, when=staged.conditions):
+        raise Unavailable("the parts of a broadcast expired before it could be sent")
+
+
+def _allow_more_time(db: Client) -> Client:
+    return derive(db, timeout=get_view(db).timeout * _LARGE_TIMEOUT_FACTOR)
 
 
 class Publisher:
@@ -42,52 +84,157 @@ class Publisher:
 
     def __init__(self, db: Client) -> None:
         self._db = db
-        self._state: CommitResult | None = None
-        self._stale_at = self._last_time = 0.0
-        self._spare_bytes = inf
-        """How much more this may publish before it checks the space again."""
-        self._excess = 0.0
-        """The share of the quota by which the store is over a limit."""
+        self._backlog = Backlog()
+        self._fence: CommitResult | None = None
+        self._fence_read_at = 0.0
+        self._last_microseconds = 0
 
-    def publish(self, queue: str, body: bytes, priority: int, eta: int, *, is_work: bool) -> None:
-        """Add a message once, even if a response is lost. Raises the client's errors.
+    def publish(
+        self,
+        messages: Sequence[Message | Broadcast],
+        *,
+        is_accepted_work: bool,
+        ops: Sequence[TxnOp] = (),
+        when: Sequence[TxnGuard] = (),
+    ) -> bool:
+        """Commit messages and ``ops`` in one transaction, once even if a response is lost. Return
+        False, with nothing written, if a condition in ``when`` is false.
 
-        If it ``is_work`` of a task that was accepted, such as the next one of a chain, this uses
-        the reserve of space, and waits through outages.
+        Accepted work, such as the next task of a chain, may use the reserve of space, and waits for
+        space and through outages. Anything else raises QuotaExceeded or Unavailable instead.
+        Raises ValueTooLarge, OutcomeUnknown if the outcome cannot be found out, and the client's
+        other errors.
         """
-        start = partial(BlockingCallContext, self._db, f"the queue {queue!r}", None)
-        context = start() if is_work else BlockingCallContext.without_waiting(*start.args)
-        self._last_time = now = max(time.time(), self._last_time + 1e-6)
-        id = f"{MAX_PRIORITY - priority:02x}{round(now * 1e6):014x}{token_hex(6)}"
-        ticket = Ticket(queue, id, len(body), eta)
-        puts = [Put(f"queues/{ticket}", ""), Put(ticket.body_key, body)]
-        self._spare_bytes -= len(body) + _OVERHEAD_BYTES
+        for message in messages:
+            check_size(len(message.body))
+        if not is_accepted_work:
+            self._check_backlog(messages)
         while True:
-            if self._state is None or self._spare_bytes < 0 or time.monotonic() > self._stale_at:
-                context.retry_while_unavailable(partial(self._refresh, context.db))
-            if self._excess > (_RESERVED_SHARE if is_work else 0):
-                raise QuotaExceeded(
-                    "the store accepts no more tasks, because the rest of its quota is for workers"
-                    " and locks. Let the workers catch up, lower result_expires, or run"
-                    " `kvorumctl config set quota-backend-bytes`"
-                )
-            state, self._state = self._state, None
-            assert state is not None
-            if context.write_at_most_once(
-                puts, state=state, fence=_FENCE, prefix="queues/", when=[]
-            ):
-                self._state = state
-                return
+            transaction = self._prepare(messages, ops, when, waits=is_accepted_work)
+            result = self._commit_once(transaction, waits=is_accepted_work)
+            if result:
+                return True
+            if not any(value.is_lost(result) for value in transaction.values):
+                return False
+            if not is_accepted_work:
+                raise Unavailable("the parts of a message expired before it could be sent")
 
-    def _refresh(self, db: Client) -> None:
-        started_at, status = time.monotonic(), send(db, STATUS, pb.StatusRequest())
-        quota, used = status.dbSizeQuota or _ETCD_QUOTA_BYTES, status.dbSizeInUse
-        self._state, backlog = db.commit(Get(_FENCE), retry=True), 0.0
-        # Counting is slow, so it needs a reason. In a burst, the reported size lags behind.
-        if used > _MAX_BACKLOG_SHARE * quota or self._spare_bytes < 0:
-            sample = db.commit(Scan("bodies/", _SAMPLE_SIZE), retry=True)
-            size = fmean([int(key.rpartition(".")[2]) for key in sample.found] or [0])
-            backlog = sample.counts[0] * (size + _OVERHEAD_BYTES)
-        self._excess = max(used / quota - _MAX_USED_SHARE, backlog / quota - _MAX_BACKLOG_SHARE)
-        self._spare_bytes, now = quota / 100, time.monotonic()
-        self._stale_at = now + max(1, 20 * (now - started_at) * bool(backlog))
+    def _check_backlog(self, messages: Sequence[Message | Broadcast]) -> None:
+        size = sum(len(one.body) for one in messages if isinstance(one, Message))
+        if size and not self._backlog.admit(self._db, size):
+            raise QuotaExceeded(
+                "the store accepts no more tasks, because unfinished tasks would take more than a"
+                " third of its quota. Let the workers catch up, or run"
+                " `kvorumctl config set quota-backend-bytes`"
+            )
+
+    # Preparing
+
+    def _prepare(
+        self,
+        messages: Sequence[Message | Broadcast],
+        ops: Sequence[TxnOp],
+        when: Sequence[TxnGuard],
+        *,
+        waits: bool,
+    ) -> _Transaction:
+        tickets, values = list[Put](), list[Staged]()
+        for message in messages:
+            if isinstance(message, Message):
+                ticket = message.make_ticket(self._get_next_microseconds())
+                tickets.append(Put(f"queues/{ticket}", b""))
+                values.append(self._stage(ticket.body_key, message.body, None, waits=waits))
+            else:
+                key = message.make_key()
+                values.append(self._stage(key, message.body, BROADCAST_TTL, waits=waits))
+        markers = tickets or [Put(_RECEIPT, token_hex(8).encode())]
+        writes = [op for value in values for op in (value.put, *value.keep)]
+        conditions = [condition for value in values for condition in value.conditions]
+        return _Transaction(markers[0], [*markers, *writes, *ops], [*conditions, *when], values)
+
+    def _get_next_microseconds(self) -> int:
+        """Messages keep their order even if the clock is set back."""
+        self._last_microseconds = max(time.time_ns() // 1000, self._last_microseconds + 1)
+        return self._last_microseconds
+
+    def _stage(self, key: str, body: bytes, ttl: int | None, *, waits: bool) -> Staged:
+        if waits:
+            attempt = partial(stage, self._db, key, body, ttl=ttl, level=Level.RESERVE)
+            context = RecipeCallContext(self._db, _DESCRIPTION, None)
+            return wait_for_space(partial(context.retry_while_unavailable, attempt))
+        try:
+            return stage(self._db, key, body, ttl=ttl, level=Level.NEW_WORK)
+        except QuotaExceeded as error:
+            raise QuotaExceeded(f"the store accepts no more tasks: {error}", error.code) from None
+
+    # Committing
+
+    def _commit_once(self, transaction: _Transaction, *, waits: bool) -> CommitResult:
+        """Repeat a transaction until it succeeds, or one of its own conditions is false."""
+        is_split = any(value.keep for value in transaction.values)
+        db = _allow_more_time(self._db) if is_split else self._db
+        start = RecipeCallContext if waits else RecipeCallContext.without_waiting
+        context = start(db, _DESCRIPTION, None)
+        while True:
+            fence, self._fence = self._read_fence(context), None
+            try:
+                result = self._attempt(context, transaction, fence)
+            except Unavailable as error:
+                context.wait_before_retry(error)
+            except (OutcomeUnknown, QuotaExceeded) as error:
+                # A write that crosses the quota can take effect and still raise the latter.
+                if isinstance(error, QuotaExceeded) and not waits:
+                    raise
+                if _has_succeeded(context, transaction, fence, error, waits=waits):
+                    return CommitResult(True, 0, {}, 0)
+            else:
+                if result or result.found.get(_FENCE) == fence.found.get(_FENCE):
+                    self._fence = fence
+                    return result
+
+    def _read_fence(self, context: RecipeCallContext) -> CommitResult:
+        if (
+            self._fence is not None
+            and time.monotonic() < self._fence_read_at + _FENCE_VALID_SECONDS
+        ):
+            return self._fence
+        self._fence_read_at = time.monotonic()
+        return context.commit(Get(_FENCE))
+
+    def _attempt(
+        self, context: RecipeCallContext, transaction: _Transaction, fence: CommitResult
+    ) -> CommitResult:
+        unchanged = fence.found.get(_FENCE) or Key(_FENCE).missing
+        probes = [probe for value in transaction.values for probe in value.probes]
+        # If the server hangs, half of the time is left to find out what has happened.
+        db = derive(context.db, ends_at=context.get_halfway_time())
+        return db.commit(
+            *transaction.ops,
+            when=[unchanged, *transaction.conditions],
+            otherwise=[Get(_FENCE), *probes],
+        )
+
+
+def _has_succeeded(
+    context: RecipeCallContext,
+    transaction: _Transaction,
+    fence: CommitResult,
+    error: Error,
+    *,
+    waits: bool,
+) -> bool:
+    """Find out what became of a transaction that has raised ``error``. Raises OutcomeUnknown."""
+    marker = transaction.marker
+    search = partial(
+        context.fence_and_read_history, marker.key, Put(_FENCE, ""), "queues/", fence.revision
+    )
+    try:
+        return marker.value in (wait_for_space(search) if waits else search())
+    except Compacted:
+        # A body shows that it has succeeded. Without one, it may also have been consumed already.
+        bodies = [value.put.key for value in transaction.values if value.put.ttl is None]
+        if bodies and context.commit(when=Key(bodies[0]).exists):
+            return True
+    except Error:
+        pass
+    raise convert_error(error, OutcomeUnknown) from None

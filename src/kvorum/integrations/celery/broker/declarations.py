@@ -2,20 +2,36 @@
 
 from __future__ import annotations
 
-from functools import partial
-from typing import TYPE_CHECKING, Any, Final
-from urllib.parse import quote
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any
 
 from celery.exceptions import ImproperlyConfigured
+from celery.worker.state import maybe_shutdown
 from kombu.transport import virtual
 from kombu.transport.base import to_rabbitmq_queue_arguments
 
+from kvorum.client.errors import OutcomeUnknown, QuotaExceeded, Unavailable
+from kvorum.integrations.celery.accepted_work import get_running_task, is_accepted_work
+from kvorum.integrations.celery.broker.routing import escape as escape
+from kvorum.integrations.celery.broker.routing import (
+    is_task_queue,
+    make_binding_key,
+    make_listener_key,
+)
+from kvorum.integrations.celery.store import keep_trying
+from kvorum.recipes.task_queue.messages import SPLIT_SUFFIX
 from kvorum.recipes.task_queue.purge import purge
 
 if TYPE_CHECKING:
     from kvorum.integrations.celery.broker.transport import Transport
 
-escape: Final = partial(quote, safe="")
+
+def _is_stored(queue: str, exchange_type: str, *, is_durable: bool) -> bool:
+    """Whether a temporary queue stores its messages like any other, instead of listening to
+    broadcasts. Otherwise, each worker of the queue would run a task, and a crash would lose it."""
+    if exchange_type == "topic":
+        return is_task_queue(queue)
+    return exchange_type == "direct" and is_durable
 
 
 class DeclaringChannel(virtual.Channel):  # type: ignore[misc]
@@ -36,23 +52,48 @@ class DeclaringChannel(virtual.Channel):  # type: ignore[misc]
             self.connection.temporary.setdefault(queue, {})
         elif unknown := (options.get("arguments") or {}).keys() - {"x-max-priority"}:
             raise ImproperlyConfigured(f"Kvorum does not support {min(unknown)} for {queue!r}")
-        size = self._db.count(prefix=f"queues/{escape(queue)}/") if passive else 0
-        return virtual.base.queue_declare_ok_t(queue, size, 0)
+        return virtual.base.queue_declare_ok_t(queue, self._count(queue) if passive else 0, 0)
+
+    def _count(self, queue: str) -> int:
+        names = escape(queue), escape(queue) + SPLIT_SUFFIX
+        return sum(self._db.count(prefix=f"queues/{name}/") for name in names)
 
     def queue_bind(self, queue: str, exchange: str = "", routing_key: str = "", **_: Any) -> None:
+        def bind() -> None:
+            self._bind(queue, exchange, routing_key)
+
+        def bind_unless_stopping() -> None:
+            maybe_shutdown()  # this may be a worker that is still starting
+            bind()
+
+        # A sender declares a queue before its first message, so this must wait like the message.
+        if get_running_task():
+            keep_trying(bind, QuotaExceeded)
+        elif is_accepted_work():
+            try:
+                bind()
+            except (OutcomeUnknown, QuotaExceeded, Unavailable):
+                keep_trying(bind_unless_stopping, QuotaExceeded)
+        else:
+            bind()
+
+    def _bind(self, queue: str, exchange: str, routing_key: str) -> None:
         declared = self.state.exchanges.get(exchange, {"type": "direct", "durable": True})
-        bindings = self.connection.temporary.get(queue)
-        if bindings is not None and (declared["type"] != "direct" or not declared["durable"]):
-            if not bindings.get((exchange, routing_key)):
-                bindings[exchange, routing_key] = self._db.revision()
-        elif not self._db.get(key := self._binding_key(queue, exchange, routing_key)):
-            self._db.put(key, declared["type"], retry=True)
+        kind, bindings = declared["type"], self.connection.temporary.get(queue)
+        if bindings is None or _is_stored(queue, kind, is_durable=declared["durable"]):
+            self._record(make_binding_key(exchange, queue, routing_key or ""), kind)
+        elif not bindings.get((exchange, routing_key)):
+            if kind != "direct":  # those are for replies, and each has another key
+                with suppress(QuotaExceeded):  # a full store must not keep a worker from starting
+                    self._record(make_listener_key(exchange, routing_key or ""), kind)
+            bindings[exchange, routing_key] = self._db.revision()
+
+    def _record(self, key: str, kind: str) -> None:
+        if not self._db.get(key):
+            self._db.put(key, kind, retry=True)
 
     def queue_unbind(self, queue: str, exchange: str = "", routing_key: str = "", **_: Any) -> None:
-        self._db.delete(self._binding_key(queue, exchange, routing_key), retry=True)
-
-    def _binding_key(self, queue: str, exchange: str, routing_key: str) -> str:
-        return "/".join(map(escape, ("bindings", exchange, queue, routing_key or "")))
+        self._db.delete(make_binding_key(exchange, queue, routing_key or ""), retry=True)
 
     def queue_purge(self, queue: str, **_: Any) -> int:
         return purge(self._db, escape(queue))
@@ -60,7 +101,7 @@ class DeclaringChannel(virtual.Channel):  # type: ignore[misc]
     def queue_delete(self, queue: str, if_empty: bool = False, **_: Any) -> None:
         if self.connection.temporary.pop(queue, None):
             return
-        if not (if_empty and self.queue_declare(queue, passive=True).message_count):
+        if not (if_empty and self._count(queue)):
             for entry in self._db.range(prefix="bindings/"):
                 if entry.key.split("/")[2] == escape(queue):
                     self._db.delete(entry.key, retry=True)

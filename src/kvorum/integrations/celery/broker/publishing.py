@@ -3,104 +3,189 @@
 from __future__ import annotations
 
 import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from datetime import datetime
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
-from urllib.parse import unquote
+from typing import TYPE_CHECKING, Any, Final, TypeAlias, TypeVar
 
-from celery._state import get_current_worker_task
 from kombu.exceptions import ChannelError
 from kombu.utils import json
 
-from kvorum.client.errors import (
-    Error,
-    InvalidRequest,
-    OutcomeUnknown,
-    QuotaExceeded,
-    Unavailable,
-)
-from kvorum.integrations.celery.broker.declarations import DeclaringChannel, escape
-from kvorum.integrations.celery.store import (
-    is_too_large,
-    keep_trying,
-    log,
-)
-from kvorum.recipes.task_queue.publisher import Publisher
+from kvorum.client import Get, TxnGuard, TxnOp
+from kvorum.client.errors import Error, InvalidRequest, OutcomeUnknown, QuotaExceeded, Unavailable
+from kvorum.integrations.celery.accepted_work import get_running_task, is_accepted_work
+from kvorum.integrations.celery.broker.declarations import DeclaringChannel
+from kvorum.integrations.celery.broker.routing import Route, escape, find_route, is_fanout_for_tasks
+from kvorum.integrations.celery.store import is_too_large, keep_trying, log
+from kvorum.recipes.large_values import ValueTooLarge
+from kvorum.recipes.space import Level
+from kvorum.recipes.task_queue.messages import Broadcast, Message
+from kvorum.recipes.task_queue.publisher import Publisher, send_broadcast
 from kvorum.recipes.task_queue.tickets import MAX_PRIORITY
 
 if TYPE_CHECKING:
     from kvorum.integrations.celery.broker.transport import Transport
 
-_BROADCAST_SECONDS: Final = 60
+T = TypeVar("T")
+
+Outbox: TypeAlias = list[Message | Broadcast]
+
 _EVENT_PAUSE_SECONDS: Final = 10.0
 """How long events are dropped after one has failed, because each would block Celery's loop."""
+_MAX_EXEMPT_BYTES: Final = 4096
+"""Commands and replies up to this size ignore the limits on space, so that an operator can still
+ping, revoke and shut down."""
+
+
+def _encode(message: dict[str, Any]) -> bytes:
+    body = message["body"]
+    head = json.dumps({name: value for name, value in message.items() if name != "body"})
+    return f"{head}\n".encode() + (body.encode() if isinstance(body, str) else body)
+
+
+def _get_priority(message: dict[str, Any]) -> int:
+    return max(0, min(int(message["properties"].get("priority") or 0), MAX_PRIORITY))
+
+
+def _get_eta(message: dict[str, Any]) -> int:
+    eta = message["headers"].get("eta")
+    return max(0, int(datetime.fromisoformat(eta).timestamp())) if isinstance(eta, str) else 0
+
+
+def _is_event(headers: dict[str, Any]) -> bool:
+    """The name of their exchange is a setting, but only Celery's events have just this header."""
+    return headers.keys() == {"hostname"}
+
+
+def _is_control(headers: dict[str, Any]) -> bool:
+    """Whether it is a command to workers, or a reply."""
+    return "clock" in headers and "task" not in headers
 
 
 def _is_retry(headers: dict[str, Any], request: Any) -> bool:
     return bool(headers.get("id") == request.id and headers["retries"] > request.retries)
 
 
-def _is_event(message: Any) -> bool:
-    """The name of their exchange is a setting, but only Celery's events have just this header."""
-    return bool(message["headers"].keys() == {"hostname"})
-
-
 def _explain(error: Error, size: int) -> Error:
-    if not is_too_large(error):
+    if not isinstance(error, ValueTooLarge) and not is_too_large(error):
         return error
+    cause = "the limit is 32 MiB" if isinstance(error, ValueTooLarge) else error.message
     return InvalidRequest(
-        f"a message of {size:,} bytes is too large for the store. Save the data elsewhere, and pass"
-        " its name to the task"
+        f"a message of {size:,} bytes is too large for the store: {cause}. Save the data elsewhere,"
+        " and pass its name to the task"
     )
+
+
+def _run(attempt: Callable[[], T], *, waits: bool) -> T:
+    return keep_trying(attempt) if waits else attempt()
 
 
 class PublishingChannel(DeclaringChannel):
     def __init__(self, connection: Transport, **options: Any) -> None:
         super().__init__(connection, **options)
-        self._publisher, self._drops_events_until = Publisher(connection.db), 0.0
+        self._publisher = Publisher(connection.db)
+        self._outbox: Outbox | None = None
+        self._drops_events_until = 0.0
+
+    @contextmanager
+    def collect_messages(self) -> Iterator[Outbox]:
+        """Hold back the tasks that the block publishes on this channel, for `commit_messages`."""
+        self._outbox = []
+        try:
+            yield self._outbox
+        finally:
+            self._outbox = None
+
+    def commit_messages(self, outbox: Outbox, *ops: TxnOp, when: Sequence[TxnGuard] = ()) -> bool:
+        """Send collected messages and run ``ops`` in one transaction, if ``when`` is true, and
+        return whether it was. Keys are relative to the broker's client.
+
+        This is new work, so it does not wait. It takes effect at most once. After OutcomeUnknown,
+        only ``when`` can make a second call safe, and after the client's other errors nothing was
+        written.
+        """
+        try:
+            return self._publisher.publish(outbox, is_accepted_work=False, ops=ops, when=when)
+        except InvalidRequest as error:
+            raise _explain(error, sum(len(one.body) for one in outbox)) from None
 
     def basic_publish(self, message: Any, exchange: str, routing_key: str, **_: Any) -> None:
-        properties, body = message["properties"], message.pop("body")
-        properties["delivery_info"].update(exchange=exchange, routing_key=routing_key)
-        data = f"{json.dumps(message)}\n".encode() + (
-            body.encode() if isinstance(body, str) else body
-        )
-        is_event = _is_event(message)
-        if is_event and time.monotonic() < self._drops_events_until:
-            return
-        task = None if is_event else get_current_worker_task()
-        route = partial(self._route, message, data, exchange, routing_key or "", task is not None)
+        message["properties"]["delivery_info"].update(exchange=exchange, routing_key=routing_key)
+        headers, data = message["headers"], _encode(message)
+        destination = message, data, exchange, routing_key or ""
         try:
-            route() if task is None else keep_trying(route)
-        except (InvalidRequest, OutcomeUnknown, QuotaExceeded, Unavailable) as error:
+            if _is_event(headers):
+                self._send_event(*destination)
+            elif _is_control(headers):
+                self._send_control(*destination)
+            else:
+                self._send_work(*destination)
+        except InvalidRequest as error:
             problem = _explain(error, len(data))
-            if is_event:
-                log.warning("Events are dropped: %s", problem)
-                if not is_too_large(error):
-                    self._drops_events_until = time.monotonic() + _EVENT_PAUSE_SECONDS
-                return
-            if task and _is_retry(message["headers"], task.request):
+            if (task := get_running_task()) and _is_retry(headers, task.request):
                 # Celery drops a task whose retry cannot be sent, and would leave it pending.
                 task.backend.mark_as_failure(task.request.id, problem, request=task.request)
             raise problem from None
 
-    def _route(
-        self, message: Any, data: bytes, exchange: str, routing_key: str, is_work: bool
-    ) -> None:
-        queues = {routing_key}
-        if exchange:
-            bindings = self._db.range(prefix=f"bindings/{escape(exchange)}/")
-            routes = ((one.text, *map(unquote, one.key.split("/")[2:])) for one in bindings)
-            queues = {queue for kind, queue, key in routes if self._matches(kind, key, routing_key)}
-        priority = max(0, min(int(message["properties"].get("priority") or 0), MAX_PRIORITY))
-        eta = message["headers"].get("eta")
-        eta = int(datetime.fromisoformat(eta).timestamp()) if isinstance(eta, str) else 0
-        for queue in queues:
-            self._publisher.publish(escape(queue), data, priority, max(eta, 0), is_work=is_work)
-        declared = self.state.exchanges.get(exchange)
-        is_event = _is_event(message)
-        if declared and (is_event or declared["type"] == "fanout" or not declared["durable"]):
-            key = f"broadcasts/{escape(exchange)}/{escape(routing_key.partition('.')[0])}"
-            self._db.put(key, data, ttl=_BROADCAST_SECONDS)
-        elif not queues:
+    def _send_work(self, message: Any, data: bytes, exchange: str, routing_key: str) -> None:
+        waits = is_accepted_work()
+        outbox = _run(partial(self._address, message, data, exchange, routing_key), waits=waits)
+        if self._outbox is not None:
+            self._outbox += outbox
+            return
+        for one in outbox:  # together, they could be too large for a request
+            _run(partial(self._publisher.publish, [one], is_accepted_work=waits), waits=waits)
+
+    def _send_control(self, message: Any, data: bytes, exchange: str, routing_key: str) -> None:
+        level = None if len(data) <= _MAX_EXEMPT_BYTES else Level.RESERVE
+
+        def send() -> None:
+            self._send_at_once(self._address(message, data, exchange, routing_key), level)
+
+        _run(send, waits=get_running_task() is not None)
+
+    def _send_event(self, message: Any, data: bytes, exchange: str, routing_key: str) -> None:
+        if time.monotonic() < self._drops_events_until:
+            return
+        try:
+            self._send_at_once(self._address(message, data, exchange, routing_key), Level.NEW_WORK)
+        except InvalidRequest as error:
+            log.warning("An event is dropped: %s", _explain(error, len(data)))
+        except (OutcomeUnknown, QuotaExceeded, Unavailable) as error:
+            log.warning("Events are dropped: %s", error)
+            self._drops_events_until = time.monotonic() + _EVENT_PAUSE_SECONDS
+
+    def _send_at_once(self, outbox: Outbox, level: Level | None) -> None:
+        for one in outbox:
+            if isinstance(one, Broadcast):
+                send_broadcast(self._db, one, level)
+            else:
+                self._publisher.publish([one], is_accepted_work=False)
+
+    def _address(self, message: Any, data: bytes, exchange: str, routing_key: str) -> Outbox:
+        """Return a copy of the message for each of its destinations. Raises ChannelError if there
+        is none."""
+        route = self._read_route(exchange, routing_key)
+        priority, eta = _get_priority(message), _get_eta(message)
+        outbox: Outbox = [Message(escape(queue), data, priority, eta) for queue in route.queues]
+        if route.has_listeners or self._is_always_broadcast(exchange, message["headers"]):
+            outbox.append(Broadcast(escape(exchange), escape(routing_key.partition(".")[0]), data))
+        if not outbox:
             raise ChannelError(f"no queue is bound to {exchange!r} with the key {routing_key!r}")
+        return outbox
+
+    def _read_route(self, exchange: str, routing_key: str) -> Route:
+        if not exchange:
+            return Route({routing_key}, has_listeners=False)
+        reads = (Get(prefix=f"{kind}/{escape(exchange)}/") for kind in ("bindings", "listeners"))
+        entries = self._db.commit(*reads).found.values()
+        return find_route(entries, lambda kind, pattern: self._matches(kind, pattern, routing_key))
+
+    def _is_always_broadcast(self, exchange: str, headers: dict[str, Any]) -> bool:
+        """Whether it is no error that the message has no listeners yet."""
+        if not exchange:
+            return False
+        if (declared := self.state.exchanges.get(exchange)) is None:
+            return is_fanout_for_tasks(exchange)  # Celery does not declare these when it sends
+        return _is_event(headers) or declared["type"] == "fanout" or not declared["durable"]

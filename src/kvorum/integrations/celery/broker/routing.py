@@ -1,0 +1,63 @@
+"""Decides where a message goes.
+
+``bindings/EXCHANGE/QUEUE/PATTERN`` binds a stored queue. ``listeners/EXCHANGE/PATTERN`` shows that
+a temporary queue has been bound, so that messages which match must be broadcast. The value of both
+is the type of the exchange.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator
+from functools import partial
+from typing import Any, Final, NamedTuple
+from urllib.parse import quote, unquote
+
+from celery._state import _get_active_apps
+
+from kvorum.client import Entry
+
+escape: Final = partial(quote, safe="")
+
+
+class Route(NamedTuple):
+    queues: set[str]
+    has_listeners: bool
+
+
+def make_binding_key(exchange: str, queue: str, pattern: str) -> str:
+    return "/".join(map(escape, ("bindings", exchange, queue, pattern)))
+
+
+def make_listener_key(exchange: str, pattern: str) -> str:
+    return "/".join(map(escape, ("listeners", exchange, pattern)))
+
+
+def find_route(entries: Iterable[Entry], matches: Callable[[str, str], bool]) -> Route:
+    """Return the route that the bindings and listeners of an exchange give to a message.
+    ``matches`` gets the type of the exchange and a pattern."""
+    queues, has_listeners = set(), False
+    for entry in entries:
+        kind, _, *names, pattern = map(unquote, entry.key.split("/"))
+        if matches(entry.text, pattern):
+            queues.update(names)
+            has_listeners |= kind == "listeners"
+    return Route(queues, has_listeners)
+
+
+def _list_task_queues() -> Iterator[Any]:
+    """kombu does not tell a transport which application it belongs to. One that has not built its
+    queues yet is left alone, because it would then ignore later settings."""
+    for app in list(_get_active_apps()):
+        if "amqp" in vars(app):
+            yield from list(vars(app.amqp).get("queues", {}).values())
+
+
+def is_task_queue(name: str) -> bool:
+    """Whether an application in this process has a queue for tasks with this name."""
+    return any(queue.name == name for queue in _list_task_queues())
+
+
+def is_fanout_for_tasks(exchange: str) -> bool:
+    """Whether an application in this process has a `Broadcast` queue on this exchange."""
+    exchanges = (queue.exchange for queue in _list_task_queues() if queue.exchange)
+    return any(one.name == exchange and one.type == "fanout" for one in exchanges)
