@@ -11,22 +11,54 @@ from typing import Any, Final
 from celery import beat, schedules
 
 from kvorum.client import Delete
+from kvorum.client.stored_json import parse_json
 from kvorum.integrations._scheduler_utils import check_json_round_trip
-from kvorum.integrations.celery.beat.calendars import (
-    Calendar,
-    encode_schedule,
-)
+from kvorum.integrations.celery.beat.calendars import Calendar, encode_schedule
 from kvorum.integrations.celery.store import create_client
 
 KEY_KINDS: Final = ("entries", "disabled", "runs")
 
 
-def decode_entry(text: str | bytes) -> dict[str, Any]:
-    entry = dict(json.loads(text))
+def decode_entry(raw: bytes) -> dict[str, Any]:
+    """Return the arguments for Celery's ``ScheduleEntry``."""
+    entry = dict(parse_json(raw))
     if isinstance(entry["schedule"], dict):
         entry["schedule"] = schedules.crontab(**entry["schedule"])
     entry["last_run_at"] = datetime.fromtimestamp(entry.pop("since", time.time()), UTC)
     return entry
+
+
+def _encode_entry(entry: Any) -> str:
+    """Raises TypeError or ValueError unless the entry works, and is the same when it is read."""
+    _check_schedule(entry)
+    _check_arguments(entry)
+    fields = {name: getattr(entry, name) for name in ("task", "args", "kwargs", "options")}
+    fields["schedule"] = encode_schedule(entry.schedule)
+    fields["since"] = entry.last_run_at.timestamp()
+    return json.dumps(fields)
+
+
+def _check_schedule(entry: Any) -> None:
+    calendar, schedule = Calendar(entry), entry.schedule
+    is_relative = getattr(schedule, "relative", False)
+    if not encode_schedule(schedule) or calendar.is_polled or is_relative:
+        raise ValueError(
+            f"only plain intervals and crontabs can be stored, not {schedule} of the"
+            f" class {type(schedule).__name__}: put this entry into beat_schedule"
+        )
+    calendar.validate_schedule()
+
+
+def _check_arguments(entry: Any) -> None:
+    if not isinstance(entry.args, list | tuple):
+        raise TypeError(f"the args of {entry.name!r} must be a list or a tuple")
+    task = entry.app.tasks.get(entry.task)
+    default = task.serializer if task else entry.app.conf.task_serializer
+    is_sent_as_json = entry.options.get("serializer", default) == "json"
+    try:
+        check_json_round_trip([*entry.args, dict(entry.kwargs)], allow_tuples=is_sent_as_json)
+    except TypeError as error:
+        raise TypeError(f"the arguments of {entry.name!r} cannot be stored: {error}") from None
 
 
 class Entries(MutableMapping[str, dict[str, Any]]):
@@ -37,26 +69,7 @@ class Entries(MutableMapping[str, dict[str, Any]]):
 
     def __setitem__(self, name: str, value: dict[str, Any]) -> None:
         entry = beat.ScheduleEntry(name, app=self._app, **value)
-        plan = Calendar(entry)
-        schedule = encode_schedule(entry.schedule)
-        if not schedule or plan.is_polled or getattr(entry.schedule, "relative", False):
-            raise ValueError(
-                f"only plain intervals and crontabs can be stored, not {entry.schedule} of the"
-                f" class {type(entry.schedule).__name__}: put this entry into beat_schedule"
-            )
-        plan.validate_schedule()
-        stored = {field: getattr(entry, field) for field in ("task", "args", "kwargs", "options")}
-        stored |= {"schedule": schedule, "since": entry.last_run_at.timestamp()}
-        if not isinstance(entry.args, list | tuple):
-            raise TypeError(f"the args of {name!r} must be a list or a tuple")
-        task = self._app.tasks.get(entry.task)
-        default = task.serializer if task else self._app.conf.task_serializer
-        is_json = entry.options.get("serializer", default) == "json"
-        try:
-            check_json_round_trip([*entry.args, dict(entry.kwargs)], allow_tuples=is_json)
-        except TypeError as error:
-            raise TypeError(f"the arguments of {name!r} cannot be stored: {error}") from None
-        self._db.put(f"beat/entries/{name}", json.dumps(stored), retry=True)
+        self._db.put(f"beat/entries/{name}", _encode_entry(entry), retry=True)
 
     def __getitem__(self, name: str) -> dict[str, Any]:
         if (stored := self._db.get(f"beat/entries/{name}")) is None:

@@ -13,9 +13,7 @@ from celery.exceptions import Ignore, Reject
 
 from kvorum.client import Client
 from kvorum.client.errors import Error, LeaseLost, OutcomeUnknown, Unavailable
-from kvorum.integrations.celery.beat.calendars import (
-    DAY_SECONDS,
-)
+from kvorum.integrations.celery.beat.calendars import DAY_SECONDS
 from kvorum.integrations.celery.store import create_client, get_worker_ttl, log
 
 
@@ -47,18 +45,23 @@ class Once(Task):  # type: ignore[misc]
 
     def _run_once(self, run: Callable[[], Any]) -> Any:
         key = f"done/{self.request.id}.{self.request.retries}"
-        while True:
-            with suppress(LeaseLost, Unavailable, OutcomeUnknown), ExitStack() as stack:
-                # If a worker dies in the task, its lock expires, and the next message runs.
-                stack.enter_context(self._db.lock(key, ttl=get_worker_ttl(self.app)))
-                is_done, lock = self._db.get(key), stack.pop_all()
-                break
-            log.warning("Task %s is waiting for the store", self.request.id)
+        lock, is_done = self._lock_and_read(key)
         try:
             if is_done:
                 raise Ignore("repetition")
             return run()
         finally:
+            is_interrupted = isinstance(sys.exception(), SystemExit | Reject)
             with suppress(Error), lock:
-                if not is_done and not isinstance(sys.exception(), SystemExit | Reject):
+                if not is_done and not is_interrupted:
                     self._db.put(key, "", ttl=self.remember, retry=True)
+
+    def _lock_and_read(self, key: str) -> tuple[ExitStack, bool]:
+        """Return what releases the lock, and whether the run is done. Wait through outages."""
+        while True:
+            with suppress(LeaseLost, Unavailable, OutcomeUnknown), ExitStack() as stack:
+                # If a worker dies in the task, its lock expires, and the next message runs.
+                stack.enter_context(self._db.lock(key, ttl=get_worker_ttl(self.app)))
+                is_done = self._db.get(key) is not None
+                return stack.pop_all(), is_done
+            log.warning("Task %s is waiting for the store", self.request.id)

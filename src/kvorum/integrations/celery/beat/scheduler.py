@@ -227,7 +227,7 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
                 due = plan.select_due_time(now_ms())
                 if due > plan.wake_at and not plan.is_polled:
                     log.warning("beat: Skipping missed runs of %r", plan.entry.name)
-                if now_ms() - due > plan.deadline:
+                if plan.is_too_late(due, now_ms()):
                     self._record_run(plan, due, lock)
                 elif not plan.at_least_once:
                     if self._record_run(plan, due, lock) and not self._send_task(
@@ -244,9 +244,9 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
         entry, due_text = plan.entry, datetime.fromtimestamp(due / 1000, UTC).isoformat()
         log.info("Scheduler: Sending due task %s (%s)", entry.name, entry.task)
         try:
-            options = plan.options | {
+            options = plan.celery_options | {
                 "task_id": str(uuid5(NAMESPACE_URL, f"{entry.task} {entry.name} {due_text}")),
-                "headers": {**(plan.options.get("headers") or {}), "due": due_text},
+                "headers": {**(plan.celery_options.get("headers") or {}), "due": due_text},
                 "retry": False,  # a retry could duplicate the message
             }
             self.apply_async(self.Entry(**dict(entry, options=options)), producer, advance=False)
