@@ -339,7 +339,7 @@ def test_invalid_setting_is_named_in_startup_error(harness: CeleryBeatHarness) -
 def test_rolling_deployment_follows_leader_config(harness: CeleryBeatHarness) -> None:
     """Only the entries in the current leader's configuration run. If an entry is removed and later
     added back, it does not make up for the runs that it missed."""
-    harness.db.put("runs/forgotten", '{"due": 1, "rule": 1}')
+    harness.db.put("runs/forgotten", '{"due": 1, "rule": "disabled", "app": "__main__"}')
     new = {"clock": make_frequent_entry("clock"), "new": make_frequent_entry("new")}
     leader = harness.start_beat(harness.create_app(**new))
     harness.wait_for_runs("new")
@@ -495,7 +495,7 @@ def test_former_leader_cannot_record_runs(harness: CeleryBeatHarness) -> None:
     results = []
 
     def commit_after_losing_leadership(commit: Callable[[], Any]) -> Any:
-        harness.db.delete(prefix="leader/")
+        harness.db.delete(prefix="leaders/")
         results.append(False)
         results[-1] = result = commit()
         return result
@@ -526,7 +526,7 @@ def test_shutdown_sends_recorded_run(harness: CeleryBeatHarness) -> None:
         parse_time_ms(harness.get_sent_messages("a")[-1].headers["due"])
         == harness.db.get("runs/a").json()["due"]
     )
-    assert harness.db.count(prefix="leader/") == 0
+    assert harness.db.count(prefix="leaders/") == 0
 
 
 # --- workers ------------------------------------------------------------------------------------

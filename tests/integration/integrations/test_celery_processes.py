@@ -94,7 +94,7 @@ class CeleryDeployment:
 
     def list_candidates(self) -> list[str]:
         """Return the election keys of the leader and the standbys, in order."""
-        entries = sorted(self.db.range(prefix="leader/"), key=lambda entry: entry.create_revision)
+        entries = sorted(self.db.range(prefix="leaders/"), key=lambda entry: entry.create_revision)
         return [entry.key for entry in entries]
 
     def wait_for_candidates(self) -> None:

@@ -10,13 +10,14 @@ from typing import Any, Final
 
 from celery import beat, schedules
 
-from kvorum.client import Delete
+from kvorum.client import Delete, Put
 from kvorum.client.stored_json import parse_json
 from kvorum.integrations._scheduler_utils import check_json_round_trip
 from kvorum.integrations.celery.beat.calendars import Calendar, encode_schedule
+from kvorum.integrations.celery.beat.records import get_app_name
 from kvorum.integrations.celery.store import create_client
 
-KEY_KINDS: Final = ("entries", "disabled", "runs")
+_KEY_KINDS: Final = ("entries", "authors", "disabled", "runs")
 
 
 def decode_entry(raw: bytes) -> dict[str, Any]:
@@ -69,7 +70,11 @@ class Entries(MutableMapping[str, dict[str, Any]]):
 
     def __setitem__(self, name: str, value: dict[str, Any]) -> None:
         entry = beat.ScheduleEntry(name, app=self._app, **value)
-        self._db.put(f"beat/entries/{name}", _encode_entry(entry), retry=True)
+        self._db.commit(
+            Put(f"beat/entries/{name}", _encode_entry(entry)),
+            Put(f"beat/authors/{name}", get_app_name(self._app)),
+            retry=True,
+        )
 
     def __getitem__(self, name: str) -> dict[str, Any]:
         if (stored := self._db.get(f"beat/entries/{name}")) is None:
@@ -91,7 +96,7 @@ class Entries(MutableMapping[str, dict[str, Any]]):
     def __delitem__(self, name: str) -> None:
         if not self._db.get(f"beat/entries/{name}"):
             raise KeyError(name)
-        self._db.commit(*(Delete(f"beat/{kind}/{name}") for kind in KEY_KINDS), retry=True)
+        self._db.commit(*(Delete(f"beat/{kind}/{name}") for kind in _KEY_KINDS), retry=True)
 
     def __iter__(self) -> Iterator[str]:
         return (entry.key for entry in self._db.namespace("beat/entries/").range())
