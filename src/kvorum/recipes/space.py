@@ -51,6 +51,8 @@ class Level(float, Enum):
 
     CACHE = 0.75
     """Above the 70% at which the autopilot frees history, or a cache could stay off for an hour."""
+    CACHE_COUNTERS = 0.78
+    """The cache's small, atomic writes, on which rate limits depend."""
     NEW_WORK = 0.8
     """Messages from outside a task."""
     CLAIMS = 0.85
