@@ -1,4 +1,4 @@
-"""The names of the keys, users and roles that Kvorum creates for itself."""
+"""The names of the keys, users, roles and leases that Kvorum creates for itself."""
 
 from __future__ import annotations
 
@@ -21,6 +21,9 @@ NO_AUTH_ROLE_PREFIX: Final = "kvorum-no-auth-"
 """The prefix of the role that records that ``kvorum up --no-auth`` was applied to a cluster."""
 AUTOPILOT_PAUSED_ROLE: Final = "kvorum-autopilot-paused"
 """The autopilot is paused while this role exists."""
+UNTIL_RESTORE_TTL: Final = 8_765_432_109
+"""``snapshot restore`` revokes the leases with exactly this TTL, which is 278 years. Without that,
+a client could not tell a cluster that was restored with the same ID from one that has restarted."""
 
 
 def is_reserved_key(key: bytes, range_end: bytes = b"") -> bool:

@@ -7,15 +7,17 @@ it is renamed to ``member``, so that a data directory never appears complete bef
 from __future__ import annotations
 
 import shutil
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from kvorum.backup.origin import Origin, save_origin
 from kvorum.common.fsync import durable_rename
 from kvorum.common.log import get_logger
 from kvorum.common.private_files import write_gitignore
+from kvorum.common.reserved_names import UNTIL_RESTORE_TTL
 from kvorum.common.types import Index, Term
+from kvorum.member.auth.store import ROOT
 from kvorum.member.backend import DB_FILE_NAME, Bucket
 from kvorum.member.backend.database import BucketWrites
 from kvorum.member.bootstrap.init_datadir import write_initial_entries
@@ -26,7 +28,7 @@ from kvorum.member.membership import ClusterMember
 from kvorum.member.membership.v2store import encode_v2_store
 from kvorum.member.mvcc.offline_reader import read_last_revision
 from kvorum.member.mvcc.revision import SCHEDULED_COMPACT_KEY, encode_rev_key
-from kvorum.member.raft.types import ConfState, Snapshot, SnapshotMetadata
+from kvorum.member.raft.types import ConfState, Entry, Snapshot, SnapshotMetadata
 from kvorum.member.server.apply.meta_bucket import write_consistent_index
 from kvorum.member.server.repair.startup.file_checks import (
     UNFINISHED_RESTORE_DIR,
@@ -37,6 +39,7 @@ from kvorum.member.wal.encoder import SEGMENT_SIZE
 from kvorum.member.wal.log import WAL
 from kvorum.member.wal.snapshot_record import SnapshotRecord
 from kvorum.pb import etcdserverpb as pb
+from kvorum.pb import leasepb
 from kvorum.provisioning.database_io import (
     MetaBucketBuffer,
     SourceDatabase,
@@ -46,11 +49,15 @@ from kvorum.provisioning.database_io import (
 
 lg = get_logger()
 
+_NEWEST_AUTH_REVISION: Final = (1 << 63) - 1
+"""A request is refused if users or roles have changed after its revision."""
+
 
 class RestoreTarget(NamedTuple):
     """What to create. If ``wal_dir`` is None, the log is inside the data directory.
     ``revision_bump`` is added to the revision at which the new cluster continues. Without an
-    ``origin``, it replaces no cluster in an archive."""
+    ``origin``, it replaces no cluster in an archive. The new cluster starts by revoking the
+    ``revoked_leases``."""
 
     data_dir: Path
     wal_dir: Path | None
@@ -59,6 +66,7 @@ class RestoreTarget(NamedTuple):
     revision_bump: int
     origin: Origin | None = None
     wal_segment_bytes: int = SEGMENT_SIZE
+    revoked_leases: Sequence[int] = ()
 
 
 def restore_data_dir(
@@ -89,7 +97,14 @@ def restore_data_dir(
         # Check this now, because the checksum was computed while the database was copied.
         verify()
         wal_dir, segment_size = target.wal_dir or temp_dir / "wal", target.wal_segment_bytes
-        write_initial_wal(wal_dir, snap_dir, target.cluster, initial_members, segment_size)
+        write_initial_wal(
+            wal_dir,
+            snap_dir,
+            target.cluster,
+            initial_members,
+            segment_size=segment_size,
+            revoked_leases=target.revoked_leases,
+        )
         if target.origin is not None:
             save_origin(temp_dir, target.origin)
         durable_rename(temp_dir, target.data_dir / "member")
@@ -144,10 +159,15 @@ def write_initial_wal(
     snap_dir: Path,
     cluster: InitialCluster,
     initial_members: list[ClusterMember],
+    *,
     segment_size: int = SEGMENT_SIZE,
+    revoked_leases: Sequence[int] = (),
 ) -> None:
-    """Write a log that starts with the same entries on all members of the new cluster. It ends with
-    a Raft snapshot, because the database already contains the results of these entries."""
+    """Write a log that starts with the same entries on all members of the new cluster. A Raft
+    snapshot follows them, because the database already contains their results.
+
+    The revocations come last. The first leader commits them before it serves any request.
+    """
     metadata = pb.Metadata(NodeID=cluster.local_id, ClusterID=cluster.cluster_id)
     wal = WAL.create(wal_dir, metadata.SerializeToString(), segment_size=segment_size)
     try:
@@ -156,5 +176,21 @@ def write_initial_wal(
         snapshot_metadata = SnapshotMetadata(voters, Index(len(initial_members)), Term(1))
         SnapshotFiles(snap_dir).save(Snapshot(encode_v2_store(initial_members), snapshot_metadata))
         wal.write(wal.encode_snapshot(SnapshotRecord.from_metadata(snapshot_metadata)))
+        if revoked_leases:
+            numbered = enumerate(revoked_leases, len(initial_members) + 1)
+            wal.write(wal.encode(None, [_make_revocation(*one) for one in numbered]))
     finally:
         wal.close()
+
+
+def _make_revocation(index: int, lease: int) -> Entry:
+    header = pb.RequestHeader(username=ROOT, auth_revision=_NEWEST_AUTH_REVISION)
+    revoke = pb.LeaseRevokeRequest(ID=lease)
+    request = pb.InternalRaftRequest(header=header, lease_revoke=revoke)
+    return Entry(Term(1), Index(index), data=request.SerializeToString())
+
+
+def list_leases_until_restore(source: SourceDatabase) -> list[int]:
+    """Return the IDs of the leases with `UNTIL_RESTORE_TTL`."""
+    leases = map(leasepb.Lease.FromString, source.read_bucket(Bucket.LEASE).values())
+    return [lease.ID for lease in leases if lease.TTL == UNTIL_RESTORE_TTL]

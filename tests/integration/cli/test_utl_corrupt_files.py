@@ -131,7 +131,7 @@ def test_killed_restore_can_be_retried(kvorumutl: KvorumutlRunner) -> None:
         "import os, signal\n"
         "from kvorum.cli.utl import main\n"
         "from kvorum.provisioning import restore\n"
-        "restore.write_initial_wal = lambda *args: os.kill(os.getpid(), signal.SIGKILL)\n"
+        "restore.write_initial_wal = lambda *_, **__: os.kill(os.getpid(), signal.SIGKILL)\n"
         "main.runner.main(main.ROOT_COMMAND)\n"
     )
     command = [sys.executable, "-c", script, *RESTORE_ARGS]

@@ -32,7 +32,7 @@ from kvorum.net.urls import URL, parse_initial_cluster, parse_urls
 from kvorum.provisioning.database_io import (
     open_database_readonly,
 )
-from kvorum.provisioning.restore import RestoreTarget, restore_data_dir
+from kvorum.provisioning.restore import RestoreTarget, list_leases_until_restore, restore_data_dir
 
 
 def run_snapshot_restore(invocation: Invocation) -> int:
@@ -49,6 +49,7 @@ def run_snapshot_restore(invocation: Invocation) -> int:
         source_path = resolve_database_path(backup)
         digest = DigestVerifier(source_path, required=not invocation["skip-hash-check"])
         with digest, open_database_readonly(source_path, invocation["timeout"]) as source:
+            target = target._replace(revoked_leases=list_leases_until_restore(source))
             restore_data_dir(source, target, digest.check)
     return 0
 
