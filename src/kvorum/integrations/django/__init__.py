@@ -1,0 +1,1 @@
+"""Django's cache backend: see `kvorum.integrations.django.cache`."""

@@ -1,0 +1,184 @@
+"""A cache backend for Django. ::
+
+    CACHES = {
+        "default": {
+            "BACKEND": "kvorum.integrations.django.cache.KvorumCache",
+            "LOCATION": "kvorum://a:2379,b:2379,c:2379/shop/",
+        }
+    }
+
+This module only adapts Django's interface to `CacheStore`.
+"""
+
+from __future__ import annotations
+
+import pickle
+from collections.abc import Callable, Coroutine, Iterable, Mapping
+from functools import cache
+from math import inf
+from time import monotonic
+from typing import Any, Final
+
+from asgiref.sync import sync_to_async
+from django.core.cache.backends.base import DEFAULT_TIMEOUT, BaseCache
+from django.core.exceptions import ImproperlyConfigured
+
+from kvorum.client import OutcomeUnknown, Unavailable
+from kvorum.integrations import stores
+from kvorum.integrations.django.cache_entries import make_scope
+from kvorum.integrations.django.cache_store import CacheStore
+
+_PREFIX: Final = "django/cache/"
+_PICKLE_PROTOCOL: Final = 5
+"""Fixed, so that processes with different versions of Python can share a cache."""
+
+_failed_at: Final[dict[stores.ResolvedStore, float]] = {}
+"""When an async call last found each store unreachable, on the monotonic clock."""
+
+
+@cache
+def _resolve(location: stores.Store) -> stores.ResolvedStore:
+    """Django creates a backend for each thread, perhaps after the directory has changed."""
+    return stores.resolve_store(location)
+
+
+def _make_async(name: str) -> Callable[..., Coroutine[Any, Any, Any]]:
+    """Return the async form of a method. Django's own are neither atomic nor batched.
+
+    It runs in the request's thread, because pickling a QuerySet queries the database.
+    """
+
+    async def method(self: KvorumCache, *args: Any, **kwargs: Any) -> Any:
+        return await sync_to_async(self._run_queued)(monotonic(), name, args, kwargs)
+
+    method.__name__, method.__doc__ = f"a{name}", f"Like `{name}`."
+    return method
+
+
+class KvorumCache(BaseCache):
+    """A cache whose `add` and `incr` are atomic across processes and machines.
+
+    ``LOCATION`` is the name of a store, as in Celery's ``broker_url``. If the store is unreachable,
+    the methods raise the client's errors after its timeout. A value of more than 32 MiB raises
+    InvalidRequest.
+    """
+
+    def __init__(self, location: stores.Store, params: dict[str, Any]) -> None:
+        super().__init__(params)
+        if options := params.get("OPTIONS"):
+            raise ImproperlyConfigured(
+                f"KvorumCache has no OPTIONS: remove {', '.join(options)}. The store's quota limits"
+                " its size, and settings such as the timeout are part of the URL in LOCATION"
+            )
+        try:
+            self._location = _resolve(location)
+        except (TypeError, ValueError) as error:
+            raise ImproperlyConfigured(
+                f"the LOCATION of KvorumCache must be a directory or a kvorum:// URL: {error}"
+            ) from None
+        self._scope = make_scope(str(self.key_prefix))
+
+    @property
+    def _store(self) -> CacheStore:
+        """All threads share its connections, so Django's `close` has nothing to do."""
+        return CacheStore(stores.connect_shared(self._location, _PREFIX), self._scope)
+
+    def _get_deadline(self, timeout: Any) -> float:
+        deadline = self.get_backend_timeout(timeout)
+        return inf if deadline is None else float(deadline)
+
+    def get(self, key: Any, default: Any = None, version: int | None = None) -> Any:
+        """Return the key's value, or `default` if it is missing or has expired."""
+        name = self.make_and_validate_key(key, version)
+        found = self._store.get_many([name])
+        return pickle.loads(found[name]) if found else default
+
+    def get_many(self, keys: Iterable[Any], version: int | None = None) -> dict[Any, Any]:
+        """Return the values of those keys that exist."""
+        names = {key: self.make_and_validate_key(key, version) for key in keys}
+        found = self._store.get_many(names.values())
+        return {key: pickle.loads(found[name]) for key, name in names.items() if name in found}
+
+    def has_key(self, key: Any, version: int | None = None) -> bool:
+        """Return whether the key exists."""
+        return self._store.contains(self.make_and_validate_key(key, version))
+
+    def set(
+        self, key: Any, value: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None
+    ) -> None:
+        """Store a value for `timeout` seconds. If space is short, delete the key instead."""
+        name = self.make_and_validate_key(key, version)
+        self._store.set_many({name: _dump(value)}, self._get_deadline(timeout))
+
+    def set_many(
+        self, data: Mapping[Any, Any], timeout: Any = DEFAULT_TIMEOUT, version: int | None = None
+    ) -> list[Any]:
+        """Like `set`, and return the keys for which there was no space."""
+        names = {key: self.make_and_validate_key(key, version) for key in data}
+        values = {names[key]: _dump(value) for key, value in data.items()}
+        dropped = self._store.set_many(values, self._get_deadline(timeout))
+        return [key for key, name in names.items() if name in dropped]
+
+    def add(
+        self, key: Any, value: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None
+    ) -> bool:
+        """Store a value unless the key exists or space is short. Return whether it was stored."""
+        name = self.make_and_validate_key(key, version)
+        return self._store.add(name, _dump(value), self._get_deadline(timeout))
+
+    def incr(self, key: Any, delta: Any = 1, version: int | None = None) -> Any:
+        """Add `delta` exactly once, keep the key's timeout, and return the new value.
+
+        Raises ValueError if the key does not exist, and QuotaExceeded if the store is nearly full.
+        """
+        name = self.make_and_validate_key(key, version)
+        total = self._store.update(name, lambda old: _dump(pickle.loads(old) + delta))
+        if total is None:
+            raise ValueError(f"Key '{key}' not found")
+        return pickle.loads(total)
+
+    def touch(self, key: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> bool:
+        """Give the key a new timeout, and return whether it has one now. If space is short, delete
+        the key instead."""
+        name = self.make_and_validate_key(key, version)
+        return self._store.touch(name, self._get_deadline(timeout))
+
+    def delete(self, key: Any, version: int | None = None) -> bool:
+        """Delete the key, and return whether it existed."""
+        return self._store.delete(self.make_and_validate_key(key, version))
+
+    def delete_many(self, keys: Iterable[Any], version: int | None = None) -> None:
+        """Delete the keys."""
+        self._store.delete_many([self.make_and_validate_key(key, version) for key in keys])
+
+    def clear(self) -> None:
+        """Delete all entries with this cache's ``KEY_PREFIX``."""
+        self._store.clear()
+
+    def _run_queued(
+        self, queued_at: float, name: str, args: tuple[Any, ...], kwargs: dict[str, Any]
+    ) -> Any:
+        """Calls wait for each other's thread. In an outage, their timeouts must not add up."""
+        if queued_at < _failed_at.get(self._location, -inf):
+            raise Unavailable("the store did not respond while this call waited for its turn")
+        try:
+            return getattr(self, name)(*args, **kwargs)
+        except (Unavailable, OutcomeUnknown):
+            _failed_at[self._location] = monotonic()
+            raise
+
+    aget = _make_async("get")
+    aget_many = _make_async("get_many")
+    ahas_key = _make_async("has_key")
+    aset = _make_async("set")
+    aset_many = _make_async("set_many")
+    aadd = _make_async("add")
+    aincr = _make_async("incr")
+    atouch = _make_async("touch")
+    adelete = _make_async("delete")
+    adelete_many = _make_async("delete_many")
+    aclear = _make_async("clear")
+
+
+def _dump(value: Any) -> bytes:
+    return pickle.dumps(value, _PICKLE_PROTOCOL)

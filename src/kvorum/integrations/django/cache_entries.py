@@ -1,0 +1,101 @@
+"""How the cache's entries are stored. Nothing here does I/O.
+
+- ``entries/SCOPE/HASH``: a `Record`. SCOPE is a hash of the ``KEY_PREFIX``. Keys are hashed because
+  they can have any length, and often contain secrets such as session IDs.
+- ``sizes/SCOPE/HASH``: the weight of an entry that is in the sample of `cache_space`.
+- ``parts/…`` and ``uploads/…``: see `large_values`.
+- ``generation``: see `cache_generation`.
+"""
+
+from __future__ import annotations
+
+import struct
+import time
+from hashlib import blake2b
+from math import ceil
+from secrets import token_bytes
+from typing import Final, NamedTuple
+
+from kvorum.client import Delete, InvalidValue
+from kvorum.recipes import large_values
+
+ENTRIES: Final = "entries/"
+SIZES: Final = "sizes/"
+
+_VERSION: Final = 1
+_WRITE_ID_BYTES: Final = 8
+_HEADER: Final = struct.Struct(f">Bd{_WRITE_ID_BYTES}s")
+"""The version, the deadline and the ID of the write."""
+_MIN_LEASE_SECONDS: Final = 4
+_MAX_LEASE_SECONDS: Final = 1 << 31
+"""An entry that lives for longer than these 68 years gets no lease."""
+
+
+class Record(NamedTuple):
+    """The stored form of an entry."""
+
+    deadline: float
+    """When it expires, in seconds since 1970, or infinity. Its lease only frees the space, because
+    leases are shared, and start over when the cluster elects a leader."""
+    write_id: bytes
+    """Random, so that a writer whose response was lost can recognize its own write."""
+    body: bytes
+    """The value, or the head of a large one."""
+
+    @classmethod
+    def create(cls, deadline: float, body: bytes) -> Record:
+        return cls(deadline, token_bytes(_WRITE_ID_BYTES), body)
+
+    @classmethod
+    def parse(cls, raw: bytes) -> Record:
+        """Raises InvalidValue."""
+        if len(raw) < _HEADER.size or raw[0] != _VERSION:
+            raise InvalidValue(
+                "a cache entry has an unknown format, perhaps from a newer version of Kvorum:"
+                " upgrade Kvorum, or call cache.clear()"
+            )
+        _, deadline, write_id = _HEADER.unpack_from(raw)
+        return cls(deadline, write_id, raw[_HEADER.size :])
+
+    def encode(self) -> bytes:
+        return _HEADER.pack(_VERSION, self.deadline, self.write_id) + self.body
+
+
+def has_passed(deadline: float) -> bool:
+    return deadline <= time.time()
+
+
+def choose_lease_ttl(seconds: float) -> int | None:
+    """Round a lifetime up by at most a quarter. Each distinct TTL needs its own leases, which would
+    cost a request per entry if the application's timeouts are random."""
+    if seconds > _MAX_LEASE_SECONDS:
+        return None
+    ttl = ceil(max(seconds, _MIN_LEASE_SECONDS))
+    step = 1 << (ttl.bit_length() - 3)
+    return ceil(ttl / step) * step
+
+
+def _hash(text: str, size: int) -> str:
+    return blake2b(text.encode(errors="surrogatepass"), digest_size=size).hexdigest()
+
+
+def make_scope(key_prefix: str) -> str:
+    return f"{_hash(key_prefix, 6)}/"
+
+
+def make_key(scope: str, name: str) -> str:
+    return f"{ENTRIES}{scope}{_hash(name, 16)}"
+
+
+def get_size_key(key: str) -> str:
+    return SIZES + key.removeprefix(ENTRIES)
+
+
+def delete_entry(key: str) -> tuple[Delete, ...]:
+    return Delete(key), Delete(get_size_key(key)), large_values.delete_parts(key)
+
+
+def delete_scope(scope: str) -> tuple[Delete, ...]:
+    """An empty scope includes all others."""
+    parts = large_values.delete_parts_below(ENTRIES + scope)
+    return Delete(prefix=ENTRIES + scope), Delete(prefix=SIZES + scope), parts
