@@ -8,7 +8,11 @@ from statistics import median_low
 from time import monotonic
 from typing import Final
 
-from kvorum.client import Client
+from kvorum.client import AsyncClient, Client
+from kvorum.client.internal import get_view, run_plan, run_plan_async
+from kvorum.client.operations import transactions
+from kvorum.client.operations.kv import SessionWithOptions
+from kvorum.client.plan import Plan
 from kvorum.client.txn_ops import Scan
 from kvorum.recipes.space import OVERHEAD_BYTES, get_usage
 
@@ -39,15 +43,25 @@ def add_up(first: list[str], last: list[str], count: int) -> int:
     return sum(sizes) + (count - len(sizes)) * typical
 
 
+def _plan_measurement(view: SessionWithOptions) -> Plan[int]:
+    pages = []
+    for reverse in (False, True):
+        scan = Scan("bodies/", _PAGE_KEYS, reverse=reverse)
+        page = yield from transactions.commit(view, (scan,), (), ())
+        if page.counts[0] <= _PAGE_KEYS:
+            return sum(_list_sizes(page.found))
+        pages.append(list(page.found))
+    return add_up(pages[0], pages[1], page.counts[0])
+
+
 def measure(db: Client) -> int:
     """Return the bytes of all unfinished messages. Their keys contain their sizes."""
-    first = db.commit(Scan("bodies/", _PAGE_KEYS))
-    if first.counts[0] <= _PAGE_KEYS:
-        return sum(_list_sizes(first.found))
-    last = db.commit(Scan("bodies/", _PAGE_KEYS, reverse=True))
-    if last.counts[0] <= _PAGE_KEYS:  # workers have caught up in the meantime
-        return sum(_list_sizes(last.found))
-    return add_up(list(first.found), list(last.found), last.counts[0])
+    return run_plan(db, _plan_measurement(get_view(db)))
+
+
+async def measure_async(db: AsyncClient) -> int:
+    """Like `measure`."""
+    return await run_plan_async(db, _plan_measurement(get_view(db)))
 
 
 class Backlog:
