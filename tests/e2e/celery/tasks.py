@@ -14,6 +14,7 @@ from celery import Celery, chord, group
 
 from kvorum import Delete, Put
 from kvorum.integrations.celery import backend, configure
+from kvorum.recipes.task_queue import sweeper
 from kvorum.recipes.task_queue.consumer import Consumer
 from kvorum.recipes.task_queue.tickets import Ticket
 
@@ -100,7 +101,7 @@ def produce(batch, seconds):
 match os.environ.get("TEST_CELERY_BUG"):
     case "claims are not returned":
         Ticket.put_back = lambda *_, **__: Put("lost", os.urandom(1))
-        Consumer._move_back = lambda self, entries, **_: self._commit(
+        sweeper.move_back = lambda session, entries, **_: session.commit(
             *(Delete(entry.key) for entry in entries)
         )
     case "acknowledgments are late":

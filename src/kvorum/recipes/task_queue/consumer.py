@@ -1,289 +1,193 @@
-"""Claims messages, and moves those of dead consumers back."""
+"""Receives messages from queues, and keeps them through the loss of its lease."""
 
 from __future__ import annotations
 
 import asyncio
-import logging
-import time
 from collections import deque
-from collections.abc import Callable, Sequence
-from contextlib import suppress
-from functools import partial
-from itertools import accumulate
+from collections.abc import Callable
+from itertools import islice
 from math import inf
-from typing import Final, NamedTuple, NoReturn
+from typing import Final
 
-from kvorum.client import (
-    AsyncClient,
-    CommitResult,
-    Delete,
-    Entry,
-    Get,
-    Key,
-    Lease,
-    Put,
-    TxnGuard,
-)
-from kvorum.client.errors import Compacted, LeaseLost, QuotaExceeded, Unavailable
-from kvorum.client.txn_ops import Scan, TxnOp
+from kvorum.client import AsyncClient, Delete, Get, Lease, Put
+from kvorum.client.errors import LeaseLost, QuotaExceeded, Unavailable
 from kvorum.recipes.aio.call_context import RecipeCallContext
-from kvorum.recipes.aio.waiting_line import Place, WaitingLine
-from kvorum.recipes.task_queue.tickets import MAX_MOVES, Claim, Ticket
+from kvorum.recipes.task_queue.claimer import Claimer, Deliver
+from kvorum.recipes.task_queue.holdings import Holdings, Message, Outcome
+from kvorum.recipes.task_queue.recovery import recover
+from kvorum.recipes.task_queue.session import SPACE_RETRY_SECONDS, Session, get_consumer_key, log
+from kvorum.recipes.task_queue.sweeper import Sweeper, return_claims
+from kvorum.recipes.task_queue.tickets import MAX_DELETIONS, MAX_MOVES, make_batches
 
-log: Final = logging.getLogger(__name__)
-
-_MAX_CLAIMS: Final = 16
-_MAX_CLAIM_BYTES: Final = 1 << 20
-_MAX_SCAN: Final = 8 * _MAX_CLAIMS
-
-
-class _View(NamedTuple):
-    """A consumer's key and place in a queue's line, and the first messages."""
-
-    own: str
-    place: Place
-    tickets: list[Ticket]
-
-    def list_own_tickets(self, is_overdue: bool) -> list[Ticket]:
-        """Each consumer that is ahead may be about to claim a batch."""
-        start = 0 if is_overdue else self.place.position * _MAX_CLAIMS
-        return self.tickets[start : start + _MAX_CLAIMS]
+_DESCRIPTION: Final = "the consumer of tasks"
+_MAX_FORMER_SESSIONS: Final = 16
+"""If more end in a row before they have recovered, the oldest is left to the sweepers."""
 
 
 class Consumer:
     """Claims messages while it has room for them, and passes them to ``deliver``. Its methods must
     be called in the event loop of its client.
 
-    If its lease is lost, it continues with a new one. Others then get the messages that it has.
+    If its lease is lost, it calls ``on_lost``, continues with a new one, and takes back what nobody
+    else has claimed. Check `Message.may_start` before you start one, and settle each in any case.
     """
 
-    def __init__(self, db: AsyncClient, ttl: int, deliver: Callable[[Claim, bytes], None]) -> None:
-        self._db, self._ttl, self._deliver = db, ttl, deliver
-        self._limit, self._unsettled = inf, 0
+    def __init__(
+        self, db: AsyncClient, ttl: int, deliver: Deliver, on_lost: Callable[[], None]
+    ) -> None:
+        self._db, self._ttl, self._deliver, self._on_lost = db, ttl, deliver, on_lost
+        self._holdings = Holdings()
         self._queues: set[str] = set()
-        self._settled: deque[tuple[Claim, TxnOp]] = deque()
-        """The claims to end, and what else to do for each."""
-        self._own_places: dict[str, str] = {}
-        """This consumer's key in the line of each queue."""
+        self._former_names: deque[str] = deque(maxlen=_MAX_FORMER_SESSIONS)
+        self._former_places: list[str] = []
+        self._has_finished_late = False
+        """Whether it has finished a message that another consumer may be about to start."""
         self._is_closing = False
-        self._has_changed, self._has_room = asyncio.Event(), asyncio.Event()
-        self._turn = asyncio.Lock()
-        """The queues share the room, and take it in turns."""
 
     def set_limit(self, limit: int) -> None:
         """Have at most this many messages; 0 for any number."""
-        self._limit = limit or inf
-        self._has_room.set()
+        self._holdings.set_limit(limit or inf)
 
     def set_queues(self, queues: set[str]) -> None:
         self._queues = queues
-        self._has_changed.set()
+        self._holdings.has_changed.set()
 
-    def settle(self, claim: Claim, is_done: bool, is_interrupted: bool) -> None:
-        """Delete a message if it ``is_done``, and otherwise put it back."""
-        ticket = claim.ticket
-        op = Delete(ticket.body_key) if is_done else ticket.put_back(is_interrupted=is_interrupted)
-        self._settled.append((claim, op))
-        self._unsettled -= 1
-        self._has_changed.set()
-        self._has_room.set()
+    def settle(self, message: Message, outcome: Outcome) -> None:
+        """A message that is done is deleted, even if another consumer has claimed it by now."""
+        self._holdings.settle(message, outcome)
 
     def close(self) -> None:
         """Let `run` put back all messages, and return."""
         self._is_closing = True
-        self._has_changed.set()
+        self._holdings.has_changed.set()
 
     async def run(self) -> None:
         """Wait through outages. Raises the client's other errors."""
-        while not self._is_closing:
-            self._context = RecipeCallContext(self._db, "the consumer of tasks", None)
-            try:
-                async with self._context.hold_lease(self._register, self._ttl):
-                    await self._run_with_lease()
-            except* (LeaseLost, Unavailable):
-                log.warning("This worker has lost its lease, so its tasks may run again elsewhere")
-            except* QuotaExceeded as errors:
-                log.error("This worker is waiting for space: %s", errors.exceptions[0])
-                await asyncio.sleep(1)
-
-    async def _register(self, lease: Lease) -> None:
-        self._lease, self._alive = lease, Key(f"state/alive/{lease.id:x}")
-        self._own_places.clear()
-        self._revision = (
-            await self._commit(
-                Put(self._alive, "", lease=lease), Put(f"state/consumers/{lease.id:x}", "")
-            )
-        ).revision
-
-    async def _commit(
-        self, *ops: TxnOp, when: Sequence[TxnGuard] = (), otherwise: tuple[TxnOp, ...] = ()
-    ) -> CommitResult:
-        while True:
-            try:
-                result = await self._context.commit(*ops, when=tuple(when), otherwise=otherwise)
-            except QuotaExceeded as error:  # giving up the lease would not help
-                log.error("This worker is waiting for space: %s", error)
-                await asyncio.sleep(1)
-            else:
-                self._revision = result.revision
-                return result
-
-    async def _run_with_lease(self) -> None:
         async with asyncio.TaskGroup() as group:
-            sweeper, tasks = group.create_task(self._sweep()), dict[str, asyncio.Task[None]]()
-            self._claiming = ""
-            while not self._is_closing:
-                self._has_changed.clear()
-                for queue, task in list(tasks.items()):
-                    if task.done() or (queue not in self._queues and queue != self._claiming):
-                        tasks.pop(queue).cancel()
-                for queue in self._queues - tasks.keys():
-                    tasks[queue] = group.create_task(self._consume(queue))
-                await self._write_changes()
-                await self._has_changed.wait()
-            for task in (sweeper, *tasks.values()):
-                task.cancel()
-        await self._write_changes()
-        # Without the first key, a claim that is still on its way has no effect.
-        await self._commit(
-            Delete(self._alive), Put(f"state/consumers/{self._lease.id:x}", "closed")
-        )
-        await self._return_claims(f"{self._lease.id:x}", is_interrupted=False)
-
-    async def _write_changes(self) -> None:
-        """Leave the lines in which this consumer only delays others, and end settled claims."""
-        for queue in list(self._own_places):
-            is_idle = queue not in self._queues or self._unsettled >= self._limit
-            if is_idle and (key := self._own_places.pop(queue, "")):
-                await self._commit(Delete(key))
-        while self._settled:
-            batch = [self._settled.popleft() for _ in range(min(len(self._settled), MAX_MOVES))]
-            # The claims of an earlier lease have been moved back.
-            if batch := [(claim, op) for claim, op in batch if claim.lease == self._lease.id]:
-                ops = [one for claim, op in batch for one in (Delete(claim.key), op)]
-                # The second condition keeps a repeated request from putting a message back twice.
-                await self._commit(*ops, when=[self._alive.exists, Key(batch[0][0].key).exists])
-
-    # Claiming
-
-    async def _consume(self, queue: str) -> None:
-        line, is_overdue = WaitingLine(f"waiting/{queue}/", watched=1), False
-        view: _View | None = None
-        while queue in self._queues:
-            if view is None or view.list_own_tickets(is_overdue):
-                async with self._turn:
-                    while self._unsettled >= self._limit:
-                        self._has_room.clear()
-                        await self._has_room.wait()
-                        view = None
-                    self._claiming = queue
-                    tickets = view.list_own_tickets(is_overdue) if view else []
-                    view = await self._claim_and_look(queue, line, tickets)
-                    is_overdue &= not tickets
-                    self._claiming = ""
-            else:
-                waits = partial(self._watch, queue, view), partial(self._poll, queue)
-                is_overdue = bool(await line.wait(self._context, view.own, view.place, *waits))
-                view = view if view.list_own_tickets(False) else None
-        self._has_changed.set()
-
-    async def _watch(self, queue: str, view: _View) -> None:
-        """Add the next message to the view, which saves a request before the claim."""
-        async with self._db.watch(prefix=f"queues/{queue}/", after=view.place.revision) as changes:
-            while (change := await self._context.wait_for_event(changes)).entry is None:
+            deleter = group.create_task(self._keep_deleting())
+            while not await self._try_session():
                 pass
-            view.tickets.append(Ticket.parse(change.key))
+            deleter.cancel()
 
-    async def _poll(self, queue: str) -> bool:
-        """Return True if a message has waited for long, so those ahead may be frozen."""
-        first = await self._commit(Scan(f"queues/{queue}/", 1))
-        await asyncio.sleep(0.05 * bool(first.found))
-        return any([await self._commit(when=[entry]) for entry in first.found.values()])
+    # Deleting needs neither a lease nor space
 
-    async def _claim_and_look(
-        self, queue: str, line: WaitingLine, tickets: list[Ticket]
-    ) -> _View | None:
-        """Claim some of these messages, and then go to the end of the line, if there is room for
-        more. Return None if there is not, or if another consumer was faster."""
-        sizes = accumulate(ticket.size for ticket in tickets)
-        fitting = max(1, sum(size <= _MAX_CLAIM_BYTES for size in sizes))
-        room = self._limit - self._unsettled
-        claims = [Claim(self._lease.id, one) for one in tickets[: int(min(fitting, room))]]
-        keys = [Key(f"queues/{claim.ticket}") for claim in claims]
-        bodies = [Get(claim.ticket.body_key) for claim in claims]
-        old = self._own_places.pop(queue, "")
-        own = "" if len(claims) >= room else line.make_key(self._revision, self._lease)
-        own = own if claims else old or own
-        moves: list[TxnOp] = [] if own == old else [Delete(old)] * bool(old)
-        moves += [Put(own, "", lease=self._lease)] * (own not in ("", old))
-        scans = [Scan(f"queues/{queue}/", _MAX_SCAN), *line.scan(own)] if own else []
-        result = await self._commit(
-            *map(Delete, keys),
-            *(Put(claim.key, "") for claim in claims),
-            *bodies,
-            *moves,
-            *scans,
-            when=[self._alive.exists, *(key.exists for key in keys)],
-            otherwise=(*moves, Get(self._alive), *(Get(claim.key) for claim in claims[:1])),
-        )
-        if own:
-            self._own_places[queue] = own
-        if not result and self._alive not in result.found:
-            raise LeaseLost("the consumer's key is gone")
-        if result:
-            self._pass_on(claims, result)
-        elif claims[0].key in result.found:  # the first response was lost
-            self._pass_on(claims, await self._commit(*bodies))
-        if not (result and own):
-            return None
-        waiting = [Ticket.parse(key) for key in result.found if key.startswith("queues/")]
-        return _View(own, line.locate(result, own), waiting)
-
-    def _pass_on(self, claims: list[Claim], bodies: CommitResult) -> None:
-        for claim in claims:
-            self._unsettled += 1
-            if (body := bodies.found.get(claim.ticket.body_key)) is None:  # deleted by hand
-                self.settle(claim, is_done=True, is_interrupted=False)
-            else:
-                self._deliver(claim, body.raw)
-        if self._own_places and self._unsettled >= self._limit:
-            self._has_changed.set()
-
-    # Moving messages back
-
-    async def _sweep(self) -> NoReturn:
-        """Return the claims of consumers that are gone, and the delayed messages that are due."""
+    async def _keep_deleting(self) -> None:
+        context = RecipeCallContext(self._db, _DESCRIPTION, None)
         while True:
-            state = await self._commit(
-                Get(prefix="state/consumers/"),
-                Scan("state/alive/"),
-                Scan("state/delayed/", MAX_MOVES),
-            )
-            due, pause = list[Entry](), inf
-            for key, entry in state.found.items():
-                kind, name = key.split("/")[1:3]
-                if kind == "consumers" and f"state/alive/{name}" not in state.found:
-                    await self._return_claims(name, is_interrupted=not entry.raw)
-                elif kind == "delayed" and float(name) <= time.time():
-                    due.append(entry)
-                elif kind == "delayed":
-                    pause = min(pause, float(name) - time.time())
-            if due:
-                await self._move_back(due, is_interrupted=False)
-                continue
-            with suppress(Compacted):
-                wait = partial(self._wait_for_change, state.revision, pause)
-                await self._context.retry_while_unavailable(wait)
+            await self._holdings.has_deletions.wait()
+            self._holdings.has_deletions.clear()
+            await self._delete_finished(context)
 
-    async def _wait_for_change(self, revision: int, seconds: float) -> None:
-        async with self._db.watch(prefix="state/", after=revision) as changes:
-            await self._context.poll_event(changes, seconds)
+    async def _delete_finished(self, context: RecipeCallContext) -> None:
+        holdings = self._holdings
+        while messages := list(islice(holdings.to_delete.values(), MAX_DELETIONS)):
+            claims = [message.claim for message in messages]
+            await context.commit(*(op for message in messages for op in _delete(message)))
+            for message, claim in zip(messages, claims, strict=True):
+                holdings.confirm_deletion(message, claim)
+            if not all(claim.lease.held for claim in claims):
+                self._has_finished_late = True
+                holdings.has_changed.set()
 
-    async def _return_claims(self, lease: str, *, is_interrupted: bool) -> None:
-        while found := (await self._commit(Scan(f"claims/{lease}/", MAX_MOVES))).found:
-            await self._move_back(list(found.values()), is_interrupted=is_interrupted)
-        await self._commit(Delete(f"state/consumers/{lease}"))
+    # Sessions
 
-    async def _move_back(self, entries: list[Entry], *, is_interrupted: bool) -> None:
-        puts = (Ticket.parse(one.key).put_back(is_interrupted=is_interrupted) for one in entries)
-        await self._commit(*(Delete(one.key) for one in entries), *puts, when=entries)
+    async def _try_session(self) -> bool:
+        """Return whether the consumer has closed."""
+        context = RecipeCallContext(self._db, _DESCRIPTION, None)
+        has_closed = False
+
+        async def register(lease: Lease) -> Session:
+            session, former_names = Session(context, lease), list(self._former_names)
+            self._former_names.append(session.name)
+            await session.register(former_names)
+            return session
+
+        try:
+            async with context.hold_lease(register, self._ttl, self._notice_loss) as session:
+                await self._recover(session)
+                await self._consume(session)
+                await self._put_back_all(session)
+                has_closed = True
+        except* (LeaseLost, Unavailable):
+            log.warning("This worker has lost its lease, so others may take over its tasks")
+        except* QuotaExceeded as errors:
+            log.error("This worker is waiting for space: %s", errors.exceptions[0])
+            await asyncio.sleep(SPACE_RETRY_SECONDS)
+        return has_closed
+
+    def _notice_loss(self) -> None:
+        self._holdings.has_changed.set()
+        self._on_lost()
+
+    async def _recover(self, session: Session) -> None:
+        former_names = [name for name in self._former_names if name != session.name]
+        if not former_names:
+            return
+        await recover(session, self._holdings, former_names)
+        self._former_names.clear()
+        self._former_names.append(session.name)
+        # The store may keep the old lease for much longer than the client has.
+        for keys in make_batches(self._former_places, MAX_MOVES):
+            await session.commit(*map(Delete, keys))
+        self._former_places.clear()
+
+    async def _consume(self, session: Session) -> None:
+        """Return when the consumer is closing."""
+        has_changed = self._holdings.has_changed
+        async with asyncio.TaskGroup() as group:
+            sweeper = group.create_task(Sweeper(session, self._holdings).run())
+            claimer = Claimer(session, self._holdings, self._deliver, group)
+            try:
+                while not self._is_closing:
+                    has_changed.clear()
+                    if not session.lease.held:
+                        raise LeaseLost("the consumer's lease has ended")
+                    claimer.set_queues(self._queues)
+                    await claimer.leave_lines()
+                    await self._put_back_settled(session)
+                    await self._announce_late_finish(session)
+                    await has_changed.wait()
+            finally:
+                self._former_places += claimer.places.values()
+            sweeper.cancel()
+            claimer.cancel()
+
+    async def _put_back_settled(self, session: Session) -> None:
+        pending = self._holdings.to_put_back
+        while batch := pending[:MAX_MOVES]:
+            # The others have been taken over.
+            if own := [message for message in batch if message.claim.lease is session.lease]:
+                first = own[0].claim
+                result = await session.commit(
+                    *(Delete(message.claim.key) for message in own),
+                    *(message.put_back() for message in own),
+                    # The second condition keeps a repeated request from putting them back twice.
+                    when=[session.is_alive, first.key.mod_revision == first.revision],
+                    otherwise=[Get(session.alive_key)],
+                )
+                if not result:
+                    session.check_alive(result)
+            del pending[: len(batch)]
+
+    async def _announce_late_finish(self, session: Session) -> None:
+        """Any change below ``state/`` makes the other consumers check what they have taken over."""
+        if self._has_finished_late:
+            self._has_finished_late = False
+            await session.commit(Put(get_consumer_key(session.name), ""), when=[session.is_alive])
+
+    async def _put_back_all(self, session: Session) -> None:
+        await self._delete_finished(session.context)
+        await self._announce_late_finish(session)
+        await self._put_back_settled(session)
+        # Without the first key, a claim that is still on its way has no effect.
+        await session.commit(
+            Delete(session.alive_key), Put(get_consumer_key(session.name), "closed")
+        )
+        await return_claims(session, session.name, is_interrupted=False, when=[])
+
+
+def _delete(message: Message) -> list[Delete]:
+    ops = [Delete(message.claim.key), *message.ticket.delete_body()]
+    if not message.claim.lease.held:
+        ops.append(Delete(prefix=message.ticket.waiting_prefix))
+    return ops

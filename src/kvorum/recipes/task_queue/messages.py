@@ -6,11 +6,8 @@ from secrets import token_hex
 from typing import Final, NamedTuple
 
 from kvorum.recipes.large_values import is_large
-from kvorum.recipes.task_queue.tickets import MAX_PRIORITY, Ticket
+from kvorum.recipes.task_queue.tickets import MAX_PRIORITY, SPLIT_SUFFIX, Ticket
 
-SPLIT_SUFFIX: Final = "+split"
-"""Follows the name of a queue or topic in the keys of messages that are stored in parts. Consumers
-that cannot read parts do not look there. No name contains a plus sign."""
 BROADCAST_TTL: Final = 60
 """In seconds. Listeners get a broadcast from their watches, so it need not stay."""
 

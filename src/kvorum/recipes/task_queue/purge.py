@@ -2,19 +2,37 @@
 
 from __future__ import annotations
 
-from kvorum.client import (
-    Client,
-    Delete,
-)
+from collections.abc import Sequence
+
+from kvorum.client import Client, Delete, Entry
 from kvorum.client.txn_ops import Scan
-from kvorum.recipes.task_queue.tickets import MAX_MOVES, Ticket
+from kvorum.recipes.task_queue.tickets import (
+    DELAYED_PREFIX,
+    MAX_DELETIONS,
+    Ticket,
+    list_waiting_prefixes,
+)
 
 
 def purge(db: Client, queue: str) -> int:
-    """Delete the messages that wait in a queue, and return their number."""
-    deleted = 0
-    while found := db.commit(Scan(f"queues/{queue}/", MAX_MOVES), retry=True).found:
-        keys = [*found, *(Ticket.parse(key).body_key for key in found)]
-        if db.commit(*map(Delete, keys), when=list(found.values()), retry=True):
-            deleted += len(found)
+    """Delete the messages of a queue that no consumer holds, and return their number."""
+    # In the order in which tickets move, so that none slips through.
+    prefixes = DELAYED_PREFIX, *list_waiting_prefixes(queue)
+    return sum(_purge_below(db, prefix, queue) for prefix in prefixes)
+
+
+def _purge_below(db: Client, prefix: str, queue: str) -> int:
+    deleted, start = 0, ""
+    while page := db.commit(Scan(prefix, MAX_DELETIONS, start=start), retry=True).found:
+        entries = [one for key, one in page.items() if Ticket.parse(key).base_queue == queue]
+        if not entries or _delete(db, entries):
+            deleted += len(entries)
+            start = f"{max(page)}\0"
     return deleted
+
+
+def _delete(db: Client, entries: Sequence[Entry]) -> bool:
+    """Return False if a consumer has moved one of the tickets in the meantime."""
+    tickets = [Delete(entry.key) for entry in entries]
+    bodies = [op for entry in entries for op in Ticket.parse(entry.key).delete_body()]
+    return bool(db.commit(*tickets, *bodies, when=entries, retry=True))

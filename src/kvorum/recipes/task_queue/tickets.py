@@ -1,19 +1,31 @@
-"""The names of the keys that stand for a message."""
+"""The names of the keys that stand for a message, and where a ticket goes when it is put back."""
 
 from __future__ import annotations
 
 import random
 import time
-from typing import Final, NamedTuple
+from collections.abc import Sequence
+from typing import Final, NamedTuple, TypeVar
 
-from kvorum.client import (
-    Put,
-)
+from kvorum.client import Delete, Put
 from kvorum.client.backoff import get_retry_delay
+from kvorum.recipes.large_values import delete_parts
+
+T = TypeVar("T")
 
 MAX_PRIORITY: Final = 255
 MAX_MOVES: Final = 60
 """Messages per transaction. Each takes two of the 128 operations that etcd allows by default."""
+MAX_DELETIONS: Final = 30
+"""Messages per transaction, if each takes up to four operations."""
+SPLIT_SUFFIX: Final = "+split"
+"""Follows the name of a queue or topic in the keys of messages that are stored in parts. Consumers
+that cannot read parts do not look there. No name contains a plus sign."""
+DELAYED_PREFIX: Final = "state/delayed/"
+
+_MIN_POSTPONE_SECONDS: Final = 1
+_MAX_POSTPONE_SECONDS: Final = 300
+"""Short enough that a message soon finds a consumer that can handle it, if there is one."""
 
 
 class Ticket(NamedTuple):
@@ -24,7 +36,8 @@ class Ticket(NamedTuple):
     id: str
     size: int
     eta: int
-    """When a consumer is going to start it, in seconds since 1970; 0 if at once."""
+    """When a consumer is going to start it, in seconds since 1970; 0 if at once. If negative, when
+    it was first postponed: consumers that are already deployed would fail on another field."""
     interruptions: int = 0
 
     @classmethod
@@ -40,6 +53,25 @@ class Ticket(NamedTuple):
     def body_key(self) -> str:
         return f"bodies/{self.id}.{self.size}"
 
+    @property
+    def waiting_prefix(self) -> str:
+        """What its key starts with while it is in the queue, whatever has happened to it."""
+        return f"queues/{self.queue}/{self.id}."
+
+    @property
+    def base_queue(self) -> str:
+        """The queue that the message was sent to, whether or not it is split."""
+        return self.queue.removesuffix(SPLIT_SUFFIX)
+
+    def delete_body(self) -> list[Delete]:
+        if self.queue.endswith(SPLIT_SUFFIX):
+            return [Delete(self.body_key), delete_parts(self.body_key)]
+        return [Delete(self.body_key)]
+
+    def get_postponed_seconds(self, now: float) -> float:
+        """Return the time since it was first postponed, or 0 if it never was."""
+        return now + self.eta if self.eta < 0 else 0
+
     def put_back(self, *, is_interrupted: bool) -> Put:
         """Only the first interruption is retried at once. The delays are random, so a message that
         kills its workers soon loses the company of those that were prefetched with it."""
@@ -48,14 +80,38 @@ class Ticket(NamedTuple):
         ticket = self._replace(interruptions=self.interruptions + 1)
         if not self.interruptions:
             return Put(f"queues/{ticket}", "")
-        due = time.time() + get_retry_delay(1, self.interruptions) * random.uniform(0.5, 1.5)
-        return Put(f"state/delayed/{due:016.3f}/{ticket}", "")
+        return ticket._delay_until(time.time() + _vary(get_retry_delay(1, self.interruptions)))
+
+    def postpone(self) -> Put:
+        """Wait until it is due, and after that for as long as it has been postponed so far."""
+        now = time.time()
+        if self.eta > now:
+            return self._delay_until(self.eta)
+        waited = self.get_postponed_seconds(now)
+        seconds = min(max(waited, _MIN_POSTPONE_SECONDS), _MAX_POSTPONE_SECONDS)
+        ticket = self if self.eta < 0 else self._replace(eta=-int(now))
+        return ticket._delay_until(now + _vary(seconds))
+
+    def _delay_until(self, due: float) -> Put:
+        return Put(f"{DELAYED_PREFIX}{due:016.3f}/{self}", "")
 
 
-class Claim(NamedTuple):
-    lease: int
-    ticket: Ticket
+def _vary(seconds: float) -> float:
+    return seconds * random.uniform(0.5, 1.5)
 
-    @property
-    def key(self) -> str:
-        return f"claims/{self.lease:x}/{self.ticket}"
+
+def get_due_time(delayed_key: str) -> float:
+    return float(delayed_key.split("/")[2])
+
+
+def list_waiting_prefixes(queue: str) -> tuple[str, str]:
+    """Return the prefixes of a queue's whole messages, and of its split ones."""
+    return f"queues/{queue}/", f"queues/{queue}{SPLIT_SUFFIX}/"
+
+
+def get_base_queue(waiting_key: str) -> str:
+    return waiting_key.split("/")[1].removesuffix(SPLIT_SUFFIX)
+
+
+def make_batches(items: Sequence[T], size: int) -> list[Sequence[T]]:
+    return [items[start : start + size] for start in range(0, len(items), size)]

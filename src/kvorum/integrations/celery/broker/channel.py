@@ -4,25 +4,29 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from contextlib import suppress
 from functools import partial
 from itertools import count
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 from urllib.parse import unquote
 
 from kombu.utils import json
 
-from kvorum.client.errors import (
-    Compacted,
-)
-from kvorum.integrations.celery.broker.declarations import escape
+from kvorum.integrations.celery.broker import broadcasts
 from kvorum.integrations.celery.broker.publishing import PublishingChannel
-from kvorum.recipes.aio.call_context import RecipeCallContext
-from kvorum.recipes.task_queue.consumer import Consumer
-from kvorum.recipes.task_queue.tickets import Claim
+from kvorum.integrations.celery.broker.receiver import Delivery, Receiver
+from kvorum.integrations.celery.broker.routing import escape
+from kvorum.recipes.task_queue.holdings import Outcome
 
 if TYPE_CHECKING:
     from kvorum.integrations.celery.broker.transport import Transport
+
+
+class _Subscription(NamedTuple):
+    queue: str
+    no_ack: bool
+    callback: Callable[[Any], object]
+    watches: list[asyncio.Task[None]]
+    """Those of a queue that listens to broadcasts."""
 
 
 def _decode(data: bytes) -> dict[str, Any]:
@@ -30,122 +34,130 @@ def _decode(data: bytes) -> dict[str, Any]:
     return {**json.loads(head), "body": body}
 
 
+def get_delivery(message: Any) -> Delivery | None:
+    """Return the delivery of kombu's message, unless it needs no acknowledgment."""
+    return getattr(message, "kvorum_delivery", None)
+
+
 class Channel(PublishingChannel):
     do_restore = False
 
     def __init__(self, connection: Transport, **options: Any) -> None:
         super().__init__(connection, **options)
-        self._subscriptions: dict[str, tuple[str, bool, Callable[[Any], object]]] = {}
-        """By consumer tag: the queue, whether its messages need no acknowledgment, the callback."""
-        self._watches: dict[str, list[asyncio.Task[None]]] = {}
-        self._claims: dict[str, Claim] = {}
+        self._subscriptions: dict[str, _Subscription] = {}
+        """By consumer tag."""
+        self._unacknowledged: dict[str, Delivery] = {}
+        """By delivery tag."""
         self._tags, self._prefetch_count = map(str, count(1)), 0
-        self._consumer: Consumer | None = None
+        self._receiver: Receiver | None = None
+        self._owns_receiver = True
+
+    # Subscribing
+
+    def borrow_receiver(self, receiver: Receiver) -> None:
+        """Consume through a receiver that outlasts this channel. Call this before consuming."""
+        self._receiver, self._owns_receiver = receiver, False
+        receiver.attach(self.connection, self._deliver_claimed)
+        self._update_receiver()
 
     def basic_qos(
         self, prefetch_size: int = 0, prefetch_count: int = 0, *_: Any, **__: Any
     ) -> None:
         self._prefetch_count = prefetch_count
-        self._update_consumer()
+        self._update_receiver()
 
     def basic_consume(
         self, queue: str, no_ack: bool, callback: Any, consumer_tag: str, **_: Any
     ) -> None:
-        self._subscriptions[consumer_tag] = queue, no_ack, callback
         self.connection.open_inbox()
-        if bindings := self.connection.temporary.get(queue):
-            watches = [partial(self._watch, queue, *one, after) for one, after in bindings.items()]
-            bindings.update(dict.fromkeys(bindings))  # a later consumer must not get these again
-            self._watches[consumer_tag] = list(map(self.connection.start_task, watches))
-        elif self._consumer is None:
-            ttl, db = self.connection.worker_ttl, self.connection.async_db
-            self._consumer = Consumer(db, ttl, partial(self.connection.post, self._deliver_claim))
-            self._consumer_task = self.connection.start_task(self._consumer.run)
-        self._update_consumer()
+        watches = self._start_watches(queue)
+        self._subscriptions[consumer_tag] = _Subscription(queue, no_ack, callback, watches)
+        if not watches and self._receiver is None:
+            self._receiver = Receiver(self.connection)
+            self._receiver.attach(self.connection, self._deliver_claimed)
+        self._update_receiver()
 
     def basic_cancel(self, consumer_tag: str) -> None:
-        self._subscriptions.pop(consumer_tag, None)
-        for task in self._watches.pop(consumer_tag, ()):
-            self.connection.call_soon(task.cancel)
-        self._update_consumer()
-
-    def _update_consumer(self) -> None:
-        if self._consumer is not None:
-            subscriptions = self._subscriptions.items()
-            queues = {escape(one[0]) for tag, one in subscriptions if tag not in self._watches}
-            self.connection.call_soon(self._consumer.set_limit, self._prefetch_count)
-            self.connection.call_soon(self._consumer.set_queues, queues)
-
-    async def _watch(self, queue: str, exchange: str, pattern: str, after: int | None) -> None:
-        kind, db = self.state.exchanges[exchange]["type"], self.connection.async_db
-        word, prefix = pattern.partition(".")[0], f"broadcasts/{escape(exchange)}/"
-        prefix += "" if kind == "fanout" or word in ("*", "#") else escape(word)
-
-        async def follow(after: int | None) -> None:
-            async with db.watch(prefix=prefix, after=after) as changes:
-                async for change in changes:
-                    if change.entry is not None:
-                        self.connection.post(
-                            self._deliver_broadcast, queue, kind, pattern, change.entry.raw
-                        )
-
-        context = RecipeCallContext(db, f"the queue {queue!r}", None)
-        with suppress(Compacted):
-            await context.retry_while_unavailable(partial(follow, after))
-        while True:  # the messages that it has missed are gone
-            with suppress(Compacted):
-                await context.retry_while_unavailable(partial(follow, None))
-
-    def _deliver_broadcast(self, queue: str, kind: str, pattern: str, data: bytes) -> bool:
-        message = _decode(data)
-        routing_key = message["properties"]["delivery_info"]["routing_key"] or ""
-        is_match = not self.closed and self._matches(kind, pattern, routing_key)
-        return is_match and self._deliver(queue, message, None)
-
-    def _deliver_claim(self, claim: Claim, data: bytes) -> bool:
-        message = _decode(data)
-        message["properties"]["delivery_info"]["redelivered"] = claim.ticket.interruptions > 0
-        if is_delivered := self._deliver(unquote(claim.ticket.queue), message, claim):
-            return is_delivered
-        return self._settle(claim, is_done=False, is_interrupted=False)
-
-    def _deliver(self, queue: str, message: dict[str, Any], claim: Claim | None) -> bool:
-        for name, no_ack, callback in self._subscriptions.values():
-            if name == queue:
-                tag = message["properties"]["delivery_tag"] = next(self._tags)
-                if claim is not None:
-                    self._claims[tag] = claim
-                if no_ack:
-                    self.basic_ack(tag)
-                callback(self.Message(message, channel=self))
-                return True
-        return False
-
-    def basic_ack(self, delivery_tag: str, multiple: bool = False) -> None:
-        self.basic_reject(delivery_tag)
-
-    def basic_reject(self, delivery_tag: str, requeue: bool = False) -> None:
-        if (claim := self._claims.pop(delivery_tag, None)) is not None:
-            self._settle(claim, is_done=not requeue, is_interrupted=True)
-
-    def _settle(self, claim: Claim, *, is_done: bool, is_interrupted: bool) -> bool:
-        if self._consumer is not None:
-            self.connection.call_soon(self._consumer.settle, claim, is_done, is_interrupted)
-        return False
+        if subscription := self._subscriptions.pop(consumer_tag, None):
+            for watch in subscription.watches:
+                self.connection.call_soon(watch.cancel)
+            self._update_receiver()
 
     def basic_get(self, queue: str, no_ack: bool = False, **_: Any) -> None:
         raise NotImplementedError("Kvorum only delivers messages to consumers")
 
+    def _update_receiver(self) -> None:
+        if self._receiver is not None:
+            queues = {escape(one.queue) for one in self._subscriptions.values() if not one.watches}
+            self._receiver.subscribe(queues, self._prefetch_count)
+
+    def _start_watches(self, queue: str) -> list[asyncio.Task[None]]:
+        transport, watches = self.connection, []
+        bindings = transport.temporary.get(queue, {})
+        for (exchange, pattern), after in bindings.items():
+            kind = self.state.exchanges[exchange]["type"]
+            deliver = partial(transport.post, self._deliver_broadcast, queue, kind, pattern)
+            for prefix in broadcasts.list_prefixes(exchange, kind, pattern):
+                follow = partial(broadcasts.follow, transport.async_db, prefix, after, deliver)
+                watches.append(transport.start_task(follow))
+        bindings.update(dict.fromkeys(bindings))  # a later consumer must not get these again
+        return watches
+
+    # Delivering. These methods return whether they have found a callback
+
+    def _deliver_broadcast(self, queue: str, kind: str, pattern: str, data: bytes) -> bool:
+        fields = _decode(data)
+        routing_key = fields["properties"]["delivery_info"]["routing_key"] or ""
+        subscription = self._find_subscription(queue)
+        if subscription is None or not self._matches(kind, pattern, routing_key):
+            return False
+        subscription.callback(self._make_message(fields))
+        return True
+
+    def _deliver_claimed(self, delivery: Delivery, data: bytes) -> bool:
+        ticket = delivery.message.ticket
+        subscription = self._find_subscription(unquote(ticket.base_queue))
+        if subscription is None or not delivery.may_start:
+            delivery.settle(Outcome.NOT_STARTED)
+            return False
+        fields = _decode(data)
+        fields["properties"]["delivery_info"]["redelivered"] = ticket.interruptions > 0
+        message = self._make_message(fields)
+        if subscription.no_ack:
+            delivery.settle(Outcome.DONE)
+        else:
+            self._unacknowledged[message.delivery_tag] = message.kvorum_delivery = delivery
+        subscription.callback(message)
+        return True
+
+    def _find_subscription(self, queue: str) -> _Subscription | None:
+        return next((one for one in self._subscriptions.values() if one.queue == queue), None)
+
+    def _make_message(self, fields: dict[str, Any]) -> Any:
+        fields["properties"]["delivery_tag"] = next(self._tags)
+        return self.Message(fields, channel=self)
+
+    # Settling
+
+    def basic_ack(self, delivery_tag: str, multiple: bool = False) -> None:
+        self.settle(delivery_tag, Outcome.DONE)
+
+    def basic_reject(self, delivery_tag: str, requeue: bool = False) -> None:
+        self.settle(delivery_tag, Outcome.INTERRUPTED if requeue else Outcome.DONE)
+
+    def settle(self, delivery_tag: str, outcome: Outcome) -> None:
+        """With a borrowed receiver, this also works after the channel has been closed."""
+        if (delivery := self._unacknowledged.pop(delivery_tag, None)) is not None:
+            delivery.settle(outcome)
+
     @property
     def is_full(self) -> bool:
-        return 0 < self._prefetch_count <= len(self._claims)
+        return 0 < self._prefetch_count <= len(self._unacknowledged)
 
     def close(self) -> None:
-        """Wait until the acknowledgments are stored, and the other messages are back."""
         for tag in list(self._subscriptions):
             self.basic_cancel(tag)
-        consumer, self._consumer = self._consumer, None
-        if consumer is not None:
-            self.connection.call_soon(consumer.close)
-            self.connection.finish_task(self._consumer_task)
+        receiver, self._receiver = self._receiver, None
+        if receiver is not None and self._owns_receiver:
+            receiver.close()
         super().close()

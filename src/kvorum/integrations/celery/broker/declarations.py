@@ -12,15 +12,15 @@ from kombu.transport.base import to_rabbitmq_queue_arguments
 
 from kvorum.client.errors import OutcomeUnknown, QuotaExceeded, Unavailable
 from kvorum.integrations.celery.accepted_work import get_running_task, is_accepted_work
-from kvorum.integrations.celery.broker.routing import escape as escape
 from kvorum.integrations.celery.broker.routing import (
+    escape,
     is_task_queue,
     make_binding_key,
     make_listener_key,
 )
 from kvorum.integrations.celery.store import keep_trying
-from kvorum.recipes.task_queue.messages import SPLIT_SUFFIX
 from kvorum.recipes.task_queue.purge import purge
+from kvorum.recipes.task_queue.tickets import SPLIT_SUFFIX
 
 if TYPE_CHECKING:
     from kvorum.integrations.celery.broker.transport import Transport

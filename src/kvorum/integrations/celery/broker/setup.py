@@ -15,6 +15,7 @@ from kvorum.integrations.celery.broker.options import (
     find_connection_problem,
 )
 from kvorum.integrations.celery.broker.transport import Transport
+from kvorum.integrations.celery.broker.worker_step import install_worker_step
 from kvorum.integrations.celery.conf import override
 from kvorum.integrations.celery.store import get_worker_ttl, read_store
 
@@ -42,6 +43,7 @@ def prepare_worker(worker: Any) -> None:
     options = {**app.conf.broker_transport_options, TTL_OPTION: get_worker_ttl(app)}
     override(app.conf, "broker_transport_options", options)
     make_tasks_ack_late(app)
+    install_worker_step(worker)
 
 
 def _find_worker_problem(worker: Any) -> str | None:

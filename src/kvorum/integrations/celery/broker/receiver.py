@@ -1,0 +1,92 @@
+"""Runs a `Consumer` in the client's thread, on behalf of Celery's."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any, NoReturn
+
+from kvorum.recipes.task_queue.consumer import Consumer
+from kvorum.recipes.task_queue.holdings import Message, Outcome
+
+if TYPE_CHECKING:
+    from kvorum.integrations.celery.broker.transport import Transport
+
+
+class Delivery:
+    """A message that was passed to Celery. Any thread may settle it."""
+
+    def __init__(self, receiver: Receiver, message: Message) -> None:
+        self._receiver, self.message = receiver, message
+        self.request: Any = None
+        """Celery's request, once it has been passed to the pool."""
+
+    @property
+    def is_settled(self) -> bool:
+        return self not in self._receiver.deliveries
+
+    @property
+    def may_start(self) -> bool:
+        return not self.is_settled and self.message.may_start
+
+    def settle(self, outcome: Outcome) -> None:
+        """Only the first outcome counts."""
+        self._receiver.settle(self, outcome)
+
+
+class Receiver:
+    """It can move to another connection, so that running tasks keep their claims when Celery
+    replaces its connection after an error."""
+
+    def __init__(self, transport: Transport, on_lost: Callable[[], None] = lambda: None) -> None:
+        self._transport, self._on_lost = transport, on_lost
+        self._deliver: Callable[[Delivery, bytes], bool] | None = None
+        self.deliveries: set[Delivery] = set()
+        """Those that are not settled."""
+        self._consumer = Consumer(
+            transport.async_db, transport.worker_ttl, self._receive, self._notice_loss
+        )
+        self._task = transport.start_task(self._run)
+
+    def attach(self, transport: Transport, deliver: Callable[[Delivery, bytes], bool]) -> None:
+        """``deliver`` is called in Celery's thread, and returns whether it has found a callback."""
+        self._transport, self._deliver = transport, deliver
+
+    def subscribe(self, queues: set[str], limit: int) -> None:
+        self._transport.call_soon(self._consumer.set_limit, limit)
+        self._transport.call_soon(self._consumer.set_queues, queues)
+
+    def settle(self, delivery: Delivery, outcome: Outcome) -> None:
+        self.deliveries.discard(delivery)
+        self._transport.call_soon(self._consumer.settle, delivery.message, outcome)
+
+    def close(self) -> None:
+        """Wait until the acknowledgments are stored, and the other messages are back."""
+        self._transport.call_soon(self._consumer.close)
+        self._transport.finish_task(self._task)
+
+    # The client's thread
+
+    async def _run(self) -> None:
+        try:
+            await self._consumer.run()
+        except Exception as error:
+            self._transport.post(_raise_cause, error)
+
+    def _receive(self, message: Message, data: bytes) -> None:
+        assert self._deliver is not None
+        delivery = Delivery(self, message)
+        self.deliveries.add(delivery)
+        self._transport.post(self._deliver, delivery, data)
+
+    def _notice_loss(self) -> None:
+        def report() -> bool:
+            self._on_lost()
+            return False
+
+        self._transport.post(report)
+
+
+def _raise_cause(error: BaseException) -> NoReturn:
+    while isinstance(error, ExceptionGroup):
+        error = error.exceptions[0]
+    raise error

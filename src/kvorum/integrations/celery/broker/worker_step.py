@@ -1,0 +1,104 @@
+"""The part of a worker that looks after its claims, across Celery's connections."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from functools import partial
+from typing import Any, Final
+
+from celery import bootsteps
+from celery.worker import state
+
+from kvorum.integrations.celery.broker.channel import Channel, get_delivery
+from kvorum.integrations.celery.broker.receiver import Delivery, Receiver
+from kvorum.integrations.celery.broker.start_guard import guard_pool, guard_worker, settle
+from kvorum.integrations.celery.store import log
+from kvorum.recipes.task_queue.holdings import Outcome
+
+_UNKNOWN_TASK_SECONDS: Final = 24 * 3600
+"""How long a task looks for a worker that knows it."""
+
+
+def install_worker_step(worker: Any) -> None:
+    guard_worker(worker)
+    worker.app.steps["consumer"].add(Claims)
+
+
+class Claims(bootsteps.StartStopStep):  # type: ignore[misc]
+    """Each method gets Celery's consumer, which starts its steps again after a connection error."""
+
+    requires = ("celery.worker.consumer.tasks:Tasks",)
+
+    def __init__(self, consumer: Any, **options: Any) -> None:
+        super().__init__(consumer, **options)
+        self._receiver: Receiver | None = None
+        guard_pool(consumer.pool)
+        consumer.on_unknown_task = partial(_postpone_unknown_task, consumer.on_unknown_task)
+
+    def start(self, consumer: Any) -> None:
+        channel = consumer.task_consumer.channel
+        if not isinstance(channel, Channel):  # the application has since changed its broker
+            return
+        if self._receiver is None:
+            self._receiver = Receiver(channel.connection, partial(_cancel_lost_tasks, consumer))
+        channel.borrow_receiver(self._receiver)
+        # Celery has forgotten the tasks that were waiting when it lost its previous connection.
+        for delivery in self._receiver.deliveries.copy():
+            if not _has_started(delivery):
+                delivery.settle(Outcome.NOT_STARTED)
+
+    def shutdown(self, consumer: Any) -> None:
+        receiver, self._receiver = self._receiver, None
+        if receiver is not None:
+            receiver.close()
+
+
+def _has_started(delivery: Delivery) -> bool:
+    """Whether Celery is going to settle it."""
+    request = delivery.request
+    return request is not None and bool(request.time_start) and not request._already_cancelled
+
+
+def _cancel_lost_tasks(consumer: Any) -> None:
+    """A lost lease is to Kvorum what a lost connection is to other brokers."""
+    if not consumer.app.conf.worker_cancel_long_running_tasks_on_connection_loss:
+        return
+    requests = [request for request in tuple(state.active_requests) if _is_lost(request)]
+    try:
+        # All of them first, because `cancel` then waits for the result backend.
+        for request in requests:
+            consumer.pool.terminate_job(request.worker_pid)
+            log.warning("Task %s is canceled, because the lease was lost", request.humaninfo())
+    except NotImplementedError:  # threads cannot be stopped
+        return
+    for request in requests:
+        settle(request, Outcome.INTERRUPTED)
+    for request in requests:
+        request.cancel(consumer.pool)
+
+
+def _is_lost(request: Any) -> bool:
+    delivery = get_delivery(request.message)
+    return delivery is not None and not request.acknowledged and not delivery.may_start
+
+
+def _postpone_unknown_task(
+    fail: Callable[[Any, Any, Exception], None], body: Any, message: Any, error: Exception
+) -> None:
+    """Another application, or a newer version of this one, may have workers on the same queue."""
+    delivery = get_delivery(message)
+    if delivery is None or message.headers.get("id") in state.revoked:
+        fail(body, message, error)
+        return
+    waited = delivery.message.ticket.get_postponed_seconds(time.time())
+    if waited >= _UNKNOWN_TASK_SECONDS:
+        fail(body, message, error)
+        return
+    log.warning(
+        "This worker does not know the task %s, and leaves it to other workers. It fails as"
+        " NotRegistered in %.0f hours, unless you start a worker that imports it",
+        error,
+        (_UNKNOWN_TASK_SECONDS - waited) / 3600,
+    )
+    message.channel.settle(message.delivery_tag, Outcome.POSTPONED)

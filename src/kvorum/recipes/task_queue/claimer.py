@@ -1,0 +1,185 @@
+"""Claims messages from a consumer's queues, during one session."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Sequence
+from functools import partial
+from itertools import accumulate
+from typing import Final
+
+from kvorum.client import CommitResult, Delete, Entry, Get, Put, TxnOp
+from kvorum.recipes.aio.waiting_line import WaitingLine
+from kvorum.recipes.large_values import is_head, read_async
+from kvorum.recipes.task_queue.claim_gate import ClaimGate
+from kvorum.recipes.task_queue.holdings import Claim, Holdings, Message, Outcome
+from kvorum.recipes.task_queue.lookout import Lookout
+from kvorum.recipes.task_queue.session import Session
+from kvorum.recipes.task_queue.tickets import MAX_MOVES, Ticket, make_batches
+from kvorum.recipes.task_queue.waiting import MAX_CLAIMS, View, Waiter, list_tickets, scan_queue
+
+Deliver = Callable[[Message, bytes], None]
+
+_MAX_CLAIM_BYTES: Final = 1 << 20
+_MAX_SCAN: Final = 8 * MAX_CLAIMS
+_MAX_QUEUES_WITHOUT_LOOKOUT: Final = 4
+"""The lookout receives the changes of all queues, so it must replace many watches to pay off."""
+
+
+def choose_batch(entries: Sequence[Entry], room: float) -> dict[Ticket, Entry]:
+    """Return the first tickets whose messages fit into the room, and into one response."""
+    tickets = [Ticket.parse(entry.key) for entry in entries]
+    totals = accumulate(ticket.size for ticket in tickets)
+    fitting = max(1, sum(total <= _MAX_CLAIM_BYTES for total in totals))
+    return dict(zip(tickets[: int(min(fitting, room))], entries, strict=False))
+
+
+class Claimer:
+    """Runs one task for each queue. The queues share the consumer's room, and take it in turns."""
+
+    def __init__(
+        self, session: Session, holdings: Holdings, deliver: Deliver, group: asyncio.TaskGroup
+    ) -> None:
+        self._session, self._holdings, self._deliver = session, holdings, deliver
+        self._group = group
+        self._gate, self._lookout = ClaimGate(session), Lookout(session)
+        self._lookout_task: asyncio.Task[None] | None = None
+        self._queues: set[str] = set()
+        self._tasks: dict[str, asyncio.Task[None]] = {}
+        self._turn = asyncio.Lock()
+        self._wanting_turn: set[str] = set()
+        self._claiming: str | None = None
+        """The queue whose task must not be canceled, because a claim would be left behind."""
+        self.places: dict[str, str] = {}
+        """This consumer's key in the line of each queue."""
+
+    def set_queues(self, queues: set[str]) -> None:
+        self._queues = queues
+        for queue, task in list(self._tasks.items()):
+            if task.done() or (queue not in queues and queue != self._claiming):
+                self._tasks.pop(queue).cancel()
+        for queue in queues - self._tasks.keys():
+            self._tasks[queue] = self._group.create_task(self._consume(queue))
+        if len(queues) > _MAX_QUEUES_WITHOUT_LOOKOUT and self._lookout_task is None:
+            self._lookout_task = self._group.create_task(self._lookout.run())
+
+    def cancel(self) -> None:
+        for task in (*self._tasks.values(), self._lookout_task):
+            if task is not None:
+                task.cancel()
+
+    async def leave_lines(self) -> None:
+        """Leave the lines in which this consumer delays others. If it is full, it still stays in
+        those of empty queues, or each message would cost two requests for each of them."""
+        queues = self.places.keys() - self._queues
+        if self._holdings.room <= 0:
+            queues |= self.places.keys() & self._wanting_turn
+        for keys in make_batches([self.places.pop(queue) for queue in queues], MAX_MOVES):
+            await self._session.commit(*map(Delete, keys))
+
+    async def _consume(self, queue: str) -> None:
+        waiter = Waiter(self._session, self._lookout, queue)
+        view: View | None = None
+        while queue in self._queues:
+            if view is None or view.list_own_tickets():
+                view = await self._take_turn(queue, view)
+            else:
+                view = await waiter.wait(view)
+        self._holdings.has_changed.set()
+
+    async def _take_turn(self, queue: str, view: View | None) -> View | None:
+        self._wanting_turn.add(queue)
+        self._leave_lines_if_full()
+        try:
+            async with self._turn:
+                await self._holdings.wait_for_room()
+                self._wanting_turn.discard(queue)
+                if view is None or queue not in self.places:
+                    view = await self._claim_and_look(queue, [])
+                if view is not None and (tickets := view.list_own_tickets()):
+                    await self._gate.wait_for_space()
+                    view = await self._claim_and_look(queue, tickets)
+                self._leave_lines_if_full()
+                return view
+        finally:
+            self._wanting_turn.discard(queue)
+
+    def _leave_lines_if_full(self) -> None:
+        if self._holdings.room <= 0 and not self._wanting_turn.isdisjoint(self.places):
+            self._holdings.has_changed.set()
+
+    async def _claim_and_look(self, queue: str, entries: Sequence[Entry]) -> View | None:
+        """Claim some of these tickets, and then go to the end of the line, if there is room for
+        more. Return None if there is not, or if another consumer was faster."""
+        session, line = self._session, WaitingLine(f"waiting/{queue}/", watched=1)
+        room = max(self._holdings.room, 0)
+        batch = choose_batch(entries, room)
+        old = self.places.pop(queue, None)
+        if len(batch) >= room:
+            own = None
+        elif batch or old is None:
+            own = line.make_key(session.revision, session.lease)
+        else:
+            own = old
+        looks = [*scan_queue(queue, _MAX_SCAN), *line.scan(own)] if own else []
+        self._claiming = queue
+        result = await self._claim(batch, self._change_place(old, own), looks)
+        self._claiming = None
+        if own is None:
+            return None
+        self.places[queue] = own
+        return View(own, line.locate(result, own), list_tickets(result)) if result else None
+
+    def _change_place(self, old: str | None, new: str | None) -> list[TxnOp]:
+        ops: list[TxnOp] = []
+        if old is not None and old != new:
+            ops.append(Delete(old))
+        if new is not None and old != new:
+            ops.append(Put(new, "", lease=self._session.lease))
+        return ops
+
+    async def _claim(
+        self, batch: dict[Ticket, Entry], always: Sequence[TxnOp], looks: Sequence[TxnOp]
+    ) -> CommitResult:
+        """Claim and deliver all of these messages, or none."""
+        session = self._session
+        earlier = {ticket: self._holdings.find(ticket) for ticket in batch}
+        keys = [session.get_claim_key(ticket) for ticket in batch]
+        read_bodies = [Get(ticket.body_key) for ticket in batch]
+        result = await session.commit(
+            *(Delete(entry.key) for entry in batch.values()),
+            *(Put(key, "") for key in keys),
+            *read_bodies,
+            *always,
+            *looks,
+            when=[session.is_alive, *batch.values()],
+            otherwise=[*always, Get(session.alive_key), *map(Get, keys[:1])],
+        )
+        if result:
+            await self._pass_on(earlier, result.revision, result)
+            return result
+        session.check_alive(result)
+        if keys and (claimed := result.found.get(keys[0])):  # the first response was lost
+            await self._pass_on(earlier, claimed.mod_revision, await session.commit(*read_bodies))
+        return result
+
+    async def _pass_on(
+        self, earlier: dict[Ticket, Message | None], revision: int, bodies: CommitResult
+    ) -> None:
+        for ticket in earlier:
+            body = await self._read_body(bodies.found.get(ticket.body_key))
+            claim = Claim(self._session.get_claim_key(ticket), revision, self._session.lease)
+            if (message := self._holdings.add(ticket, claim, earlier[ticket])) is None:
+                continue
+            if body is None:  # it was finished by a consumer that had lost its claim
+                self._holdings.settle(message, Outcome.DONE)
+            else:
+                self._deliver(message, body)
+
+    async def _read_body(self, entry: Entry | None) -> bytes | None:
+        if entry is None:
+            return None
+        if not is_head(entry.raw):
+            return entry.raw
+        context = self._session.context
+        return await context.retry_while_unavailable(partial(read_async, context.db, entry))
