@@ -128,6 +128,12 @@ def connect(store: Store, prefix: str) -> Client:
     return connect_with_prefix(re.sub(r"^kvorum(?=s?://)", "etcd", store), prefix)
 
 
+def check_name(store: ResolvedStore) -> None:
+    """Raise ValueError if `connect` would refuse the name of a cluster. Nothing is opened."""
+    if isinstance(store, str) and store != UNNAMED and not store.startswith(_DIRECTORY_START):
+        connect(store, "").close()
+
+
 def connect_shared(store: ResolvedStore, prefix: str) -> Client:
     """Do the same as `connect`, but return the same client to all callers until it is closed.
     Frameworks create their backends for each thread, and each would need its own connections."""

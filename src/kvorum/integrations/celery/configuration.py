@@ -14,7 +14,7 @@ from kombu import Connection
 
 from kvorum.integrations.celery.beat.scheduler import Scheduler
 from kvorum.integrations.celery.broker.late_acks import default_to_late_acks
-from kvorum.integrations.celery.broker.options import find_connection_problem
+from kvorum.integrations.celery.broker.setup import check_connections
 from kvorum.integrations.celery.broker.transport import Transport
 from kvorum.integrations.celery.conf import is_set, override
 from kvorum.integrations.celery.store import BROKER_URLS, read_store
@@ -110,8 +110,7 @@ def apply_choice(app: Celery, choice: Choice) -> None:
             if name == "broker_url" or is_set(conf, name):
                 override(conf, name, url)
         default_to_late_acks(app)
-        if problem := find_connection_problem(app.connection_for_write()):
-            raise ValueError(problem)
+        check_connections(app)
 
 
 def _refuse_other_parts(app: Celery, choice: Choice) -> None:

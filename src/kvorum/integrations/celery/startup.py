@@ -12,7 +12,7 @@ from celery import Celery, signals
 
 from kvorum.common.member_env_file import DIR_ENV_VAR
 from kvorum.integrations.celery import accepted_work
-from kvorum.integrations.celery.broker.setup import is_broker, prepare_worker
+from kvorum.integrations.celery.broker.setup import check_connections, is_broker, prepare_worker
 from kvorum.integrations.celery.conf import is_set
 from kvorum.integrations.celery.configuration import (
     apply_choice,
@@ -22,7 +22,7 @@ from kvorum.integrations.celery.configuration import (
     get_choice,
     is_our_scheduler,
 )
-from kvorum.integrations.celery.store import pin_store
+from kvorum.integrations.celery.store import check_store_names, pin_store
 
 
 def connect_signals() -> None:
@@ -51,6 +51,8 @@ def _on_beat_init(sender: Any, **_: Any) -> None:
 def _complete_settings(app: Celery) -> None:
     if choice := get_choice(app):
         apply_choice(app, choice)
+    check_connections(app)
+    check_store_names(app)
     # A pool's process opens the store when it first needs it, possibly after a task's `os.chdir`.
     pin_store(app)
     if directory := os.environ.get(DIR_ENV_VAR):

@@ -18,6 +18,7 @@ from kvorum.integrations.celery.store_url import StoreUrl
 from kvorum.integrations.stores import (
     UNNAMED,
     ResolvedStore,
+    check_name,
     connect,
     connect_shared,
     is_kvorum_url,
@@ -58,12 +59,25 @@ def _find_client(url: StoreUrl) -> ResolvedStore:
     )
 
 
+def _list_store_settings(app: Any) -> dict[str, Any]:
+    urls = {name: getattr(app.conf, name) for name in (*BROKER_URLS, "result_backend")}
+    ours = {name: url for name, url in urls.items() if is_kvorum_url(url)}
+    return {"kvorum_url": app.conf.get("kvorum_url"), **ours}
+
+
 def find_store(app: Any) -> ResolvedStore:
     """Return the store in ``kvorum_url``, or else that of the broker or the result backend."""
-    conf = app.conf
-    urls = [getattr(conf, name) for name in (*BROKER_URLS, "result_backend")]
-    stores = map(read_store, (conf.get("kvorum_url"), *filter(is_kvorum_url, urls)))
+    stores = map(read_store, _list_store_settings(app).values())
     return next((store for store in stores if store != UNNAMED), UNNAMED)
+
+
+def check_store_names(app: Any) -> None:
+    """Raise ValueError now, because a backend would only fail once it has a result to store."""
+    for name, value in _list_store_settings(app).items():
+        try:
+            check_name(read_store(value))
+        except (TypeError, ValueError) as error:
+            raise ValueError(f"{name} is invalid: {error}") from None
 
 
 def pin_store(app: Any) -> None:

@@ -17,7 +17,7 @@ from kvorum.integrations.celery.broker.options import (
 from kvorum.integrations.celery.broker.transport import Transport
 from kvorum.integrations.celery.broker.worker_step import install_worker_step
 from kvorum.integrations.celery.conf import override
-from kvorum.integrations.celery.store import get_worker_ttl, read_store
+from kvorum.integrations.celery.store import get_worker_ttl
 
 
 def register_transport() -> None:
@@ -28,16 +28,25 @@ def register_transport() -> None:
 
 def is_broker(app: Celery) -> bool:
     """Return whether the application's workers get their tasks from Kvorum."""
-    return issubclass(app.connection_for_read().get_transport_cls(), Transport)
+    return _uses_our_transport(app.connection_for_read())
+
+
+def _uses_our_transport(connection: Any) -> bool:
+    return issubclass(connection.get_transport_cls(), Transport)
+
+
+def check_connections(app: Celery) -> None:
+    """Raise ValueError if a connection to Kvorum cannot work as its settings say."""
+    for connection in (app.connection_for_read(), app.connection_for_write()):
+        if _uses_our_transport(connection) and (problem := find_connection_problem(connection)):
+            raise ValueError(problem)
 
 
 def prepare_worker(worker: Any) -> None:
     """Raises ValueError for settings that cannot work."""
     app = worker.app
-    connection = app.connection_for_read()
-    if problem := find_connection_problem(connection) or _find_worker_problem(worker):
+    if problem := _find_worker_problem(worker):
         raise ValueError(problem)
-    read_store(connection.hostname)  # an invalid URL is easier to see here than in a traceback
     Mingle.compatible_transports.add(Transport.driver_type)
     Gossip.compatible_transports.add(Transport.driver_type)
     options = {**app.conf.broker_transport_options, TTL_OPTION: get_worker_ttl(app)}
