@@ -28,7 +28,6 @@ nav:
       - guide/service-discovery.md
       - guide/locks.md
       - guide/leaders.md
-      - guide/jobs.md
       - guide/queues.md
       - guide/recipes.md
       - guide/asyncio.md
@@ -38,7 +37,6 @@ nav:
   - Integrations:
       - integrations/python-etcd3.md
       - integrations/celery.md
-      - integrations/celery-beat.md
       - integrations/pytorch.md
       - integrations/apscheduler.md
   - Testing:
@@ -94,6 +92,7 @@ nav:
       - reference/data.md
       - reference/recipes.md
       - reference/embed.md
+      - reference/celery.md
 
 theme:
   name: material
