@@ -49,15 +49,15 @@ class TempUserProject:
 
 
 def _create_fake_dist_info(site_dir: Path) -> Path:
-    """Create package metadata that registers the pytest plugin, as an installation would."""
+    """Create package metadata that registers the entry points, as an installation would."""
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
     info = site_dir / "kvorum-0.dist-info"
     info.mkdir(parents=True)
     (info / "METADATA").write_text("Metadata-Version: 2.1\nName: kvorum\nVersion: 0\n")
-    entry_points = (
-        f"{name} = {target}" for name, target in project["entry-points"]["pytest11"].items()
-    )
-    (info / "entry_points.txt").write_text("\n".join(["[pytest11]", *entry_points]))
+    lines = []
+    for group, entry_points in project["entry-points"].items():
+        lines += [f"[{group}]", *(f"{name} = {target}" for name, target in entry_points.items())]
+    (info / "entry_points.txt").write_text("\n".join(lines))
     # pytest uses this list to decide which modules get assertion rewriting.
     (info / "RECORD").write_text("kvorum/__init__.py,,\nkvorum/testing/pytest_plugin.py,,\n")
     return site_dir
