@@ -28,6 +28,12 @@ def test_no_ticket_is_sold_twice():
     assert sorted(tickets) == list(range(1, 13))
 
 
+def test_receipt_is_ordered_only_once_a_minute():
+    with ThreadPoolExecutor(4) as pool:
+        codes = pool.map(lambda _: Client().post("/tickets/1/receipt").status_code, range(4))
+    assert sorted(codes) == [200, 429, 429, 429]
+
+
 def test_command_changes_the_banner():
     call_command("set_banner", "Sale")
     wait_until(lambda: Client().get("/").json()["banner"] == "Sale")

@@ -35,8 +35,10 @@ else:
     EMAIL_BACKEND = "django.core.mail.backends.console.EmailBackend"
 
 DATA_DIR = Path(os.environ.get("DATA_DIR", Path(__file__).parents[1] / "data")).absolute()
+STORE = f"kvorum://{DATA_DIR}"
 
-CELERY_BROKER_URL = CELERY_RESULT_BACKEND = f"kvorum://{DATA_DIR}"
+CACHES = {"default": {"BACKEND": "kvorum.integrations.django.cache.KvorumCache", "LOCATION": STORE}}
+CELERY_BROKER_URL = CELERY_RESULT_BACKEND = STORE
 CELERY_BROKER_TRANSPORT = "kvorum.integrations.celery:Transport"
 CELERY_BEAT_SCHEDULER = "kvorum"
 CELERY_BEAT_SCHEDULE = {"total": {"task": "mysite.tasks.send_total", "schedule": crontab(0, 22)}}

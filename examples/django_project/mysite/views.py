@@ -2,6 +2,7 @@
 
 import os
 
+from django.core.cache import cache
 from django.http import HttpResponse, JsonResponse
 from django.views.decorators.http import require_POST
 
@@ -28,6 +29,8 @@ def sell_ticket(request):
 
 @require_POST
 def order_receipt(request, ticket):
+    if not cache.add(f"receipt/{ticket}", True, timeout=60):  # one a minute, across all workers
+        return HttpResponse(status=429)
     return JsonResponse({"task": send_receipt.delay(ticket).id})
 
 

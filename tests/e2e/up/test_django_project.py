@@ -109,7 +109,7 @@ def check_features(site: DjangoSite, *, workers: int) -> None:
 
 def test_own_tests_pass_under_xdist(site: DjangoSite) -> None:
     site.switch_to_join(allocate_addresses(3))  # the tests must not use that cluster
-    assert "4 passed" in site.run("python -m pytest -n 2")
+    assert "5 passed" in site.run("python -m pytest -n 2")
     assert not site.data_dir.exists()
     assert site.find_processes() == {}
 
