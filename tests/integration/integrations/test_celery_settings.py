@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import pickle
 from collections.abc import Callable
+from contextlib import chdir
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -17,7 +18,7 @@ from kvorum import Client
 from kvorum.integrations.celery import Scheduler, configure
 from kvorum.integrations.celery.broker.late_acks import make_tasks_ack_late
 from kvorum.integrations.celery.configuration import is_our_scheduler
-from kvorum.integrations.celery.store import find_store, get_beat_ttl, get_worker_ttl
+from kvorum.integrations.celery.store import find_store, get_beat_ttl, get_worker_ttl, pin_urls
 from kvorum.integrations.celery.store_url import StoreUrl
 
 URL = "kvorum://127.0.0.1:1/shop/"
@@ -105,6 +106,17 @@ def test_store_survives_loading_more_settings(make_app: AppFactory) -> None:
     assert (app.conf.broker_url, app.conf.result_backend) == (URL, URL)
     assert app.conf.task_acks_late
     assert is_our_scheduler(app.conf.beat_scheduler)
+
+
+def test_tls_files_keep_their_place_after_chdir(
+    make_app: AppFactory, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    url = "kvorums://a:1/?cacert="
+    monkeypatch.setenv("CELERY_RESULT_BACKEND", f"{url}ca.pem")
+    app = make_app(broker_url=f"{url}ca.pem")
+    with chdir(tmp_path):
+        pin_urls(app)
+    assert app.conf.broker_write_url == app.conf.result_backend == f"{url}{tmp_path}/ca.pem"
 
 
 def test_options_that_mean_nothing_are_ignored(make_app: AppFactory) -> None:

@@ -22,7 +22,7 @@ from kvorum.integrations.celery.configuration import (
     get_choice,
     is_our_scheduler,
 )
-from kvorum.integrations.celery.store import check_store_names, pin_store
+from kvorum.integrations.celery.store import check_store_names, pin_store, pin_urls
 
 
 def connect_signals() -> None:
@@ -55,6 +55,7 @@ def _complete_settings(app: Celery) -> None:
     check_store_names(app)
     # A pool's process opens the store when it first needs it, possibly after a task's `os.chdir`.
     pin_store(app)
+    pin_urls(app)
     if directory := os.environ.get(DIR_ENV_VAR):
         os.environ[DIR_ENV_VAR] = os.path.abspath(directory)
 

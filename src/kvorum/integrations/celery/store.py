@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import os
 import time
 from collections.abc import Callable
 from typing import Any, Final, TypeVar
@@ -78,6 +79,15 @@ def check_store_names(app: Any) -> None:
             check_name(read_store(value))
         except (TypeError, ValueError) as error:
             raise ValueError(f"{name} is invalid: {error}") from None
+
+
+def pin_urls(app: Any) -> None:
+    """Make the paths of TLS files in the URLs absolute."""
+    for name, url in _list_store_settings(app).items():
+        if type(url) is str and is_kvorum_url(url) and (resolved := resolve_store(url)) != url:
+            override(app.conf, name, resolved)
+            if (variable := f"CELERY_{name.upper()}") in os.environ:  # it beats all settings
+                os.environ[variable] = str(resolved)
 
 
 def pin_store(app: Any) -> None:
