@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
+from contextvars import ContextVar
 from datetime import datetime
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, TypeAlias, TypeVar
@@ -12,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeAlias, TypeVar
 from kombu.exceptions import ChannelError
 from kombu.utils import json
 
-from kvorum.client import Get, TxnGuard, TxnOp
+from kvorum.client import Client, Get, TxnGuard, TxnOp
 from kvorum.client.errors import Error, InvalidRequest, OutcomeUnknown, QuotaExceeded, Unavailable
 from kvorum.integrations.celery.accepted_work import get_running_task, is_accepted_work
 from kvorum.integrations.celery.broker.declarations import DeclaringChannel
@@ -31,6 +32,8 @@ T = TypeVar("T")
 
 Outbox: TypeAlias = list[Message | Broadcast]
 
+_collector: Final = ContextVar[tuple[Client, Outbox] | None]("collector", default=None)
+"""The store whose messages this thread is holding back, and those messages."""
 _EVENT_PAUSE_SECONDS: Final = 10.0
 """How long events are dropped after one has failed, because each would block Celery's loop."""
 _MAX_EXEMPT_BYTES: Final = 4096
@@ -85,17 +88,18 @@ class PublishingChannel(DeclaringChannel):
     def __init__(self, connection: Transport, **options: Any) -> None:
         super().__init__(connection, **options)
         self._publisher = Publisher(connection.db)
-        self._outbox: Outbox | None = None
         self._drops_events_until = 0.0
 
     @contextmanager
     def collect_messages(self) -> Iterator[Outbox]:
-        """Hold back the tasks that the block publishes on this channel, for `commit_messages`."""
-        self._outbox = []
+        """Hold back the tasks that the block publishes to this store, for `commit_messages`. That
+        includes other channels, because Celery takes one from its pool unless it is given one."""
+        outbox: Outbox = []
+        token = _collector.set((self._db, outbox))
         try:
-            yield self._outbox
+            yield outbox
         finally:
-            self._outbox = None
+            _collector.reset(token)
 
     def commit_messages(self, outbox: Outbox, *ops: TxnOp, when: Sequence[TxnGuard] = ()) -> bool:
         """Send collected messages and run ``ops`` in one transaction, if ``when`` is true, and
@@ -131,8 +135,8 @@ class PublishingChannel(DeclaringChannel):
     def _send_work(self, message: Any, data: bytes, exchange: str, routing_key: str) -> None:
         waits = is_accepted_work()
         outbox = _run(partial(self._address, message, data, exchange, routing_key), waits=waits)
-        if self._outbox is not None:
-            self._outbox += outbox
+        if (collector := _collector.get()) and collector[0] is self._db:
+            collector[1].extend(outbox)
             return
         for one in outbox:  # together, they could be too large for a request
             _run(partial(self._publisher.publish, [one], is_accepted_work=waits), waits=waits)
