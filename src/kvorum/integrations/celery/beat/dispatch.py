@@ -1,15 +1,22 @@
-"""Sends the runs that are due, and records them in the order that each entry has chosen."""
+"""Sends the runs that are due, and records them.
+
+If the broker is the same store, one transaction does both. With another broker, a leader can fail
+between the two steps, so each entry chooses their order.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import contextmanager
 from datetime import UTC, datetime
+from functools import cached_property
 from typing import Any, Final
 from uuid import NAMESPACE_URL, uuid5
 
+from kvorum.client.errors import InvalidRequest, QuotaExceeded
 from kvorum.integrations.celery.beat.calendars import Calendar, now_ms
 from kvorum.integrations.celery.beat.recorder import Plan, Recorder
+from kvorum.integrations.celery.broker.transport import Transport
 from kvorum.integrations.celery.store import log
 
 _RETRY_MS: Final = 5000
@@ -32,7 +39,14 @@ class Dispatcher:
 
     def remembers_polls(self, calendar: Calendar) -> bool:
         """Return whether to record that a polled schedule is due, which it may say only once."""
-        return calendar.at_least_once
+        return calendar.at_least_once or self._is_transactional
+
+    @cached_property
+    def _is_transactional(self) -> bool:
+        with self._scheduler.app.connection_for_write() as broker:
+            if not issubclass(broker.get_transport_cls(), Transport):
+                return False
+            return self._recorder.is_same_store(broker.transport.db)
 
     @contextmanager
     def connect(self) -> Iterator[Any]:
@@ -53,9 +67,25 @@ class Dispatcher:
         if calendar.is_too_late(due, now_ms()):
             self._recorder.record(plan, due)
             return True
+        if self._is_transactional:
+            return self._send_with_record(plan, due, producer)
         if calendar.at_least_once:
             return self._send_then_record(plan, due, producer)
         return self._record_then_send(plan, due, producer)
+
+    def _send_with_record(self, plan: Plan, due: int, producer: Any) -> bool:
+        channel = producer.channel
+        with channel.collect_messages() as messages:
+            # An override of `apply_async` can still raise after it has sent its message.
+            is_ready = self._send(plan, due, producer) or bool(messages)
+        if is_ready:
+            try:
+                self._recorder.record_with_messages(plan, due, channel, messages)
+                return True
+            except (InvalidRequest, QuotaExceeded) as error:
+                log.error("beat: Cannot send %r: %s", plan.name, error)
+        plan.calendar.wake_at = now_ms() + _RETRY_MS
+        return False
 
     def _record_then_send(self, plan: Plan, due: int, producer: Any) -> bool:
         return not self._recorder.record(plan, due) or self._send(plan, due, producer)

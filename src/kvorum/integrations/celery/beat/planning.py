@@ -5,7 +5,7 @@ from __future__ import annotations
 from itertools import count
 from typing import Any, Final
 
-from kvorum.client import Delete, Key, Mirror, Put, TxnGuard
+from kvorum.client import Delete, Mirror, Put
 from kvorum.integrations.celery.beat.calendars import DAY_SECONDS, NEVER, Calendar, now_ms
 from kvorum.integrations.celery.beat.entries import decode_entry
 from kvorum.integrations.celery.beat.ownership import (
@@ -17,7 +17,7 @@ from kvorum.integrations.celery.beat.ownership import (
     get_previous_run,
     sends_stored_entry,
 )
-from kvorum.integrations.celery.beat.recorder import Plan, Recorder
+from kvorum.integrations.celery.beat.recorder import Plan, Recorder, Revisions
 from kvorum.integrations.celery.beat.records import (
     DISABLED,
     VERSION,
@@ -46,11 +46,11 @@ class _View:
 
     def __init__(self, mirror: Mirror[bytes]) -> None:
         self._mirror = mirror
-        self.guards: dict[str, TxnGuard] = {}
+        self._revisions: dict[str, int] = {}
 
     def read(self, key: str) -> bytes | None:
         entry = self._mirror.get(key)
-        self.guards[key] = entry or Key(key).missing
+        self._revisions[key] = entry.mod_revision if entry else 0
         return entry.raw if entry else None
 
     def read_records(self, name: str) -> Records:
@@ -62,12 +62,12 @@ class _View:
             records.append(None if raw is None else RunRecord.parse(raw))
         return records
 
-    def get_guards(self, name: str, number: int, peers: Peers) -> list[TxnGuard]:
+    def get_revisions(self, name: str, number: int, peers: Peers) -> Revisions:
         """The records of other applications change with each of their runs, and do not matter."""
         keys = {f"entries/{name}", f"disabled/{name}", get_record_key(name, number)}
         if peers.has_legacy_beat:
             keys.add(get_record_key(name, 0))
-        return [self.guards[key] for key in keys]
+        return {key: self._revisions[key] for key in keys}
 
 
 class Planner:
@@ -100,8 +100,8 @@ class Planner:
             log.error("beat: Skipping the invalid entry %r: %r", name, error)
             return None
         record = record._replace(is_hidden=peers.has_legacy_beat)
-        guards = view.get_guards(name, number, peers)
-        plan = Plan(calendar, get_record_key(name, number), record, guards)
+        revisions = view.get_revisions(name, number, peers)
+        plan = Plan(calendar, get_record_key(name, number), record, revisions)
         if record != previous:
             self._recorder.record(plan, record.due, pending=record.pending)
         return plan
@@ -151,13 +151,13 @@ class Planner:
         for number, record in enumerate(records):
             if record is None or record.app != self._app_name:
                 continue
-            key, guards = get_record_key(name, number), view.get_guards(name, number, peers)
+            key, revisions = get_record_key(name, number), view.get_revisions(name, number, peers)
             if record.fingerprint is not None:
                 retired = RunRecord(max(record.due, now), DISABLED, app=self._app_name)
-                self._recorder.try_once(Put(key, retired.encode(now)), guards)
+                self._recorder.try_once(Put(key, retired.encode(now)), revisions)
             # Only the first, because a gap would hide the later ones.
             elif number == 0 and record.due < now - _KEEP_REMOVED_MS:
-                self._recorder.try_once(Delete(key), guards)
+                self._recorder.try_once(Delete(key), revisions)
 
 
 def _resume(calendar: Calendar, previous: RunRecord, is_disabled: bool) -> None:

@@ -3,13 +3,22 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import NamedTuple
+from contextlib import suppress
+from functools import partial
+from typing import NamedTuple, TypeAlias, TypeVar
 
-from kvorum.client import Client, Get, Lock, Put, TxnGuard, TxnOp
-from kvorum.client.errors import OutcomeUnknown, Unavailable
+from kvorum.client import Client, Get, Key, Lock, Put, TxnGuard, TxnOp
+from kvorum.client.errors import AccessDenied, LeaseLost, OutcomeUnknown, Unavailable
+from kvorum.client.internal import get_view
 from kvorum.integrations.celery.beat.calendars import NEVER, Calendar, now_ms
-from kvorum.integrations.celery.beat.records import RunRecord
+from kvorum.integrations.celery.beat.records import PREFIX, RunRecord
+from kvorum.integrations.celery.broker.publishing import Outbox, PublishingChannel
 from kvorum.integrations.celery.store import log
+
+T = TypeVar("T")
+
+Revisions: TypeAlias = dict[str, int]
+"""The keys that a write requires to be unchanged. 0 stands for a missing key."""
 
 
 class Plan(NamedTuple):
@@ -18,8 +27,8 @@ class Plan(NamedTuple):
     calendar: Calendar
     key: str
     record: RunRecord
-    guards: list[TxnGuard]
-    """That the entry and its record are unchanged, so that each run is recorded only once."""
+    revisions: Revisions
+    """They include the record, so each run is recorded only once, however often a write is sent."""
 
     @property
     def name(self) -> str:
@@ -36,27 +45,55 @@ class Recorder:
         self._db, self._lock, self._on_conflict = db, lock, on_conflict
 
     def record(self, plan: Plan, due: int, *, pending: int = 0) -> bool:
-        """Return whether the run was recorded. Either way, the entry is planned again. Wait through
-        outages until that raises LeaseLost."""
-        plan.calendar.wake_at = NEVER
+        """Return whether the run was recorded. Either way, the entry is planned again."""
         value = plan.encode_run(due, pending)
-        while True:
+        guards = self._list_guards(plan.revisions)
+        put, get = Put(plan.key, value), Get(plan.key)
+        result = self._write(
+            plan, partial(self._db.commit, put, when=guards, otherwise=get, retry=True)
+        )
+        current = result.found.get(plan.key)  # possibly from an attempt whose response was lost
+        return bool(result) or (current is not None and current.raw == value.encode())
+
+    def record_with_messages(
+        self, plan: Plan, due: int, channel: PublishingChannel, messages: Outbox
+    ) -> None:
+        """Record a run and queue its messages, or do neither. Raises QuotaExceeded."""
+        put = Put(PREFIX + plan.key, plan.encode_run(due))
+        guards = self._list_guards(plan.revisions, PREFIX)
+        self._write(plan, partial(channel.commit_messages, messages, put, when=guards))
+
+    def _write(self, plan: Plan, commit: Callable[[], T]) -> T:
+        """Wait through outages, until that raises LeaseLost."""
+        plan.calendar.wake_at = NEVER
+        while self._lock.held:
             try:
-                return self._write(plan, value)
+                result = commit()
             except (OutcomeUnknown, Unavailable) as error:
                 log.warning("beat: Cannot record %r yet: %s", plan.name, error)
+                continue
+            if not result:
+                self._on_conflict(plan.key)
+            return result
+        raise LeaseLost("the leadership was lost")
 
-    def _write(self, plan: Plan, value: str) -> bool:
-        guards = [self._lock, *plan.guards]
-        result = self._db.commit(
-            Put(plan.key, value), when=guards, otherwise=Get(plan.key), retry=True
-        )
-        if result:
-            return True
-        self._on_conflict(plan.key)
-        current = result.found.get(plan.key)
-        return current is not None and current.raw == value.encode()  # an earlier attempt's
-
-    def try_once(self, op: TxnOp, guards: list[TxnGuard]) -> None:
+    def try_once(self, op: TxnOp, revisions: Revisions) -> None:
         """After an error, the next leader does the same."""
-        self._db.commit(op, when=[self._lock, *guards], retry=True)
+        self._db.commit(op, when=self._list_guards(revisions), retry=True)
+
+    def _list_guards(self, revisions: Revisions, prefix: str = "") -> list[TxnGuard]:
+        unchanged = (Key(prefix + key).mod_revision == one for key, one in revisions.items())
+        return [self._lock, *unchanged]
+
+    def is_same_store(self, broker_db: Client) -> bool:
+        """Return whether the broker's client reaches these keys. A store can have many names, and
+        two stores can have the same cluster ID, but only one has this leader's key."""
+        broker_prefix = get_view(broker_db.namespace(PREFIX)).namespace.prefix
+        if broker_prefix != get_view(self._db).namespace.prefix:
+            return False
+        with suppress(AccessDenied):
+            if broker_db.commit(when=self._lock, retry=True):
+                return True
+        if not self._db.commit(when=self._lock, retry=True):
+            raise LeaseLost("the leadership was lost")
+        return False

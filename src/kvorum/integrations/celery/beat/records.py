@@ -18,6 +18,7 @@ from uuid import uuid4
 
 from kvorum.client.stored_json import parse_json
 
+PREFIX: Final = "beat/"
 DISABLED: Final = "disabled"
 """The rule of an entry that is disabled, or was removed."""
 VERSION: Final = 2

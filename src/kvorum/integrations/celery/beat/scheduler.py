@@ -12,7 +12,7 @@ from celery import beat
 
 from kvorum.client import Lock
 from kvorum.integrations.celery.beat.calendars import Calendar
-from kvorum.integrations.celery.beat.records import get_app_name, get_election
+from kvorum.integrations.celery.beat.records import PREFIX, get_app_name, get_election
 from kvorum.integrations.celery.beat.term import Campaign, Term
 from kvorum.integrations.celery.store import create_client, get_beat_ttl, log
 
@@ -40,7 +40,7 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
         for entry in self.schedule.values():
             _check_entry(entry)
         self._ttl = get_beat_ttl(self.app)
-        self._db, self._closed = create_client(self.app).namespace("beat/"), Event()
+        self._db, self._closed = create_client(self.app).namespace(PREFIX), Event()
         self._changed_keys = SimpleQueue[str]()
         self._next_poll_times: dict[str, int] = {}
         """The time of the next poll for each polled schedule."""
