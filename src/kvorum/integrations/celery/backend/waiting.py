@@ -1,0 +1,89 @@
+"""Waits for results with a watch, also through outages."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Generator, Iterator
+from contextlib import suppress
+from math import inf
+from os.path import commonprefix
+from typing import Any
+
+from celery import states
+from celery.exceptions import TimeoutError as ResultTimeoutError
+
+from kvorum.client import Client, Get
+from kvorum.client.backoff import OutageBackoff
+from kvorum.client.errors import Compacted, OutcomeUnknown, Unavailable
+from kvorum.integrations.celery.backend.storage import read_values, read_whole
+
+Meta = dict[str, Any]
+
+
+class Timer:
+    """Enforces the timeout of a wait, and calls Celery's ``on_interval``."""
+
+    def __init__(
+        self, timeout: float | None, interval: float, on_interval: Callable[[], object] | None
+    ) -> None:
+        self._deadline = time.monotonic() + (timeout or inf)
+        self._interval, self._on_interval = interval, on_interval
+        self._next_tick = 0.0
+
+    def tick(self) -> float:
+        """Return the seconds until the next call. Raises Celery's TimeoutError."""
+        if time.monotonic() >= self._next_tick:
+            if self._on_interval:
+                with suppress(OutcomeUnknown, Unavailable):  # Celery's own reads other results
+                    self._on_interval()
+            if time.monotonic() >= self._deadline:
+                raise ResultTimeoutError("The operation timed out.")
+            self._next_tick = min(time.monotonic() + self._interval, self._deadline)
+        return max(self._next_tick - time.monotonic(), 0)
+
+
+class Wait:
+    """One wait for some tasks. `task_ids` has the ID for each key, and `receive` decodes each
+    state."""
+
+    def __init__(
+        self, db: Client, task_ids: dict[str, str], receive: Callable[[bytes], Meta], timer: Timer
+    ) -> None:
+        self._db, self._pending, self._receive, self._timer = db, task_ids, receive, timer
+
+    def __iter__(self) -> Iterator[tuple[str, Meta]]:
+        """Yield the ID and the final state of each task."""
+        backoff = OutageBackoff("get()")
+        while self._pending:
+            try:
+                revision = yield from self._read()
+                if self._pending:
+                    yield from self._watch(revision)
+            except (Compacted, OutcomeUnknown, Unavailable) as error:
+                time.sleep(min(backoff.next_delay(error), self._timer.tick()))
+
+    def _read(self) -> Generator[tuple[str, Meta], None, int]:
+        """Return the revision after which a watch misses nothing."""
+        first_key, *other_keys = self._pending
+        first = self._db.commit(Get(first_key), retry=True)
+        if entry := first.found.get(first_key):
+            yield from self._accept(first_key, read_whole(self._db, entry))
+        for key, value in read_values(self._db, other_keys).items():
+            yield from self._accept(key, value)
+        return first.revision
+
+    def _watch(self, revision: int) -> Iterator[tuple[str, Meta]]:
+        prefix = commonprefix(list(self._pending))  # noqa: RUF071 - keys are not paths
+        with self._db.watch(prefix=prefix, after=revision) as changes:
+            while self._pending:
+                seconds = self._timer.tick()
+                try:
+                    change = changes.wait(seconds)
+                except TimeoutError:
+                    continue
+                if change.entry and change.key in self._pending:
+                    yield from self._accept(change.key, read_whole(self._db, change.entry))
+
+    def _accept(self, key: str, value: bytes | None) -> Iterator[tuple[str, Meta]]:
+        if value is not None and (meta := self._receive(value))["status"] in states.READY_STATES:
+            yield self._pending.pop(key), meta
