@@ -2,29 +2,31 @@
 
 from __future__ import annotations
 
+import os
 from typing import Any
 
 from celery import signals
 from celery._state import _task_stack
 
-_is_worker = False
+_worker_pid: int | None = None
+"""The main process of the worker that this process is, or was forked from."""
 
 
 def connect_signals() -> None:
     """A worker that a test runs in a thread does not send the first signal, which is right, because
-    its process is also a sender. A pool's processes and an embedded beat inherit the flag."""
+    its process is also a sender. A pool's processes and an embedded beat inherit the answer."""
     signals.celeryd_after_setup.connect(_on_worker_setup)
     signals.beat_embedded_init.connect(_on_embedded_beat)
 
 
 def _on_worker_setup(**_: Any) -> None:
-    global _is_worker
-    _is_worker = True
+    global _worker_pid
+    _worker_pid = os.getpid()
 
 
 def _on_embedded_beat(**_: Any) -> None:
-    global _is_worker
-    _is_worker = False
+    global _worker_pid
+    _worker_pid = None
 
 
 def get_running_task() -> Any:
@@ -37,7 +39,12 @@ def get_running_task() -> Any:
     return None
 
 
+def is_in_task() -> bool:
+    """Whether the caller is a running task, or another thread in a process of the pool."""
+    return _worker_pid not in (None, os.getpid()) or get_running_task() is not None
+
+
 def is_accepted_work() -> bool:
     """Whether the caller works for a task that was accepted: in the task, in a thread that it has
     started, or in the worker's main process, which sends the errbacks of tasks that it ends."""
-    return _is_worker or get_running_task() is not None
+    return _worker_pid is not None or get_running_task() is not None

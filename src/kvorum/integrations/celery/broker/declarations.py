@@ -11,7 +11,7 @@ from kombu.transport import virtual
 from kombu.transport.base import to_rabbitmq_queue_arguments
 
 from kvorum.client.errors import OutcomeUnknown, QuotaExceeded, Unavailable
-from kvorum.integrations.celery.accepted_work import get_running_task, is_accepted_work
+from kvorum.integrations.celery.accepted_work import is_accepted_work, is_in_task
 from kvorum.integrations.celery.broker.routing import (
     escape,
     is_task_queue,
@@ -67,7 +67,7 @@ class DeclaringChannel(virtual.Channel):  # type: ignore[misc]
             bind()
 
         # A sender declares a queue before its first message, so this must wait like the message.
-        if get_running_task():
+        if is_in_task():
             keep_trying(bind, QuotaExceeded)
         elif is_accepted_work():
             try:

@@ -15,7 +15,7 @@ from kombu.utils import json
 
 from kvorum.client import Client, Get, TxnGuard, TxnOp
 from kvorum.client.errors import Error, InvalidRequest, OutcomeUnknown, QuotaExceeded, Unavailable
-from kvorum.integrations.celery.accepted_work import get_running_task, is_accepted_work
+from kvorum.integrations.celery.accepted_work import get_running_task, is_accepted_work, is_in_task
 from kvorum.integrations.celery.broker.declarations import DeclaringChannel
 from kvorum.integrations.celery.broker.routing import Route, escape, find_route, is_fanout_for_tasks
 from kvorum.integrations.celery.store import is_too_large, keep_trying, log
@@ -147,7 +147,7 @@ class PublishingChannel(DeclaringChannel):
         def send() -> None:
             self._send_at_once(self._address(message, data, exchange, routing_key), level)
 
-        _run(send, waits=get_running_task() is not None)
+        _run(send, waits=is_in_task())
 
     def _send_event(self, message: Any, data: bytes, exchange: str, routing_key: str) -> None:
         if time.monotonic() < self._drops_events_until:

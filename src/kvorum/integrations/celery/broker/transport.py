@@ -18,6 +18,7 @@ from kombu.transport import virtual
 from kvorum.client import AsyncClient, Client
 from kvorum.client.errors import OutcomeUnknown, Unavailable
 from kvorum.client.internal import create_client, get_background, get_view
+from kvorum.integrations.celery.accepted_work import is_in_task
 from kvorum.integrations.celery.broker.channel import Channel
 from kvorum.integrations.celery.broker.options import TTL_OPTION, find_connection_problem
 from kvorum.integrations.celery.store import DEFAULT_WORKER_TTL, get_broker_client
@@ -72,7 +73,8 @@ class Transport(virtual.Transport):  # type: ignore[misc]
         return get_broker_client(self.client.hostname)
 
     def establish_connection(self) -> Any:
-        if not get_view(self.db).session.has_reached_server:
+        # A task's message waits for the server, and its process may not have needed one yet.
+        if not get_view(self.db).session.has_reached_server and not is_in_task():
             self.db.revision()  # so that Celery reports a wrong address as it would for any broker
         return super().establish_connection()
 
