@@ -20,6 +20,7 @@ from typing import Any, Final, Protocol, TypeVar
 from bench import (
     celery_tasks,
     client_comparison,
+    django_cache,
     everyday,
     kubernetes_profiles,
     local_store,
@@ -57,7 +58,7 @@ OverviewFormatter = Callable[[Sequence[WorkloadResult], Sequence[str]], str]
 def main(arguments: Sequence[str] | None = None) -> int:
     """Run the selected benchmarks and return the exit code, which is 1 if any of them failed."""
     options = build_parser().parse_args(arguments)
-    if options.local or options.celery:
+    if options.local or options.celery or options.cache:
         return compare_local_stores(options)
     client_workloads = (
         filter_workloads(options.only, client_comparison.list_client_workloads())
@@ -118,6 +119,7 @@ def build_parser() -> argparse.ArgumentParser:
     add("--requests", action="store_true", help="compare the CPU time of many kinds of requests")
     add("--clients", action="store_true", help="compare Kvorum's client with other clients")
     add("--celery", action="store_true", help="compare Celery on embed.local with Celery on Redis")
+    add("--cache", action="store_true", help="compare Django's cache on Kvorum, Redis and SQLite")
     add("--local", action="store_true", help="compare embed.local with Redis and SQLite")
     add("--cluster", action="store_true", help="benchmark three-member clusters")
     add("--everyday", action="store_true", help="measure the cost of a member at ordinary rates")
@@ -374,7 +376,8 @@ def compare_clients(
 
 
 def compare_local_stores(options: argparse.Namespace) -> int:
-    name, module = ("celery", celery_tasks) if options.celery else ("local", local_store)
+    modules = {"celery": celery_tasks, "cache": django_cache, "local": local_store}
+    name, module = next(item for item in modules.items() if getattr(options, item[0]))
     root = create_data_root(options.data_root)
     try:
         rounds = options.rounds or (1 if options.quick else 5)
