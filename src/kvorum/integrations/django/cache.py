@@ -39,6 +39,8 @@ _failed_at: Final[dict[stores.ResolvedStore, float]] = {}
 @cache
 def _resolve(location: stores.Store) -> stores.ResolvedStore:
     """Django creates a backend for each thread, perhaps after the directory has changed."""
+    if isinstance(location, str) and location.strip().startswith(("redis:", "rediss:")):
+        raise ValueError("it still names a Redis server")
     return stores.resolve_store(location)
 
 

@@ -1,0 +1,91 @@
+"""The cache in a store with a quota of 48 MiB."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Final
+
+import pytest
+
+from kvorum import Client, QuotaExceeded
+from kvorum.recipes.space import Level, has_room
+from tests.e2e.celery.workers import SiteFactory
+from tests.harness.django_caches import CacheFactory, make_url
+from tests.harness.member_process import MemberFactory, MemberProcess
+from tests.harness.polling import HANG_SECONDS, wait_for
+
+QUOTA: Final = 48 << 20
+
+
+@pytest.fixture
+def member(members: MemberFactory, kvorum: Path) -> MemberProcess:
+    return members(kvorum, flags=[f"--quota-backend-bytes={QUOTA}"]).start()
+
+
+@pytest.fixture
+def db(member: MemberProcess) -> Iterator[Client]:
+    with Client(member.endpoint, timeout=HANG_SECONDS) as db:
+        yield db
+
+
+def test_overwriting_leaves_locks_and_tasks_working(
+    member: MemberProcess, db: Client, make_cache: CacheFactory, make_site: SiteFactory
+) -> None:
+    url, site = make_url(member.endpoint), make_site(f"etcd://{member.endpoint}/")
+    site.start_worker()
+
+    def overwrite(number: int) -> int:
+        cache, dropped = make_cache(url + str(number)), 0  # each has its own connections
+        for _ in range(60):
+            value = random.randbytes(1_000_000)
+            is_dropped = bool(cache.set_many({number: value}))
+            assert cache.get(number) == (None if is_dropped else value)
+            dropped += is_dropped
+        return dropped
+
+    with ThreadPoolExecutor(3) as pool:
+        assert all(pool.map(overwrite, range(3)))
+    with db.lock("lock", timeout=0):
+        assert site.send("repeat", "a", 3).get(HANG_SECONDS) == "aaa"
+    assert not db.cluster.status()[0].alarms
+    cache = make_cache(url)
+    assert not cache.add("large", bytes(2_000_000))
+    assert [cache.add("counter", 1), cache.add("counter", 1), cache.incr("counter")] == [1, 0, 2]
+
+    db.cluster.compact(db.revision())
+    wait_for(lambda: cache.add("large", bytes(2_000_000)), "the history to be freed")
+
+
+@pytest.mark.parametrize("size", [10_000, 2_000_000])
+def test_current_entries_take_a_quarter(
+    member: MemberProcess, make_cache: CacheFactory, size: int
+) -> None:
+    url = make_url(member.endpoint)
+    caches = [make_cache(url + str(n), KEY_PREFIX=str(n), TIMEOUT=None) for n in range(2)]
+    stored, per_call = 0, 200_000 // size or 1
+    for cache in caches * 1000:
+        data = dict.fromkeys(range(stored, stored + per_call), bytes(size))
+        if cache.set_many(data):
+            break
+        stored += per_call
+    assert 0.15 < stored * size / QUOTA < 0.33
+    cache.clear()
+    assert cache.set_many(data) == []
+
+
+def test_full_store(member: MemberProcess, db: Client, make_cache: CacheFactory) -> None:
+    cache = make_cache(make_url(member.endpoint))
+    cache.set_many({"counter": 1, "replaced": 1, "touched": 1, "deleted": 1})
+    while has_room(db, Level.RESERVE, 1 << 20):
+        db.put("other data", bytes(1 << 20))
+    wait_for(lambda: not cache.add(random.random(), 1), "the cache to notice")
+    assert not cache.add("new", 1)
+    with pytest.raises(QuotaExceeded):
+        cache.incr("counter")
+    cache.set("replaced", 2)
+    assert not cache.touch("touched", 1000)
+    assert cache.delete("deleted")
+    assert cache.get_many(["new", "counter", "replaced", "touched", "deleted"]) == {"counter": 1}

@@ -1,0 +1,293 @@
+"""Django's cache backend against one member."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+import time
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+from django.core.cache.backends.locmem import LocMemCache
+from django.core.exceptions import ImproperlyConfigured
+
+from kvorum import Client, InvalidRequest, InvalidValue, OutcomeUnknown, Unavailable
+from kvorum.client.blocking.transport import Transport
+from kvorum.client.plan import RpcAttemptStep
+from kvorum.common.errors import Code
+from kvorum.http2.core.grpc_headers import RpcError
+from kvorum.integrations.django.cache import KvorumCache
+from kvorum.integrations.django.cache_entries import choose_lease_ttl
+from kvorum.integrations.django.cache_space import get_weight
+from kvorum.pb import etcdserverpb as pb
+from tests.harness.django_caches import CacheFactory, get_client, make_cache, make_url  # noqa: F401
+from tests.harness.flaky_proxy import FlakyProxy
+from tests.harness.member_process import MemberFactory, MemberProcess
+from tests.harness.polling import wait_for
+
+# ruff: noqa: F811 - fixtures
+
+pytestmark = pytest.mark.realtime
+
+LARGE = b"x" * (2 << 20)
+
+
+@pytest.fixture
+def cache(shared_server_kvorum: MemberProcess, make_cache: CacheFactory) -> KvorumCache:
+    return make_cache(make_url(shared_server_kvorum.endpoint))
+
+
+def choose_call(rng: random.Random) -> tuple[str, tuple[Any, ...]]:
+    key, keys = rng.choice("abc"), rng.sample(["a", "b", "c", "é/#\ud800"], 2)
+    value = rng.choices([rng.randrange(9), None, "text", LARGE], [30, 5, 5, 1])[0]
+    timeout = rng.choice([None, 0, -1, 10, 20, 1e12])
+    calls = {
+        "get": (key, "default"),
+        "get_many": (keys,),
+        "has_key": (key,),
+        "set": (key, value, timeout),
+        "set_many": (dict.fromkeys(keys, value), timeout),
+        "add": (key, value, timeout),
+        "get_or_set": (key, value, timeout),
+        "incr": (key, rng.randrange(9)),
+        "decr": (key,),
+        "touch": (key, timeout),
+        "delete": (key,),
+        "delete_many": (keys[:1],),
+    }
+    return rng.choice(list(calls.items()))
+
+
+def get_outcome(call: Callable[..., Any], *args: Any) -> Any:
+    try:
+        result = call(*args)
+        return asyncio.run(result) if asyncio.iscoroutine(result) else result
+    except (ValueError, TypeError) as error:
+        return type(error)
+
+
+def test_random_calls_match_djangos_own_cache(
+    store: MemberProcess, make_cache: CacheFactory, seed: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Only the application's clock advances, so no lease ends."""
+    rng, clock = random.Random(seed), SimpleNamespace(now=float(int(time.time())))
+    monkeypatch.setattr(time, "time", lambda: clock.now)
+    cache, model = make_cache(make_url(store.endpoint)), LocMemCache(store.endpoint, {})
+    for _ in range(300):
+        clock.now += rng.choice([0, 0, 0, 5])
+        name, args = choose_call(rng)
+        if name == "delete" and not model.has_key(*args):
+            model.delete(*args)  # it would report an expired entry as deleted
+        actual = get_outcome(getattr(cache, rng.choice(["", "a"]) + name), *args)
+        assert actual == get_outcome(getattr(model, name), *args), (name, args[0])
+    cache.delete_many(["a", "b", "c", "é/#\ud800"])
+    assert [entry.key for entry in get_client(cache).range()] == ["generation"]
+
+
+def test_any_number_of_keys(members: MemberFactory, kvorum: Path, make_cache: CacheFactory) -> None:
+    member = members(kvorum, flags=["--max-txn-ops=50", "--unsafe-no-fsync"]).start()
+    cache = make_cache(make_url(member.endpoint))
+    data = {n: n for n in range(500)} | {f"big{n}": LARGE[: n * 500_000] for n in range(5)}
+    assert cache.set_many(data) == []
+    assert cache.get_many(iter([*data, "missing"])) == data
+    cache.delete_many(iter(data))
+    assert cache.get_many(data) == {}
+
+
+@pytest.mark.slow
+def test_largest_value(cache: KvorumCache) -> None:
+    value = random.randbytes(32 << 20)
+    assert cache.add("key", value)
+    assert cache.touch("key", None)
+    assert cache.get("key") == value
+    with pytest.raises(InvalidRequest, match="the limit is 32 MiB"):
+        cache.set("key", value + LARGE)
+    assert cache.get("key") is None
+
+
+def test_clear_deletes_only_its_prefix(
+    shared_server_kvorum: MemberProcess, make_cache: CacheFactory
+) -> None:
+    url = make_url(shared_server_kvorum.endpoint)
+    cleared, *others = (make_cache(url, KEY_PREFIX=prefix) for prefix in ("", "a", ":1"))
+    with Client(url.replace("kvorum", "etcd", 1)) as db:
+        db.put("django/other", "data")
+        for cache in others:
+            cache.set_many({"small": 1, "large": LARGE})
+        before = [entry.key for entry in db.range()]
+        cleared.set_many({"small": 1, "large": LARGE})
+        cleared.clear()
+        assert [entry.key for entry in db.range()] == before
+
+
+@pytest.mark.slow
+def test_expired_entries_free_their_space(cache: KvorumCache) -> None:
+    cache.set_many({"kept": LARGE, "counter": 1, "large": LARGE, "shortened": LARGE}, 3)
+    assert cache.touch("kept", None)
+    cache.set("shortened", LARGE, None)
+    assert cache.touch("shortened", 1)
+    with suppress(ValueError):
+        cache.incr("counter")
+    db = get_client(cache)
+    # The generation, and one entry with its size and three parts.
+    wait_for(lambda: db.count() <= 6, "the leases to expire")
+    assert cache.get_many(["kept", "counter", "large", "shortened"]) == {"kept": LARGE}
+
+
+def test_usual_calls_are_one_request(cache: KvorumCache, monkeypatch: pytest.MonkeyPatch) -> None:
+    cache.set("key", 1)
+    paths, send = [], Transport._send
+    monkeypatch.setattr(
+        Transport, "_send", lambda self, step: paths.append(step.path) or send(self, step)
+    )
+    cache.get("key")
+    cache.close()
+    cache.get("missing")
+    assert len(paths) == 2
+    started_at = time.monotonic()
+    for number in range(50):
+        cache.set("key", number, 270 + number)
+    assert len(paths) - 2 <= 50 + 3 + (time.monotonic() - started_at) * 2
+
+
+@pytest.mark.parametrize("is_applied", [True, False])
+@pytest.mark.parametrize("meanwhile", ["nothing", "incr", "delete"])
+@pytest.mark.parametrize("method", ["add", "incr"])
+def test_lost_response(
+    shared_server_kvorum: MemberProcess,
+    make_cache: CacheFactory,
+    monkeypatch: pytest.MonkeyPatch,
+    *,
+    method: str,
+    meanwhile: str,
+    is_applied: bool,
+) -> None:
+    """The outcome must be that of the two calls in the order in which they took effect."""
+    url = make_url(shared_server_kvorum.endpoint)
+    cache, other, model = make_cache(url), make_cache(url + "1"), LocMemCache(url, {})
+    for one in cache, model:
+        one.set("key" if method == "incr" else "unrelated", 10)
+    send = Transport._send
+
+    def interfere(one: Any) -> None:
+        if meanwhile == "incr" and not one.add("key", 100):
+            one.incr("key", 100)
+        elif meanwhile == "delete":
+            one.delete("key")
+
+    def lose_response(transport: Transport, step: RpcAttemptStep) -> Any:
+        if not (step.path.endswith("Txn") and pb.TxnRequest.FromString(step.message).compare):
+            return send(transport, step)
+        monkeypatch.undo()
+        if is_applied:
+            send(transport, step)
+        interfere(other)
+        raise RpcError(Code.UNAVAILABLE, "the connection was lost")
+
+    monkeypatch.setattr(Transport, "_send", lose_response)
+    actual = get_outcome(getattr(cache, method), "key", 1)
+    if not is_applied:
+        interfere(model)
+    assert actual == get_outcome(getattr(model, method), "key", 1)
+    if is_applied:
+        interfere(model)
+    # An entry that was added and deleted unseen may be added again: the call is still running.
+    if (method, meanwhile) != ("add", "delete"):
+        assert cache.get("key") == model.get("key")
+
+
+@pytest.mark.slow
+def test_add_and_incr_are_exact_on_a_bad_network(
+    shared_server_kvorum: MemberProcess, make_cache: CacheFactory, seed: int
+) -> None:
+    def count(cache: KvorumCache) -> list[int]:
+        return [1 if cache.add("key", 1) else cache.incr("key") for _ in range(15)]
+
+    with FlakyProxy(shared_server_kvorum.client_port, seed) as proxy, ThreadPoolExecutor(6) as pool:
+        url = make_url(f"127.0.0.1:{proxy.port}")
+        caches = [make_cache(url + str(number % 3)) for number in range(6)]
+        caches[0].set("unrelated", 1)
+        proxy.disconnect_rate = 0.1
+        assert sorted(n for counts in pool.map(count, caches) for n in counts) == [*range(1, 91)]
+
+
+@pytest.mark.slow
+def test_no_call_waits_through_an_outage(
+    members: MemberFactory, kvorum: Path, make_cache: CacheFactory
+) -> None:
+    member = members(kvorum).start()
+    cache = make_cache(make_url(member.endpoint, timeout=2))
+    cache.set("key", 1)
+
+    async def get_concurrently() -> None:
+        errors = await asyncio.gather(*map(cache.aget, range(20)), return_exceptions=True)
+        assert all(isinstance(error, Unavailable) for error in errors)
+        raise errors[0]
+
+    calls = [
+        lambda: cache.get_many(range(1000)),
+        lambda: cache.set_many(dict.fromkeys(range(1000))),
+        lambda: cache.delete_many(range(1000)),
+        lambda: cache.set("key", LARGE),
+        lambda: cache.add("key", 1),
+        lambda: cache.touch("key"),
+        lambda: asyncio.run(get_concurrently()),
+        *[lambda: cache.incr("key")] * 5,
+    ]
+    member.pause()
+    started_at = time.monotonic()
+    with ThreadPoolExecutor(len(calls)) as pool:
+        errors = [future.exception() for future in [*map(pool.submit, calls)]]
+    assert time.monotonic() - started_at < 2 * 2
+    assert all(isinstance(error, Unavailable | OutcomeUnknown) for error in errors), errors
+    member.resume()
+    assert asyncio.run(cache.aadd("other", 1))
+
+
+def test_stored_format(cache: KvorumCache) -> None:
+    """Processes of different releases share a cache, so these bytes must stay readable."""
+    cache.set("key", 0)
+    (entry,) = get_client(cache).range(prefix="entries/")
+    assert entry.key == "entries/ddd9c40767f9/d51fe90e915f590fc93b4627b5b5c868"
+    sample = bytes.fromhex("01 7ff0000000000000 0102030405060708 80054b2a2e")
+    get_client(cache).put(entry.key, sample)
+    assert cache.get("key") == 42
+    get_client(cache).put(entry.key, b"\2" + sample[1:])
+    with pytest.raises(InvalidValue, match="newer version"):
+        cache.get("key")
+
+
+@pytest.mark.parametrize(
+    ("location", "params", "message"),
+    [
+        ("data", {"OPTIONS": {"MAX_ENTRIES": 5}}, "remove MAX_ENTRIES"),
+        (["a:1", "b:1"], {}, "LOCATION"),
+        ("kvorum://./data", {}, "LOCATION"),
+        ("redis://:secret@cache.invalid/0", {}, "LOCATION(?!.*secret)"),
+    ],
+)
+def test_settings_of_other_backends_are_refused(
+    location: Any, params: dict[str, Any], message: str
+) -> None:
+    with pytest.raises(ImproperlyConfigured, match=message):
+        KvorumCache(location, params)
+
+
+def test_lease_outlives_its_entry_by_little() -> None:
+    for seconds in (4, 4.1, 9, 300, 86_400.5, 1e9):
+        assert seconds <= choose_lease_ttl(seconds) <= seconds * 1.25
+
+
+@pytest.mark.parametrize("sizes", [[500], [100_000], [500] * 1000 + [1 << 20]])
+def test_sample_estimates_the_size(sizes: list[int], seed: int) -> None:
+    rng, quota, total, estimate = random.Random(seed), 64 << 20, 0, 0
+    while total < quota / 4:
+        size = rng.choice(sizes)
+        total += size
+        estimate += get_weight(rng.randbytes(16).hex(), size, quota)
+    assert estimate == pytest.approx(total, rel=0.35)
