@@ -54,13 +54,18 @@ def choose_call(rng: random.Random) -> tuple[str, tuple[Any, ...]]:
         "set_many": (dict.fromkeys(keys, value), timeout),
         "add": (key, value, timeout),
         "get_or_set": (key, value, timeout),
-        "incr": (key, rng.randrange(9)),
+        "incr": (key, rng.choice([1, 1, 1, 0, 1.0, 7, 1 << 70])),
         "decr": (key,),
         "touch": (key, timeout),
         "delete": (key,),
         "delete_many": (keys[:1],),
     }
-    return rng.choice(list(calls.items()))
+    name = rng.choice([*calls, *["incr"] * 4])
+    return name, calls[name]
+
+
+def is_conditional(step: RpcAttemptStep) -> bool:
+    return step.path.endswith("Txn") and bool(pb.TxnRequest.FromString(step.message).compare)
 
 
 def get_outcome(call: Callable[..., Any], *args: Any) -> Any:
@@ -86,7 +91,8 @@ def test_random_calls_match_djangos_own_cache(
         actual = get_outcome(getattr(cache, rng.choice(["", "a"]) + name), *args)
         assert actual == get_outcome(getattr(model, name), *args), (name, args[0])
     cache.delete_many(["a", "b", "c", "é/#\ud800"])
-    assert [entry.key for entry in get_client(cache).range()] == ["generation"]
+    kinds = {entry.key.partition("/")[0] for entry in get_client(cache).range()}
+    assert kinds <= {"generation", "receipts"}
 
 
 def test_any_number_of_keys(members: MemberFactory, kvorum: Path, make_cache: CacheFactory) -> None:
@@ -156,14 +162,15 @@ def test_usual_calls_are_one_request(cache: KvorumCache, monkeypatch: pytest.Mon
 
 
 @pytest.mark.parametrize("is_applied", [True, False])
-@pytest.mark.parametrize("meanwhile", ["nothing", "incr", "delete"])
-@pytest.mark.parametrize("method", ["add", "incr"])
+@pytest.mark.parametrize("meanwhile", ["nothing", "incr", "decr", "delete"])
+@pytest.mark.parametrize(("method", "earlier"), [("add", 0), ("incr", 0), ("incr", 2)])
 def test_lost_response(
     shared_server_kvorum: MemberProcess,
     make_cache: CacheFactory,
     monkeypatch: pytest.MonkeyPatch,
     *,
     method: str,
+    earlier: int,
     meanwhile: str,
     is_applied: bool,
 ) -> None:
@@ -172,16 +179,18 @@ def test_lost_response(
     cache, other, model = make_cache(url), make_cache(url + "1"), LocMemCache(url, {})
     for one in cache, model:
         one.set("key" if method == "incr" else "unrelated", 10)
+        for _ in range(earlier):
+            one.incr("key")
     send = Transport._send
 
     def interfere(one: Any) -> None:
-        if meanwhile == "incr" and not one.add("key", 100):
-            one.incr("key", 100)
+        if meanwhile in ("incr", "decr") and not one.add("key", 100):
+            getattr(one, meanwhile)("key")
         elif meanwhile == "delete":
             one.delete("key")
 
     def lose_response(transport: Transport, step: RpcAttemptStep) -> Any:
-        if not (step.path.endswith("Txn") and pb.TxnRequest.FromString(step.message).compare):
+        if not is_conditional(step):
             return send(transport, step)
         monkeypatch.undo()
         if is_applied:
@@ -199,6 +208,24 @@ def test_lost_response(
     # An entry that was added and deleted unseen may be added again: the call is still running.
     if (method, meanwhile) != ("add", "delete"):
         assert cache.get("key") == model.get("key")
+
+
+def test_increments_do_not_conflict(
+    shared_server_kvorum: MemberProcess, make_cache: CacheFactory, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Another process gets in between each read and the write that follows it."""
+    url, send = make_url(shared_server_kvorum.endpoint), Transport._send
+    cache, other = make_cache(url), make_cache(url + "1")
+    cache.set("key", 0)
+    cache.incr("key")
+
+    def overtake(transport: Transport, step: RpcAttemptStep) -> Any:
+        if transport is get_client(cache)._transport and is_conditional(step):
+            other.incr("key")
+        return send(transport, step)
+
+    monkeypatch.setattr(Transport, "_send", overtake)
+    assert cache.incr("key") == 3
 
 
 @pytest.mark.slow
@@ -254,9 +281,12 @@ def test_stored_format(cache: KvorumCache) -> None:
     cache.set("key", 0)
     (entry,) = get_client(cache).range(prefix="entries/")
     assert entry.key == "entries/ddd9c40767f9/d51fe90e915f590fc93b4627b5b5c868"
-    sample = bytes.fromhex("01 7ff0000000000000 0102030405060708 80054b2a2e")
+    sample = bytes.fromhex("01 7ff0000000000000 0102030405060708" + "00" * 16 + "80054b2a2e")
     get_client(cache).put(entry.key, sample)
     assert cache.get("key") == 42
+    counter = sample[:17] + bytes.fromhex("0000000000000005 0000000000000001") + sample[33:]
+    get_client(cache).put(entry.key, counter)  # the key's third version
+    assert cache.get("key") == 42 + 2 * 5
     get_client(cache).put(entry.key, b"\2" + sample[1:])
     with pytest.raises(InvalidValue, match="newer version"):
         cache.get("key")

@@ -12,7 +12,6 @@ This module only adapts Django's interface to `CacheStore`.
 
 from __future__ import annotations
 
-import pickle
 from collections.abc import Callable, Coroutine, Iterable, Mapping
 from functools import cache
 from math import inf
@@ -25,12 +24,10 @@ from django.core.exceptions import ImproperlyConfigured
 
 from kvorum.client import OutcomeUnknown, Unavailable
 from kvorum.integrations import stores
-from kvorum.integrations.django.cache_entries import make_scope
+from kvorum.integrations.django.cache_entries import decode_value, encode_value, make_scope
 from kvorum.integrations.django.cache_store import CacheStore
 
 _PREFIX: Final = "django/cache/"
-_PICKLE_PROTOCOL: Final = 5
-"""Fixed, so that processes with different versions of Python can share a cache."""
 
 _failed_at: Final[dict[stores.ResolvedStore, float]] = {}
 """When an async call last found each store unreachable, on the monotonic clock."""
@@ -93,13 +90,13 @@ class KvorumCache(BaseCache):
         """Return the key's value, or `default` if it is missing or has expired."""
         name = self.make_and_validate_key(key, version)
         found = self._store.get_many([name])
-        return pickle.loads(found[name]) if found else default
+        return decode_value(found[name]) if found else default
 
     def get_many(self, keys: Iterable[Any], version: int | None = None) -> dict[Any, Any]:
         """Return the values of those keys that exist."""
         names = {key: self.make_and_validate_key(key, version) for key in keys}
         found = self._store.get_many(names.values())
-        return {key: pickle.loads(found[name]) for key, name in names.items() if name in found}
+        return {key: decode_value(found[name]) for key, name in names.items() if name in found}
 
     def has_key(self, key: Any, version: int | None = None) -> bool:
         """Return whether the key exists."""
@@ -110,14 +107,14 @@ class KvorumCache(BaseCache):
     ) -> None:
         """Store a value for `timeout` seconds. If space is short, delete the key instead."""
         name = self.make_and_validate_key(key, version)
-        self._store.set_many({name: _dump(value)}, self._get_deadline(timeout))
+        self._store.set_many({name: encode_value(value)}, self._get_deadline(timeout))
 
     def set_many(
         self, data: Mapping[Any, Any], timeout: Any = DEFAULT_TIMEOUT, version: int | None = None
     ) -> list[Any]:
         """Like `set`, and return the keys for which there was no space."""
         names = {key: self.make_and_validate_key(key, version) for key in data}
-        values = {names[key]: _dump(value) for key, value in data.items()}
+        values = {names[key]: encode_value(value) for key, value in data.items()}
         dropped = self._store.set_many(values, self._get_deadline(timeout))
         return [key for key, name in names.items() if name in dropped]
 
@@ -126,7 +123,7 @@ class KvorumCache(BaseCache):
     ) -> bool:
         """Store a value unless the key exists or space is short. Return whether it was stored."""
         name = self.make_and_validate_key(key, version)
-        return self._store.add(name, _dump(value), self._get_deadline(timeout))
+        return self._store.add(name, encode_value(value), self._get_deadline(timeout))
 
     def incr(self, key: Any, delta: Any = 1, version: int | None = None) -> Any:
         """Add `delta` exactly once, keep the key's timeout, and return the new value.
@@ -134,10 +131,10 @@ class KvorumCache(BaseCache):
         Raises ValueError if the key does not exist, and QuotaExceeded if the store is nearly full.
         """
         name = self.make_and_validate_key(key, version)
-        total = self._store.update(name, lambda old: _dump(pickle.loads(old) + delta))
+        total = self._store.incr(name, delta)
         if total is None:
             raise ValueError(f"Key '{key}' not found")
-        return pickle.loads(total)
+        return decode_value(total)
 
     def touch(self, key: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None) -> bool:
         """Give the key a new timeout, and return whether it has one now. If space is short, delete
@@ -180,7 +177,3 @@ class KvorumCache(BaseCache):
     adelete = _make_async("delete")
     adelete_many = _make_async("delete_many")
     aclear = _make_async("clear")
-
-
-def _dump(value: Any) -> bytes:
-    return pickle.dumps(value, _PICKLE_PROTOCOL)

@@ -3,18 +3,20 @@
 - ``entries/SCOPE/HASH``: a `Record`. SCOPE is a hash of the ``KEY_PREFIX``. Keys are hashed because
   they can have any length, and often contain secrets such as session IDs.
 - ``sizes/SCOPE/HASH``: the weight of an entry that is in the sample of `cache_space`.
+- ``receipts/RANDOM``: shows for a few seconds that an increment has happened.
 - ``parts/…`` and ``uploads/…``: see `large_values`.
 - ``generation``: see `cache_generation`.
 """
 
 from __future__ import annotations
 
+import pickle
 import struct
 import time
 from hashlib import blake2b
 from math import ceil
 from secrets import token_bytes
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from kvorum.client import Delete, InvalidValue
 from kvorum.recipes import large_values
@@ -24,8 +26,11 @@ SIZES: Final = "sizes/"
 
 _VERSION: Final = 1
 _WRITE_ID_BYTES: Final = 8
-_HEADER: Final = struct.Struct(f">Bd{_WRITE_ID_BYTES}s")
-"""The version, the deadline and the ID of the write."""
+_HEADER: Final = struct.Struct(f">Bd{_WRITE_ID_BYTES}sqq")
+"""The version, and the fields of a `Record` before its body."""
+_PICKLE_PROTOCOL: Final = 5
+"""Fixed, so that processes with different versions of Python can share a cache."""
+_MAX_STEP: Final = (1 << 63) - 1
 _MIN_LEASE_SECONDS: Final = 4
 _MAX_LEASE_SECONDS: Final = 1 << 31
 """An entry that lives for longer than these 68 years gets no lease."""
@@ -39,12 +44,16 @@ class Record(NamedTuple):
     leases are shared, and start over when the cluster elects a leader."""
     write_id: bytes
     """Random, so that a writer whose response was lost can recognize its own write."""
+    step: int
+    """Unless this is 0, the entry is a counter, and each write of its key after the version
+    ``since`` adds this much. Such writes keep the record, so they do not conflict."""
+    since: int
     body: bytes
-    """The value, or the head of a large one."""
+    """The pickled value, or the head of a large one."""
 
     @classmethod
     def create(cls, deadline: float, body: bytes) -> Record:
-        return cls(deadline, token_bytes(_WRITE_ID_BYTES), body)
+        return cls(deadline, token_bytes(_WRITE_ID_BYTES), 0, 0, body)
 
     @classmethod
     def parse(cls, raw: bytes) -> Record:
@@ -54,11 +63,31 @@ class Record(NamedTuple):
                 "a cache entry has an unknown format, perhaps from a newer version of Kvorum:"
                 " upgrade Kvorum, or call cache.clear()"
             )
-        _, deadline, write_id = _HEADER.unpack_from(raw)
-        return cls(deadline, write_id, raw[_HEADER.size :])
+        _, deadline, write_id, step, since = _HEADER.unpack_from(raw)
+        return cls(deadline, write_id, step, since, raw[_HEADER.size :])
 
     def encode(self) -> bytes:
-        return _HEADER.pack(_VERSION, self.deadline, self.write_id) + self.body
+        header = _HEADER.pack(_VERSION, self.deadline, self.write_id, self.step, self.since)
+        return header + self.body
+
+    def get_body(self, version: int) -> bytes:
+        """Return the body with the steps up to this version of the key."""
+        if not self.step:
+            return self.body
+        return encode_value(decode_value(self.body) + self.step * (version - self.since))
+
+
+def encode_value(value: object) -> bytes:
+    return pickle.dumps(value, _PICKLE_PROTOCOL)
+
+
+def decode_value(raw: bytes) -> Any:
+    return pickle.loads(raw)
+
+
+def is_step(number: object) -> bool:
+    """Whether a number can be the value or the step of a counter."""
+    return type(number) is int and abs(number) <= _MAX_STEP
 
 
 def has_passed(deadline: float) -> bool:

@@ -1,4 +1,4 @@
-"""The cache's operations on bytes. It knows nothing of Django.
+"""The cache's operations on pickled values. It knows nothing of Django.
 
 A deadline is in seconds since 1970, or infinity. Each request has the client's timeout, and the
 first one that fails ends the call, so no call waits through an outage for longer than that.
@@ -10,7 +10,7 @@ import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import replace
-from typing import Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple, TypeVar
 from weakref import WeakKeyDictionary
 
 from kvorum.client import Client, Entry, Get, InvalidRequest, Key, QuotaExceeded
@@ -20,7 +20,7 @@ from kvorum.integrations.django import cache_entries as entries
 from kvorum.integrations.django.cache_entries import Record, choose_lease_ttl, has_passed
 from kvorum.integrations.django.cache_generation import Generation
 from kvorum.integrations.django.cache_space import Budget, choose_atomic_level, update_sample
-from kvorum.integrations.django.cache_writes import Write, commit_once
+from kvorum.integrations.django.cache_writes import Write, add_step, commit_once
 from kvorum.recipes import large_values, space
 from kvorum.recipes.blocking.call_context import RecipeCallContext
 from kvorum.recipes.space import OVERHEAD_BYTES, Level
@@ -38,6 +38,26 @@ _MAX_SET_ATTEMPTS: Final = 3
 _shared: Final[WeakKeyDictionary[Client, tuple[Generation, Budget]]] = WeakKeyDictionary()
 
 
+class Current(NamedTuple):
+    """An entry that has not expired."""
+
+    entry: Entry
+    record: Record
+
+    @classmethod
+    def parse(cls, entry: Entry | None) -> Current | None:
+        if entry is None or has_passed((record := Record.parse(entry.raw)).deadline):
+            return None
+        return cls(entry, record)
+
+    @property
+    def body(self) -> bytes:
+        return self.record.get_body(self.entry.version)
+
+    def counts_by(self, delta: object) -> bool:
+        return entries.is_step(delta) and delta == self.record.step != 0
+
+
 class State(NamedTuple):
     """One key at one revision. ``entry`` may have expired."""
 
@@ -46,8 +66,8 @@ class State(NamedTuple):
     entry: Entry | None
 
     @property
-    def record(self) -> Record | None:
-        return _get_live_record(self.entry)
+    def current(self) -> Current | None:
+        return Current.parse(self.entry)
 
 
 class CacheStore:
@@ -69,25 +89,23 @@ class CacheStore:
 
         def read(keys: Sequence[str]) -> None:
             for key, entry in self._generation.read(self._db, keys).found.items():
-                if (value := self._load(entry)) is not None:
+                if (current := Current.parse(entry)) and (value := self._load(current)):
                     values[names_by_key[key]] = value
 
         _send_in_batches(read, list(names_by_key), _KEYS_PER_READ)
         return values
 
     def contains(self, name: str) -> bool:
-        return self._read(self._db, self._make_key(name)).record is not None
+        return self._read(self._db, self._make_key(name)).current is not None
 
     def _read(self, db: Client, key: str) -> State:
         snapshot = self._generation.read(db, [key])
         return State(key, snapshot.revision, snapshot.found.get(key))
 
-    def _load(self, entry: Entry | None) -> bytes | None:
-        if entry is None or (record := _get_live_record(entry)) is None:
-            return None
-        if not large_values.is_head(record.body):
-            return record.body
-        return large_values.read(self._db, replace(entry, raw=record.body))
+    def _load(self, current: Current) -> bytes | None:
+        if not large_values.is_head(body := current.body):
+            return body
+        return large_values.read(self._db, replace(current.entry, raw=body))
 
     # Unconditional writes
 
@@ -141,7 +159,7 @@ class CacheStore:
         staged = large_values.stage(self._db, key, value, ttl=ttl, level=level)
         record = Record.create(deadline, get_view(self._db).encode_value(staged.put.value))
         ops = *staged.cleanup, *staged.keep, update_sample(self._db, key, len(value), ttl)
-        return Write(key, record.encode(), ttl, ops, staged.conditions)
+        return Write(key, record, ttl, ops, staged.conditions)
 
     def delete(self, name: str) -> bool:
         """Return whether there was an entry that had not expired."""
@@ -151,7 +169,7 @@ class CacheStore:
         ops = entries.delete_entry(key)
         when = self._generation.condition
         result = self._db.commit(Get(key), *ops, when=when, otherwise=ops, retry=True)
-        return _get_live_record(result.found.get(key)) is not None
+        return Current.parse(result.found.get(key)) is not None
 
     def delete_many(self, names: Iterable[str]) -> None:
         def delete(keys: Sequence[str]) -> None:
@@ -169,7 +187,7 @@ class CacheStore:
         large_values.check_size(len(value))
         key, level = self._make_key(name), choose_atomic_level(len(value))
         backoff = ConflictBackoff(get_view(self._db))
-        while (state := self._read(self._db, key)).record is None:
+        while (state := self._read(self._db, key)).current is None:
             if has_passed(deadline):
                 return True
             try:
@@ -182,29 +200,52 @@ class CacheStore:
             run_plan(self._db, backoff.wait())
         return False
 
-    def update(self, name: str, change: Callable[[bytes], bytes]) -> bytes | None:
-        """Replace a value exactly once, and keep its deadline. Return the new value, or None if
+    def incr(self, name: str, delta: Any) -> bytes | None:
+        """Add to a value exactly once, and keep its deadline. Return the new value, or None if
         there is no entry. Raises QuotaExceeded, and WaitTimeout if others were always quicker."""
         key = self._make_key(name)
+        if (current := self._read(self._db, key).current) is None:
+            return None
+        if current.counts_by(delta) and (total := self._add_step(self._db, current)):
+            return total
         with self._take_turn(key) as context:
-            while True:
-                state = self._read(context.db, key)
-                if (record := state.record) is None or (old := self._load(state.entry)) is None:
-                    return None
-                value = change(old)
-                level = choose_atomic_level(len(value))
-                write = self._prepare(key, value, record.deadline, level, is_new=False)
-                if self._replace(context.db, state, write):
-                    return value
+            while (current := (state := self._read(context.db, key)).current) is not None:
+                if current.counts_by(delta):
+                    total = self._add_step(context.db, current)
+                else:
+                    total = self._write_sum(context.db, state, current, delta)
+                if total is not None:
+                    return total
                 context.back_off()
+        return None
+
+    def _add_step(self, db: Client, counter: Current) -> bytes | None:
+        entry, record = counter
+        self._require_room(len(entry.raw) + OVERHEAD_BYTES)  # for the receipt
+        ttl = choose_lease_ttl(record.deadline - time.time())
+        version = add_step(db, entry, ttl, self._generation.condition)
+        return None if version is None else record.get_body(version)
+
+    def _write_sum(self, db: Client, state: State, current: Current, delta: Any) -> bytes | None:
+        """An integer becomes a counter, because the next delta is usually the same."""
+        if (old := self._load(current)) is None:
+            return None
+        number = entries.decode_value(old) + delta
+        total = entries.encode_value(number)
+        level = choose_atomic_level(len(total))
+        write = self._prepare(state.key, total, current.record.deadline, level, is_new=False)
+        if entries.is_step(number) and entries.is_step(delta):
+            counter = write.record._replace(step=delta, since=current.entry.version + 1)
+            write = write._replace(record=counter)
+        return total if self._replace(db, state, write) else None
 
     def touch(self, name: str, deadline: float) -> bool:
         if has_passed(deadline):
             return self.delete(name)
         key = self._make_key(name)
         with suppress(QuotaExceeded), self._take_turn(key) as context:
-            while (record := (state := self._read(context.db, key)).record) is not None:
-                if self._replace(context.db, state, self._prepare_touch(key, record, deadline)):
+            while (current := (state := self._read(context.db, key)).current) is not None:
+                if self._replace(context.db, state, self._prepare_touch(current, deadline)):
                     return True
                 context.back_off()
             return False
@@ -212,13 +253,18 @@ class CacheStore:
         self.delete(name)  # or it could outlive its new deadline
         return False
 
-    def _prepare_touch(self, key: str, record: Record, deadline: float) -> Write:
+    def _prepare_touch(self, current: Current, deadline: float) -> Write:
         """The store writes the whole value again, so this can raise QuotaExceeded."""
-        size, ttl = large_values.get_size(record.body), choose_lease_ttl(deadline - time.time())
-        if not space.has_room(self._db, level := choose_atomic_level(size), size + OVERHEAD_BYTES):
+        key, body = current.entry.key, current.body
+        size, ttl = large_values.get_size(body), choose_lease_ttl(deadline - time.time())
+        self._require_room(size)
+        ops = *large_values.keep_parts(body, ttl), update_sample(self._db, key, size, ttl)
+        return Write(key, Record.create(deadline, body), ttl, ops)
+
+    def _require_room(self, size: int) -> None:
+        level = choose_atomic_level(size)
+        if not space.has_room(self._db, level, size + OVERHEAD_BYTES):
             raise space.make_full_error(level, size)
-        ops = *large_values.keep_parts(record.body, ttl), update_sample(self._db, key, size, ttl)
-        return Write(key, Record.create(deadline, record.body).encode(), ttl, ops)
 
     @contextmanager
     def _take_turn(self, key: str) -> Iterator[RecipeCallContext]:
@@ -230,11 +276,6 @@ class CacheStore:
     def _replace(self, db: Client, state: State, write: Write) -> bool:
         guards = [state.entry or Key(state.key).missing, self._generation.condition]
         return commit_once(db, write, guards, state.revision)
-
-
-def _get_live_record(entry: Entry | None) -> Record | None:
-    record = None if entry is None else Record.parse(entry.raw)
-    return None if record is None or has_passed(record.deadline) else record
 
 
 def _split_by_size(values: Mapping[str, bytes]) -> Iterator[dict[str, bytes]]:
