@@ -5,7 +5,8 @@ one gauge, which asks the server about once per second, and more often near a li
 
 A server reports its size with a delay, and other processes write too. So a process uses only a
 part of the free space at a time, and near a limit it pauses until the size includes its writes.
-This module is not public.
+If a few simultaneous writes could reach the quota, their writers first count each other, by the
+version of the key ``space/writers``. This module is not public.
 """
 
 from __future__ import annotations
@@ -21,8 +22,10 @@ from weakref import WeakKeyDictionary
 
 from kvorum.client.errors import QuotaExceeded
 from kvorum.client.internal import get_view, run_plan, run_plan_async
+from kvorum.client.operations import kv, transactions
 from kvorum.client.plan import Plan, SleepStep
-from kvorum.client.rpc_methods import STATUS
+from kvorum.client.rpc_methods import IDEMPOTENT_TXN, STATUS
+from kvorum.client.txn_ops import Get, Put
 from kvorum.pb import etcdserverpb as pb
 
 if TYPE_CHECKING:
@@ -41,6 +44,9 @@ _FILL_BYTES_PER_SECOND: Final = 100 << 20
 """How fast others may fill the store. A reading is valid until they could have used up the room."""
 _MIN_VALID_SECONDS: Final = 0.02
 _MAX_VALID_SECONDS: Final = 1.0
+_SAFE_SHARE: Final = 0.95
+"""Of the quota. It applies to the size of the file, which is larger than the size in use."""
+_WRITERS_KEY: Final = "space/writers"
 _MAX_PAUSES: Final = 2
 """Per call, so that a thread gets its answer even if other threads keep writing."""
 
@@ -85,6 +91,12 @@ def judge(room: float, size: int, unreported: int) -> Verdict:
     if size > room:
         return Verdict.FULL
     return Verdict.FITS if size + unreported * _ASSUMED_WRITERS <= room else Verdict.UNCERTAIN
+
+
+def is_risky(usage: Usage, level: Level, size: int) -> bool:
+    """Whether a write fits, but the store would be full if other processes did the same now."""
+    headroom = _SAFE_SHARE * usage.quota - usage.used
+    return size <= usage.get_room(level) and size * _ASSUMED_WRITERS > headroom
 
 
 def get_valid_seconds(room: float) -> float:
@@ -156,29 +168,51 @@ def count_write(view: SessionWithOptions, size: int) -> None:
 
 def plan_usage(view: SessionWithOptions) -> Plan[Usage]:
     gauge = _get_gauge(view)
-    if monotonic() - gauge.usage.read_at >= _MAX_VALID_SECONDS:
+    if not gauge.is_valid(Level.CLAIMS):
         yield from _read(view, gauge)
     return gauge.usage
 
 
 def plan_has_room(view: SessionWithOptions, level: Level, size: int) -> Plan[bool]:
     gauge = _get_gauge(view)
-    if gauge.is_valid(level) and (verdict := gauge.take(level, size)) is not Verdict.UNCERTAIN:
-        return verdict is Verdict.FITS
-    pauses = 0
-    while True:
+    if not gauge.is_valid(level):
         yield from _read(view, gauge)
-        verdict = gauge.take(level, size, must_decide=pauses == _MAX_PAUSES)
+    pauses = 0
+    while not is_risky(gauge.usage, level, size):
+        verdict = gauge.take(level, size, must_decide=pauses > _MAX_PAUSES)
         if verdict is not Verdict.UNCERTAIN:
             return verdict is Verdict.FITS
-        yield SleepStep(_LAG_SECONDS)
+        if pauses:  # the first time, a new reading may be enough
+            yield SleepStep(_LAG_SECONDS)
+        yield from _read(view, gauge)
         pauses += 1
+    return (yield from _take_among_writers(view, gauge, level, size))
+
+
+def _take_among_writers(
+    view: SessionWithOptions, gauge: Gauge, level: Level, size: int
+) -> Plan[bool]:
+    """Count a write if it fits after those of others that the reported size may not include."""
+    before = yield from kv.get(view, _WRITERS_KEY, None, None)
+    yield SleepStep(_LAG_SECONDS)
+    yield from _read(view, gauge)
+    room = gauge.usage.get_room(level)
+    ops = Put(_WRITERS_KEY, ""), Get(_WRITERS_KEY)
+    try:
+        after = yield from transactions.commit(view, ops, (), (), method=IDEMPOTENT_TXN)
+    except QuotaExceeded:
+        return False
+    writers = after.found[_WRITERS_KEY].version - (before.version if before else 0)
+    if max(writers, 1) * size > room:
+        return False
+    gauge.count(size)
+    return True
 
 
 def has_room(db: Client[Any], level: Level, size: int = 0) -> bool:
     """Return whether ``size`` more bytes fit below the level, and if so, count them as written.
 
-    This never waits for space, but near the level it can take half a second. Raises the client's
+    This never waits for space, but near the level it can take up to a second. Raises the client's
     errors.
     """
     return run_plan(db, plan_has_room(get_view(db), level, size))
@@ -190,7 +224,8 @@ async def has_room_async(db: AsyncClient[Any], level: Level, size: int = 0) -> b
 
 
 def get_usage(db: Client[Any]) -> Usage:
-    """Return a reading that is at most a second old. Raises the client's errors."""
+    """Return a reading that is at most a second old, and newer if space is short. Raises the
+    client's errors."""
     return run_plan(db, plan_usage(get_view(db)))
 
 

@@ -103,7 +103,9 @@ def test_head_of_this_version_is_read_and_a_newer_one_refused() -> None:
         Head.parse(b"\0kvorum-parts\x002 whatever")
 
 
-@pytest.mark.parametrize(("size", "quota"), [(100_000, 16 << 20), (6 << 20, 64 << 20)])
+@pytest.mark.parametrize(
+    ("size", "quota"), [(100_000, 16 << 20), (1_400_000, 16 << 20), (6 << 20, 64 << 20)]
+)
 def test_many_writers_stop_short_of_the_quota(
     kvorum_factory: Factory, size: int, quota: int
 ) -> None:
