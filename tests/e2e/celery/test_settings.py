@@ -108,6 +108,7 @@ def test_chain_survives_chdir_and_a_killed_process(
         ("kvorum_url", "app.conf.result_backend = 'kvorum://./a'", "worker", "result_backend is"),
         ("kvorum_url", "app.conf.result_backend = 'kvorum://a:b/'", "worker", "result_backend is"),
         ("kvorum_url", "app.conf.broker_use_ssl = True", "beat -S kvorum", "broker_use_ssl"),
+        ("kvorum_url", "app.conf.result_expires = '1 day'", "-q worker", "result_expires must be"),
         ("directory", "", "beat -S celery.beat:Scheduler", "beat=False"),
         ("directory", "app.conf.finalize().result_backend = 'disabled'", "worker", "results=False"),
     ],

@@ -12,6 +12,7 @@ from celery import Celery, signals
 
 from kvorum.common.member_env_file import DIR_ENV_VAR
 from kvorum.integrations.celery import accepted_work
+from kvorum.integrations.celery.backend.results import parse_expiry
 from kvorum.integrations.celery.broker.setup import check_connections, is_broker, prepare_worker
 from kvorum.integrations.celery.conf import is_set
 from kvorum.integrations.celery.configuration import (
@@ -23,6 +24,7 @@ from kvorum.integrations.celery.configuration import (
     is_our_scheduler,
 )
 from kvorum.integrations.celery.store import check_store_names, pin_store, pin_urls
+from kvorum.integrations.stores import is_kvorum_url
 
 
 def connect_signals() -> None:
@@ -35,6 +37,8 @@ def _on_worker_init(sender: Any, **_: Any) -> None:
     app = sender.app
     with exit_on_invalid_settings():
         _complete_settings(app)
+        if is_kvorum_url(app.conf.result_backend):
+            parse_expiry(app.conf.result_expires)
         if sender.options.get("beat"):
             _check_scheduler(app, sender.scheduler)
         if is_broker(app):
