@@ -47,7 +47,7 @@ def app(shared_server_kvorum: MemberProcess) -> Iterator[Celery]:
 
 
 def act_as_worker(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(accepted_work, "_is_worker", True)
+    monkeypatch.setattr(accepted_work, "_worker_pid", os.getpid())
 
 
 def finish_part(app: Celery, index: int, result: object, state: str = "SUCCESS") -> None:
