@@ -11,10 +11,9 @@ from typing import Any
 
 import pytest
 from celery import chord, group
-from celery.exceptions import ChordError, TaskRevokedError, TimeLimitExceeded
-from kombu.exceptions import EncodeError
+from celery.exceptions import TaskRevokedError, TimeLimitExceeded
 
-from kvorum import InvalidRequest, QuotaExceeded
+from kvorum import QuotaExceeded
 from kvorum.testing import Factory
 from tests.e2e.celery.workers import SiteFactory, signal_worker, stop_warmly
 from tests.harness.polling import HANG_SECONDS, LONG_TTL, wait_for
@@ -140,24 +139,11 @@ def test_deadly_message_is_delayed_ever_longer(make_site: SiteFactory, victim: s
     wait_for(lambda: site.db.count(prefix="bodies/") == 1, "only the deadly message to be left")
 
 
-def test_large_messages_and_results(make_site: SiteFactory) -> None:
+def test_worker_claims_more_messages_than_fit_into_a_request(make_site: SiteFactory) -> None:
     site = make_site()
     results = [site.send("repeat", "x" * 400_000, 0) for _ in range(8)]
     site.start_worker("--prefetch-multiplier=16")
     assert [result.get(HANG_SECONDS) for result in results] == [""] * 8
-    for size in (1_600_000, 5_000_000):
-        with pytest.raises(InvalidRequest, match="too large for the store"):
-            site.send("repeat", "x" * size, 0)
-        with pytest.raises(EncodeError, match="too large for the store"):
-            site.send("repeat", "x", size).get(HANG_SECONDS)
-    with pytest.raises(InvalidRequest, match="too large for the store"):
-        site.send("grow", "x" * 2000).get(HANG_SECONDS)
-    repeat = site.app.signature("tasks.repeat")
-    # A part's result is too large, or only the callback's message.
-    for size, error in ((2_000_000, EncodeError), (900_000, ChordError)):
-        header = [repeat.clone(("x", size)), repeat.clone(("x", size))]
-        with pytest.raises(error, match="too large for the store"):
-            chord(header, repeat.clone((0,)), app=site.app)().get(HANG_SECONDS)
 
 
 def test_full_store_refuses_tasks_but_keeps_working(

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import os
+import sys
 from typing import Any
 
 from celery import signals
-from celery._state import _task_stack
+from celery._state import _get_active_apps, _task_stack
 
 _worker_pid: int | None = None
 """The main process of the worker that this process is, or was forked from."""
@@ -17,6 +18,15 @@ def connect_signals() -> None:
     its process is also a sender. A pool's processes and an embedded beat inherit the answer."""
     signals.celeryd_after_setup.connect(_on_worker_setup)
     signals.beat_embedded_init.connect(_on_embedded_beat)
+    if _has_worker_started():
+        _on_worker_setup()
+
+
+def _has_worker_started() -> bool:
+    """If Kvorum is only the result backend, Celery may import it after that signal."""
+    if "celery.apps.worker" not in sys.modules:
+        return False
+    return any(app.loader.worker_initialized for app in list(_get_active_apps()))
 
 
 def _on_worker_setup(**_: Any) -> None:
