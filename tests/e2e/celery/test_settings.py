@@ -10,7 +10,7 @@ from pathlib import Path
 import celery
 import pytest
 
-from tests.e2e.celery.workers import signal_worker
+from tests.e2e.celery.workers import SiteFactory, signal_worker
 from tests.e2e.local.stores import Machine
 from tests.harness.member_process import MemberProcess
 from tests.harness.polling import HANG_SECONDS
@@ -129,3 +129,12 @@ def test_commands_hide_the_password_if_only_beat_uses_the_store(project: Project
     output = project.log.read_text()
     assert "hunter2" not in output
     assert output.count("://shop:**@a:1,b:1/") == 2
+
+
+@pytest.mark.skipif(celery.VERSION < (5, 7), reason="zero means no timeout there")
+def test_timeout_of_zero_looks_once(make_site: SiteFactory) -> None:
+    app = make_site().app
+    app.backend.mark_as_done("finished", 3)
+    assert app.AsyncResult("finished").get(timeout=0) == 3
+    with pytest.raises(celery.exceptions.TimeoutError):
+        app.AsyncResult("pending").get(timeout=0)

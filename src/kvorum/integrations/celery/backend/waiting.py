@@ -7,9 +7,9 @@ from collections.abc import Callable, Generator, Iterator
 from contextlib import suppress
 from math import inf
 from os.path import commonprefix
-from typing import Any
+from typing import Any, Final
 
-from celery import states
+from celery import VERSION, states
 from celery.exceptions import TimeoutError as ResultTimeoutError
 
 from kvorum.client import Client, Get
@@ -19,6 +19,9 @@ from kvorum.integrations.celery.backend.storage import read_values, read_whole
 
 Meta = dict[str, Any]
 
+_ZERO_MEANS_NO_TIMEOUT: Final = VERSION < (5, 7)
+"""As in Celery's own backends, which now look only once."""
+
 
 class Timer:
     """Enforces the timeout of a wait, and calls Celery's ``on_interval``."""
@@ -26,7 +29,9 @@ class Timer:
     def __init__(
         self, timeout: float | None, interval: float, on_interval: Callable[[], object] | None
     ) -> None:
-        self._deadline = time.monotonic() + (timeout or inf)
+        if timeout is None or (timeout == 0 and _ZERO_MEANS_NO_TIMEOUT):
+            timeout = inf
+        self._deadline = time.monotonic() + timeout
         self._interval, self._on_interval = interval, on_interval
         self._next_tick = 0.0
 
