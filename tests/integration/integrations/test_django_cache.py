@@ -298,6 +298,7 @@ def test_stored_format(cache: KvorumCache) -> None:
         ("data", {"OPTIONS": {"MAX_ENTRIES": 5}}, "remove MAX_ENTRIES"),
         (["a:1", "b:1"], {}, "LOCATION"),
         ("kvorum://./data", {}, "LOCATION"),
+        ("kvorum://cache.invalid:1/?timeuot=1", {}, "timeuot"),
         ("redis://:secret@cache.invalid/0", {}, "LOCATION(?!.*secret)"),
     ],
 )

@@ -38,7 +38,9 @@ def _resolve(location: stores.Store) -> stores.ResolvedStore:
     """Django creates a backend for each thread, perhaps after the directory has changed."""
     if isinstance(location, str) and location.strip().startswith(("redis:", "rediss:")):
         raise ValueError("it still names a Redis server")
-    return stores.resolve_store(location)
+    store = stores.resolve_store(location)
+    stores.check_name(store)
+    return store
 
 
 def _make_async(name: str) -> Callable[..., Coroutine[Any, Any, Any]]:
@@ -62,7 +64,7 @@ class KvorumCache(BaseCache):
     InvalidRequest.
     """
 
-    def __init__(self, location: stores.Store, params: dict[str, Any]) -> None:
+    def __init__(self, location: Any, params: dict[str, Any]) -> None:
         super().__init__(params)
         if options := params.get("OPTIONS"):
             raise ImproperlyConfigured(

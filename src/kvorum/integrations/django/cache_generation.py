@@ -73,8 +73,14 @@ class Generation:
 
     def _start(self, db: Client, old: Entry | None) -> None:
         lease = send(db, LEASE_GRANT, pb.LeaseGrantRequest(TTL=UNTIL_RESTORE_TTL)).ID
-        ops = *delete_scope(""), Put(_KEY, self._cluster, lease=lease), Get(_KEY)
-        result = db.commit(*ops, when=old or _KEY.missing, otherwise=Get(_KEY), retry=True)
+        result = db.commit(
+            *delete_scope(""),
+            Put(_KEY, self._cluster, lease=lease),
+            Get(_KEY),
+            when=old or _KEY.missing,
+            otherwise=Get(_KEY),
+            retry=True,
+        )
         new = result.found.get(_KEY)
         self.is_current = self._matches(new)
         # Another process may have been first. Leases with this TTL would stay forever.

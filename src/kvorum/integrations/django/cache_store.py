@@ -119,7 +119,7 @@ class CacheStore:
         except large_values.ValueTooLarge:
             self.delete_many(values)  # the caller may carry on, and must not read older values
             raise
-        dropped = set()
+        dropped: set[str] = set()
         for batch in _split_by_size(values):
             if not self._set_batch(batch, deadline):
                 self.delete_many(batch)
@@ -274,8 +274,8 @@ class CacheStore:
             yield context
 
     def _replace(self, db: Client, state: State, write: Write) -> bool:
-        guards = [state.entry or Key(state.key).missing, self._generation.condition]
-        return commit_once(db, write, guards, state.revision)
+        unchanged = state.entry or Key(state.key).missing
+        return commit_once(db, write, [unchanged, self._generation.condition], state.revision)
 
 
 def _split_by_size(values: Mapping[str, bytes]) -> Iterator[dict[str, bytes]]:
