@@ -37,6 +37,7 @@ nav:
   - Integrations:
       - integrations/python-etcd3.md
       - integrations/celery.md
+      - integrations/redis.md
       - integrations/pytorch.md
       - integrations/apscheduler.md
   - Testing:
