@@ -3,6 +3,7 @@
 TEST_STORE is its store, and TEST_CELERY_BUG names a bug to plant. As a script, it is a producer.
 """
 
+import base64
 import json
 import os
 import random
@@ -10,7 +11,7 @@ import signal
 import sys
 import time
 
-from celery import Celery, chord, group
+from celery import Celery, chord, group, signals
 
 from kvorum import Delete, Put
 from kvorum.integrations.celery import backend, configure
@@ -41,6 +42,21 @@ def fail(self, times):
     if self.request.retries < times:
         raise self.retry(exc=KeyError("missing"), max_retries=2)
     return self.request.retries
+
+
+@app.task(bind=True, ignore_result=True)
+def tick(self):
+    record("ticked", self.request.due, self.request.mark)
+
+
+@signals.before_task_publish.connect
+def mark_message(headers, **_):
+    headers["mark"] = os.urandom(8).hex()
+
+
+@app.task
+def make_noise(size):
+    return base64.b85encode(os.urandom(size))[:size].decode()
 
 
 @app.task
