@@ -249,12 +249,17 @@ class Run:
         while first or time.monotonic() < deadline:
             taken[step := first.pop() if first else self._rng.choice(steps)] += 1
             batch = f"{step}-{self._rng.getrandbits(32)}"
+            # These are still running when the fault comes.
+            slow = [
+                self._site.send("work", 1, f"{batch}/slow{n}", BATCH_SECONDS + 1) for n in (0, 1)
+            ]
             self._producer = self._site.machine.start("tasks.py", batch, str(BATCH_SECONDS))
             time.sleep(self._rng.uniform(0.5, BATCH_SECONDS))
             getattr(self, step)()
             if step != "kill_producer":
                 self._wait_for_producer(step)
             self._check_batch(batch, step)
+            assert [result.get(self._patience) for result in slow] == [2, 2]
         self._site.wait_until_drained()
         starts = Counter(name for name, *_ in self._site.read_journal("started"))
         accepted, repeated = len(self._site.read_journal("accepted")), starts.total() - len(starts)
