@@ -118,7 +118,9 @@ class Claimer:
         if len(batch) >= room:
             own = None
         elif batch or old is None:
-            own = line.make_key(session.revision, session.lease)
+            # A ticket from a watch is newer than any response, and than the others in the line.
+            revision = max([session.revision, *(entry.mod_revision for entry in batch.values())])
+            own = line.make_key(revision, session.lease)
         else:
             own = old
         looks = [*scan_queue(queue, _MAX_SCAN), *line.scan(own)] if own else []

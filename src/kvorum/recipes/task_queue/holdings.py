@@ -7,12 +7,17 @@ between. So it recognizes a message that it claims a second time, and never deli
 from __future__ import annotations
 
 from asyncio import Event
+from collections import OrderedDict
 from enum import Enum, auto
 from math import inf
-from typing import NamedTuple
+from time import monotonic
+from typing import Final, NamedTuple
 
 from kvorum.client import Key, Lease, Put
 from kvorum.recipes.task_queue.tickets import Ticket
+
+_ROUND_SECONDS: Final = 5.0
+"""How long a message may take to be offered to every consumer in a line."""
 
 
 class Outcome(Enum):
@@ -22,8 +27,10 @@ class Outcome(Enum):
     """Put it back as it was."""
     INTERRUPTED = auto()
     """Put it back, with a delay if that has happened before."""
+    PASSED_ON = auto()
+    """Put it back for the next consumer in line, because this one cannot handle it."""
     POSTPONED = auto()
-    """Put it back with a delay, because only another consumer can handle it."""
+    """Put it back with a delay. This replaces `PASSED_ON` once it has gone around the line."""
 
 
 class Claim(NamedTuple):
@@ -49,6 +56,8 @@ class Message:
         return self.claim.lease.held and not self.is_finished_elsewhere
 
     def put_back(self) -> Put:
+        if self.outcome is Outcome.PASSED_ON:
+            return self.ticket.pass_on()
         if self.outcome is Outcome.POSTPONED:
             return self.ticket.postpone()
         return self.ticket.put_back(is_interrupted=self.outcome is Outcome.INTERRUPTED)
@@ -63,6 +72,8 @@ class Holdings:
         self.to_put_back: list[Message] = []
         self.has_deletions, self.has_changed, self._has_room = Event(), Event(), Event()
         self._limit = inf
+        self._passed_on: OrderedDict[str, float] = OrderedDict()
+        """When, by the ticket's ID."""
 
     @property
     def room(self) -> float:
@@ -101,6 +112,8 @@ class Holdings:
         if message.outcome is not None:
             return
         del self.unsettled[message.ticket.id]
+        if outcome is Outcome.PASSED_ON and self._has_gone_around(message.ticket):
+            outcome = Outcome.POSTPONED
         message.outcome = Outcome.DONE if message.is_finished_elsewhere else outcome
         if message.outcome is Outcome.DONE:
             self._delete(message)
@@ -108,6 +121,16 @@ class Holdings:
             self.to_put_back.append(message)
             self.has_changed.set()
         self._has_room.set()
+
+    def _has_gone_around(self, ticket: Ticket) -> bool:
+        """Return whether this consumer has only just passed it on. If not, remember it."""
+        now, passed_on = monotonic(), self._passed_on
+        while passed_on and next(iter(passed_on.values())) < now - _ROUND_SECONDS:
+            passed_on.popitem(last=False)
+        if passed_on.pop(ticket.id, None) is not None:
+            return True
+        passed_on[ticket.id] = now
+        return False
 
     def _delete(self, message: Message) -> None:
         self.to_delete[message.ticket.id] = message

@@ -42,6 +42,7 @@ class Sweeper:
     def __init__(self, session: Session, holdings: Holdings) -> None:
         self._session, self._holdings = session, holdings
         self._looked_at = self._grace_ends_at = -inf
+        self._has_offered = False
 
     async def run(self) -> NoReturn:
         while True:
@@ -49,6 +50,7 @@ class Sweeper:
             pause = min(
                 await self._return_dead_consumers(state),
                 await self._return_due_messages(state),
+                await self._offer_postponed_messages(),
                 self._session.lease.ttl / _LOOKS_PER_TTL,
             )
             await self._notice_finished_messages()
@@ -87,6 +89,20 @@ class Sweeper:
         if due := [entry for entry in delayed if get_due_time(entry.key) <= now]:
             await move_back(self._session, due, is_interrupted=False, when=[])
         return get_due_time(delayed[0].key) - now if delayed else inf
+
+    async def _offer_postponed_messages(self) -> float:
+        """A new consumer may be the one that they are waiting for. It has joined its lines by the
+        end of the grace period. Return the seconds until there is more to do."""
+        if self._has_offered:
+            return inf
+        if (grace := self._grace_ends_at - boottime()) > 0:
+            return grace
+        self._has_offered = True
+        delayed = self._session.scan(DELAYED_PREFIX)
+        postponed = [entry async for entry in delayed if Ticket.parse(entry.key).is_postponed]
+        for entries in make_batches(postponed, MAX_MOVES):
+            await move_back(self._session, entries, is_interrupted=False, when=[])
+        return inf
 
     async def _notice_finished_messages(self) -> None:
         """The consumer from which a message was taken over may still finish it. It then changes

@@ -63,6 +63,10 @@ class Ticket(NamedTuple):
         """The queue that the message was sent to, whether or not it is split."""
         return self.queue.removesuffix(SPLIT_SUFFIX)
 
+    @property
+    def is_postponed(self) -> bool:
+        return self.eta < 0
+
     def delete_body(self) -> list[Delete]:
         if self.queue.endswith(SPLIT_SUFFIX):
             return [Delete(self.body_key), delete_parts(self.body_key)]
@@ -70,7 +74,7 @@ class Ticket(NamedTuple):
 
     def get_postponed_seconds(self, now: float) -> float:
         """Return the time since it was first postponed, or 0 if it never was."""
-        return now + self.eta if self.eta < 0 else 0
+        return now + self.eta if self.is_postponed else 0
 
     def put_back(self, *, is_interrupted: bool) -> Put:
         """Only the first interruption is retried at once. The delays are random, so a message that
@@ -89,8 +93,14 @@ class Ticket(NamedTuple):
             return self._delay_until(self.eta)
         waited = self.get_postponed_seconds(now)
         seconds = min(max(waited, _MIN_POSTPONE_SECONDS), _MAX_POSTPONE_SECONDS)
-        ticket = self if self.eta < 0 else self._replace(eta=-int(now))
-        return ticket._delay_until(now + _vary(seconds))
+        return self._mark_postponed(now)._delay_until(now + _vary(seconds))
+
+    def pass_on(self) -> Put:
+        """Like `postpone`, but offer it to the next consumer at once."""
+        return Put(f"queues/{self._mark_postponed(time.time())}", "")
+
+    def _mark_postponed(self, now: float) -> Ticket:
+        return self._replace(eta=-int(now)) if 0 <= self.eta <= now else self
 
     def _delay_until(self, due: float) -> Put:
         return Put(f"{DELAYED_PREFIX}{due:016.3f}/{self}", "")

@@ -101,4 +101,4 @@ def _postpone_unknown_task(
         error,
         (_UNKNOWN_TASK_SECONDS - waited) / 3600,
     )
-    message.channel.settle(message.delivery_tag, Outcome.POSTPONED)
+    message.channel.settle(message.delivery_tag, Outcome.PASSED_ON)
