@@ -4,6 +4,7 @@ TEST_STORE is its store, and TEST_CELERY_BUG names a bug to plant. As a script, 
 """
 
 import base64
+import ctypes
 import json
 import os
 import random
@@ -12,8 +13,9 @@ import sys
 import time
 
 from celery import Celery, chord, group, signals
+from celery.worker.control import control_command
 
-from kvorum import Delete, Put
+from kvorum import Delete, Put, Unavailable
 from kvorum.integrations.celery import backend, configure
 from kvorum.recipes.task_queue import sweeper
 from kvorum.recipes.task_queue.consumer import Consumer
@@ -81,6 +83,36 @@ def kill(name, victim):
     if victim == "worker":
         os.kill(os.getppid(), signal.SIGKILL)
     os.kill(os.getpid(), signal.SIGKILL)
+
+
+@app.task
+def hold(name):
+    record("started", name, time.monotonic())
+    while not os.path.exists("released"):
+        time.sleep(0.05)
+    return name
+
+
+@app.task
+def block(name, seconds):
+    """Like a C library that gevent cannot patch."""
+    record("started", name, time.monotonic())
+    ctypes.CDLL(None).sleep(seconds)
+
+
+if os.environ.get("TEST_NEW_RELEASE"):
+
+    @app.task
+    def added_later():
+        return "new"
+
+
+@control_command()
+def break_connection(state):
+    def fail():
+        raise Unavailable("the test has broken the connection")
+
+    state.consumer.connection.transport.post(fail)
 
 
 def produce(batch, seconds):

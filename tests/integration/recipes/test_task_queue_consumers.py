@@ -1,0 +1,357 @@
+"""The consumers of the queue behind Celery's broker, while they lose leases and connections."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+import time
+from collections.abc import Iterator
+from itertools import pairwise
+from typing import Any
+
+import pytest
+
+from kvorum import AsyncClient, Client, Put
+from kvorum.recipes.large_values import MAX_SMALL_BYTES
+from kvorum.recipes.space import Usage
+from kvorum.recipes.task_queue import claim_gate, sweeper, tickets, waiting
+from kvorum.recipes.task_queue.holdings import Holdings, Outcome
+from kvorum.recipes.task_queue.purge import purge
+from kvorum.recipes.task_queue.tickets import Ticket, get_due_time
+from tests.harness.async_runner import async_test
+from tests.harness.member_process import MemberProcess
+from tests.harness.polling import HANG_SECONDS, LONG_TTL
+from tests.harness.random_seeds import make_rng
+from tests.integration.recipes.task_queue_workers import Site, Worker, until
+
+pytestmark = pytest.mark.realtime
+
+SPLIT = MAX_SMALL_BYTES + 1
+QUEUES = ["q", "q-2", "q.3", "r", "s", "t"]
+
+
+@pytest.fixture
+def site(shared_server_kvorum: MemberProcess, monkeypatch: pytest.MonkeyPatch) -> Iterator[Site]:
+    monkeypatch.setattr(sweeper, "GRACE_SECONDS", 0)
+    with Client(shared_server_kvorum.endpoint, timeout=30) as db:
+        port = int(shared_server_kvorum.endpoint.rpartition(":")[2])
+        yield Site(db, port)
+
+
+class RandomRun:
+    """Each public method is a step."""
+
+    def __init__(self, site: Site, rng: random.Random) -> None:
+        self._site, self._rng = site, rng
+        self._sent: set[str] = set()
+        self._finished: set[str] = set()
+
+    async def publish(self, _: Worker) -> None:
+        self._sent.add(name := f"m{len(self._sent)}")
+        size = SPLIT if self._rng.random() < 0.03 else 0
+        self._site.publish(name, self._rng.choice(QUEUES[:3]), size, self._rng.randrange(3))
+
+    async def finish(self, worker: Worker) -> None:
+        """Whatever has become of the claim, as for a task that was running."""
+        if worker.held:
+            self._finished.add(name := self._rng.choice(sorted(worker.held)))
+            worker.end(name)
+
+    async def put_back(self, worker: Worker) -> None:
+        if worker.held:
+            outcome = self._rng.choice([one for one in Outcome if one is not Outcome.DONE])
+            worker.end(self._rng.choice(sorted(worker.held)), outcome)
+
+    async def lose_lease(self, worker: Worker) -> None:
+        worker.lose_lease(also_on_server=self._rng.random() < 0.7)
+
+    async def change_network(self, worker: Worker) -> None:
+        worker.proxy.clear_faults()
+        if (chance := self._rng.random()) < 0.2:
+            worker.cut_off()
+        elif chance < 0.5:
+            worker.proxy.disconnect_rate = 0.1
+
+    async def change_queues(self, worker: Worker) -> None:
+        worker.set_queues(set(self._rng.sample(QUEUES, self._rng.randint(2, len(QUEUES)))))
+
+    async def replace(self, worker: Worker) -> None:
+        if self._rng.random() < 0.5:
+            worker.proxy.clear_faults()
+            worker.held.clear()
+            worker.close()
+            await asyncio.wait_for(worker.task, HANG_SECONDS)
+        await self._site.kill(worker)
+        await self._start_worker()
+
+    async def _start_worker(self) -> None:
+        limit, seed = self._rng.choice([0, 1, 4]), self._rng.getrandbits(32)
+        await self._site.start_worker(*QUEUES, limit=limit, seed=seed)
+
+    def _drain(self) -> bool:
+        for worker in self._site.workers:
+            assert not worker.task.done(), worker.task.exception()
+            for name in list(worker.held):
+                # So a message that is only left with a worker that has lost it counts as lost.
+                if worker.may_start(name):
+                    self._finished.add(name)
+                worker.end(name, Outcome.DONE if worker.may_start(name) else Outcome.NOT_STARTED)
+        prefixes = [prefix for one in QUEUES for prefix in tickets.list_waiting_prefixes(one)]
+        return self._site.is_empty() and not self._site.count(*prefixes)
+
+    async def __call__(self, step_count: int) -> None:
+        for _ in range(3):
+            await self._start_worker()
+        steps = {self.publish: 8, self.finish: 6, self.put_back: 3, self.lose_lease: 2}
+        steps |= {self.change_network: 2, self.change_queues: 0.5, self.replace: 0.2}
+        for step in self._rng.choices(list(steps), list(steps.values()), k=step_count):
+            await step(self._rng.choice(self._site.workers))
+            await asyncio.sleep(self._rng.choice([0, 0.001, 0.01]))
+        for worker in self._site.workers:
+            worker.proxy.clear_faults()
+            worker.set_queues(set(QUEUES))
+        await until(self._drain, "the store to be empty")
+        assert self._finished == self._sent
+
+
+@pytest.fixture
+def short_delays(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(tickets, "_vary", lambda _: 0.05)
+    monkeypatch.setattr(waiting, "_QUIET_SECONDS", 0.05)
+
+
+@pytest.mark.usefixtures("short_delays")
+@pytest.mark.parametrize("steps", [250, pytest.param(3000, marks=pytest.mark.long)])
+@async_test
+async def test_no_message_is_lost_or_held_twice(site: Site, steps: int) -> None:
+    async with site:
+        await RandomRun(site, make_rng())(steps)
+
+
+@pytest.mark.long
+@pytest.mark.usefixtures("short_delays")
+@async_test
+async def test_planted_bug_is_found(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    async with site:
+        monkeypatch.setattr(Holdings, "find", lambda *_: None)
+        first, second = await site.start_worker(), await take_over(site, "task")
+        await site.kill(second)
+        await until(lambda: site.violations, "the second copy")
+        assert first.received == ["task", "task"]
+        site.violations.clear()
+
+
+async def take_over(site: Site, name: str) -> Worker:
+    """Let the only worker receive a message, and return another one that has taken it over."""
+    (first,) = site.workers
+    site.publish(name)
+    await until(lambda: first.held, "the delivery")
+    first.cut_off()
+    first.lose_lease()
+    second, session = await site.start_worker(), first.session
+    await until(lambda: second.may_start(name), "the takeover")
+    first.proxy.clear_faults()
+    await until(lambda: first.session is not session, "the first worker to return")
+    await until(lambda: site.count("waiting/") == 2, "the first worker to recover")
+    return second
+
+
+@async_test
+async def test_message_that_is_finished_late_starts_nowhere(site: Site) -> None:
+    async with site:
+        first, second = await site.start_worker(), await take_over(site, "task")
+        assert not first.may_start("task")
+        first.end("task")
+        await until(lambda: not second.may_start("task"), "the other worker to notice")
+        second.end("task", Outcome.NOT_STARTED)
+        await until(site.is_empty, "the deletion")
+
+
+@async_test
+async def test_message_that_returns_to_its_worker_is_not_delivered_again(site: Site) -> None:
+    async with site:
+        first, second = await site.start_worker(), await take_over(site, "task")
+        await site.kill(second)
+        await until(lambda: first.may_start("task"), "the new claim")
+        assert first.received == ["task"]
+
+
+@pytest.mark.parametrize("interruptions", [0, 20], ids=["waiting", "delayed"])
+@async_test
+async def test_worker_takes_back_what_a_sweeper_has_moved(site: Site, interruptions: int) -> None:
+    async with site:
+        ticket = Ticket("q", "id", 7, 0, interruptions)
+        site.db.commit(Put(f"queues/{ticket}", ""), Put(ticket.body_key, "task 0 "))
+        worker = await site.start_worker(limit=1)
+        await until(lambda: worker.held, "the delivery")
+        await site.start_worker("other")
+        worker.cut_off()
+        worker.lose_lease()
+        await until(lambda: not site.count("claims/"), "the sweeper")
+        assert not worker.may_start("task")
+        worker.proxy.clear_faults()
+        await until(lambda: worker.may_start("task"), "the new claim")
+        assert (site.count("claims/"), site.count("queues/q/", "state/delayed/")) == (1, 0)
+
+
+@async_test
+async def test_workers_leave_each_other_time_after_an_outage(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with site:
+        slow = await site.start_worker()
+        site.publish("task")
+        await until(lambda: slow.held, "the delivery")
+        fast = await site.start_worker()
+        monkeypatch.setattr(sweeper, "GRACE_SECONDS", HANG_SECONDS)
+        for worker in (fast, slow):
+            worker.cut_off()
+            worker.lose_lease()
+        fast.proxy.clear_faults()
+        site.publish("later")
+        await until(lambda: "later" in fast.held, "the fast worker to return")
+        await asyncio.sleep(0.2)
+        slow.proxy.clear_faults()
+        await until(lambda: slow.may_start("task"), "the slow worker to return")
+        assert fast.received == ["later"]
+
+
+@async_test
+async def test_split_messages_keep_their_order_and_leave_nothing(site: Site) -> None:
+    async with site:
+        for name, size, priority in [("c", 0, 0), ("d", SPLIT, 0), ("e", 0, 0), ("b", 0, 1)]:
+            site.publish(name, "q", size, priority)
+        site.publish("a", "q", SPLIT, 2)
+        worker = await site.start_worker()
+        await until(lambda: len(worker.held) == 5, "the deliveries")
+        site.publish("f", "q", SPLIT)
+        await until(lambda: len(worker.held) == 6, "the delivery from the watch")
+        assert worker.received == list("abcdef")
+        for name in worker.received:
+            worker.end(name)
+        await until(site.is_empty, "the deletions")
+
+
+@async_test
+async def test_purge_deletes_split_and_delayed_messages_of_its_queue(site: Site) -> None:
+    async with site:
+        for queue in ("q", "q-2"):
+            for number in range(40):
+                ticket = Ticket(queue, f"{queue}{number}", 0, int(time.time()) + 600 + number)
+                site.db.commit(ticket.postpone(), Put(ticket.body_key, ""))
+            site.publish("small", queue)
+            site.publish("large", queue, SPLIT)
+        assert purge(site.db, "q") == 42
+        assert site.count("bodies/") == 42
+        assert purge(site.db, "q-2") == 42
+        assert site.is_empty()
+
+
+@async_test
+async def test_idle_queues_cost_nothing_and_frozen_workers_hold_none_up(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with site:
+        calls: list[str] = []
+
+        def record(name: str) -> None:
+            original = getattr(AsyncClient, name)
+
+            def method(*arguments: Any, **options: Any) -> Any:
+                calls.append(name)
+                return original(*arguments, **options)
+
+            monkeypatch.setattr(AsyncClient, name, method)
+
+        monkeypatch.setattr(waiting, "_QUIET_SECONDS", 0.1)
+        queues = [f"q{number}" for number in range(20)]
+        for number in range(1, 4):
+            await site.start_worker(*queues, limit=1)
+            await until(lambda: site.count("waiting/") == number * len(queues), "the lines")  # noqa: B023
+        await asyncio.sleep(0.5)
+        record("commit")
+        record("watch")
+        await asyncio.sleep(1)
+        assert len(calls) < len(queues) / 2
+
+        *frozen, last = site.workers
+        for worker in frozen:
+            worker.cut_off()
+        for name in ("first", "second"):
+            site.publish(name, "q7")
+            await until(lambda: last.held, "the delivery")
+            last.end(name)
+        assert len(calls) < 2 * len(queues), "a full worker must stay in the lines of idle queues"
+
+
+@async_test
+async def test_busy_queues_take_turns(site: Site) -> None:
+    async with site:
+        for number in range(4):
+            for queue in "qr":
+                site.publish(f"{queue}{number}", queue)
+        worker = await site.start_worker("q", "r", limit=1)
+        for _ in range(8):
+            await until(lambda: worker.held, "a delivery")
+            worker.end(*worker.held)
+        assert all(one[0] != following[0] for one, following in pairwise(worker.received))
+
+
+@async_test
+async def test_claims_stop_while_space_is_short_unless_the_backlog_fills_it(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with site:
+        used, readings = 860_000, []
+
+        async def get_usage(_: object) -> Usage:
+            readings.append(used)
+            return Usage(used, 1_000_000, 0)
+
+        monkeypatch.setattr(claim_gate, "get_usage_async", get_usage)
+        monkeypatch.setattr(claim_gate, "SPACE_RETRY_SECONDS", 0.01)
+        worker = await site.start_worker()
+        for name in ("freed", "backlog"):
+            used = 860_000
+            readings.clear()
+            site.publish(name)
+            await until(lambda: len(readings) > 3, "the worker to wait")
+            assert not worker.may_start(name)
+            if name == "freed":
+                used = 840_000
+            else:
+                site.publish("large", size=10_000)
+            await until(lambda: worker.may_start(name), "the delivery")  # noqa: B023
+
+
+@async_test
+async def test_message_goes_around_the_line_and_then_waits_for_a_new_worker(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(tickets, "_vary", lambda _: LONG_TTL)
+    async with site:
+        for number in (1, 2):
+            await site.start_worker()
+            await until(lambda: site.count("waiting/") == number, "the line")  # noqa: B023
+        first, second = site.workers
+        site.publish("task")
+        for worker in (first, second, first):
+            await until(lambda: worker.held, "the delivery")  # noqa: B023
+            worker.end("task", Outcome.PASSED_ON)
+        await until(lambda: site.count("state/delayed/"), "the delay")
+        await site.start_worker()
+        await until(lambda: any(one.held for one in site.workers), "the next round")
+
+
+def test_postponed_message_waits_ever_longer(monkeypatch: pytest.MonkeyPatch) -> None:
+    now = started = 1_800_000_000.0
+    monkeypatch.setattr(time, "time", lambda: now)
+    monkeypatch.setattr(tickets, "_vary", lambda seconds: seconds)
+    ticket, delays = Ticket("q", "id", 0, eta=int(now) + 1000), []
+    for _ in range(13):
+        key = str(ticket.postpone().key)
+        delays.append(get_due_time(key) - now)
+        ticket, now = Ticket.parse(key), get_due_time(key)
+    assert delays == [1000, 1, 1, 2, 4, 8, 16, 32, 64, 128, 256, 300, 300]
+    assert ticket.get_postponed_seconds(now) == now - started - 1000
+    assert not ticket.interruptions
