@@ -23,7 +23,13 @@ pytestmark = pytest.mark.realtime
 
 
 def make_entry(name: str, **fields: object) -> SimpleNamespace:
-    defaults = {"task": "mail", "schedule": schedule(60), "args": None, "kwargs": None, "options": {}}
+    defaults = {
+        "task": "mail",
+        "schedule": schedule(60),
+        "args": None,
+        "kwargs": None,
+        "options": {},
+    }
     state = {"enabled": True, "last_run_at": datetime(2026, 1, 1, tzinfo=UTC)}
     return SimpleNamespace(name=name, **defaults | state | fields)
 

@@ -217,6 +217,23 @@ async def test_workers_leave_each_other_time_after_an_outage(
 
 
 @async_test
+async def test_worker_that_keeps_losing_its_lease_still_takes_over(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(sweeper, "GRACE_SECONDS", 1)
+    async with site:
+        dead = await site.start_worker()
+        site.publish("task")
+        await until(lambda: dead.held, "the delivery")
+        await site.kill(dead)
+        worker = await site.start_worker()
+        async with asyncio.timeout(HANG_SECONDS):
+            while not worker.held:
+                worker.lose_lease()
+                await asyncio.sleep(0.3)
+
+
+@async_test
 async def test_split_messages_keep_their_order_and_leave_nothing(site: Site) -> None:
     async with site:
         for name, size, priority in [("c", 0, 0), ("d", SPLIT, 0), ("e", 0, 0), ("b", 0, 1)]:

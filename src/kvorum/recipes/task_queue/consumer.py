@@ -40,6 +40,7 @@ class Consumer:
         self._queues: set[str] = set()
         self._former_names: deque[str] = deque(maxlen=_MAX_FORMER_SESSIONS)
         self._former_places: list[str] = []
+        self._dead_since: dict[str, float] = {}
         self._has_finished_late = False
         """Whether it has finished a message that another consumer may be about to start."""
         self._is_closing = False
@@ -135,7 +136,7 @@ class Consumer:
         """Return when the consumer is closing."""
         has_changed = self._holdings.has_changed
         async with asyncio.TaskGroup() as group:
-            sweeper = group.create_task(Sweeper(session, self._holdings).run())
+            sweeper = group.create_task(Sweeper(session, self._holdings, self._dead_since).run())
             claimer = Claimer(session, self._holdings, self._deliver, group)
             try:
                 while not self._is_closing:

@@ -39,8 +39,11 @@ class Sweeper:
     """A consumer without a lease is dead, unless the store was unreachable for everybody. So a
     sweeper that has only just reached the store leaves the others some time to do the same."""
 
-    def __init__(self, session: Session, holdings: Holdings) -> None:
+    def __init__(self, session: Session, holdings: Holdings, dead_since: dict[str, float]) -> None:
         self._session, self._holdings = session, holdings
+        self._dead_since = dead_since
+        """When each consumer was first seen without a lease. It outlasts the session, so that a
+        sweeper which is interrupted again and again does not wait forever."""
         self._looked_at = self._grace_ends_at = -inf
         self._has_offered = False
 
@@ -71,15 +74,19 @@ class Sweeper:
 
     async def _return_dead_consumers(self, state: CommitResult) -> float:
         """Return the seconds until there is more to do."""
-        pause, grace = inf, self._grace_ends_at - boottime()
-        for name, has_closed in _list_dead_consumers(state):
+        pause, dead = inf, _list_dead_consumers(state)
+        for name in self._dead_since.keys() - dead.keys():
+            del self._dead_since[name]
+        for name, has_closed in dead.items():
+            since = self._dead_since.setdefault(name, self._looked_at)
+            grace = min(self._grace_ends_at, since + GRACE_SECONDS) - self._looked_at
             if has_closed or grace <= 0:
                 is_dead = [get_alive_key(name).missing]
                 await return_claims(
                     self._session, name, is_interrupted=not has_closed, when=is_dead
                 )
             else:
-                pause = grace
+                pause = min(pause, grace)
         return pause
 
     async def _return_due_messages(self, state: CommitResult) -> float:
@@ -121,14 +128,14 @@ class Sweeper:
             await context.poll_event(changes, seconds)
 
 
-def _list_dead_consumers(state: CommitResult) -> list[tuple[str, bool]]:
+def _list_dead_consumers(state: CommitResult) -> dict[str, bool]:
     """Return their names, and whether they have closed in an orderly way."""
     consumers = {
         key.rpartition("/")[2]: bool(entry.raw)
         for key, entry in state.found.items()
         if key.startswith("state/consumers/")
     }
-    return [one for one in consumers.items() if get_alive_key(one[0]) not in state.found]
+    return {name: one for name, one in consumers.items() if get_alive_key(name) not in state.found}
 
 
 async def return_claims(
