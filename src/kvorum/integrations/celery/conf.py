@@ -37,7 +37,6 @@ def set_default(conf: Any, name: str, value: object) -> None:
 
 def override(conf: Any, name: str, value: object) -> None:
     """Replace a setting, even if the user has written it with a prefix."""
-    set_default(conf, name, value)  # before Celery 5.7, `config_from_object` clears all changes
     for key in _list_keys(conf, name):
         conf[key] = value
         if conf.get(name) is value:
