@@ -14,6 +14,7 @@ from celery import Celery, chord
 
 from kvorum import Client, OutcomeUnknown, Put
 from kvorum.integrations.celery import configure
+from kvorum.integrations.celery.backend.chords import Chord
 from kvorum.integrations.celery.store import get_shared_client
 from kvorum.testing import Factory
 from tests.e2e.celery.workers import Site, SiteFactory, stop_warmly
@@ -130,7 +131,7 @@ def test_only_the_last_part_of_a_chord_sends_the_callback_again(
         backend.on_chord_part_return(part, "SUCCESS", index)
 
     finish(0)
-    with patch.object(backend, "_collect_parts", side_effect=SystemExit), pytest.raises(SystemExit):
+    with patch.object(Chord, "_collect_results", side_effect=SystemExit), pytest.raises(SystemExit):
         finish(1)
     finish(repeated)
     assert site.db.count(prefix="bodies/") == callbacks

@@ -177,6 +177,31 @@ def test_only_a_worker_waits_through_an_outage(
 
 
 @pytest.mark.realtime
+def test_outage_does_not_time_out_a_nested_chord(
+    app: Celery, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    app.conf.result_chord_join_timeout = 0.001
+    inner = app.GroupResult("inner", [app.AsyncResult("1")])
+    app.backend.apply_chord(("chord", [app.AsyncResult("0"), inner]), None)
+    app.backend.set_chord_size("chord", 2)
+    for index in range(2):
+        app.backend.mark_as_done(str(index), index)
+    commit, errors = Client.commit, [Unavailable("down")] * 2
+
+    def fail_to_read_results(db: Client, *ops: Any, **options: Any) -> Any:
+        if errors and str(ops[0].key).startswith("results/"):
+            raise errors.pop()
+        return commit(db, *ops, **options)
+
+    act_as_worker(monkeypatch)
+    monkeypatch.setattr(Client, "commit", fail_to_read_results)
+    for index in range(2):
+        finish_part(app, index, index)
+    (message,) = get_shared_client(app).range(prefix="bodies/")
+    assert (errors, b"[[[0, [1]]]" in message.raw) == ([], True)
+
+
+@pytest.mark.realtime
 def test_timeout_of_get_also_applies_in_a_worker(monkeypatch: pytest.MonkeyPatch) -> None:
     act_as_worker(monkeypatch)
     with (
@@ -204,14 +229,19 @@ def test_writes_stop_at_their_level(
                 write()
         act_as_worker(monkeypatch)
         app.backend.mark_as_done("a", "fits into the reserve")
-        value = "x" * 1_000_000
-        Thread(target=app.backend.mark_as_done, args=("b", value), daemon=True).start()
-        Thread(target=finish_part, args=(app, 0, value), daemon=True).start()
+        value = "x" * 600_000
+        writers = [
+            Thread(target=app.backend.mark_as_done, args=("b", value), daemon=True),
+            Thread(target=finish_part, args=(app, 0, value), daemon=True),
+        ]
+        for writer in writers:
+            writer.start()
         wait_for(lambda: caplog.text.count("waiting for space") >= 2, "both to wait")
         assert (db.get("results/b"), db.count(prefix="chords/")) == (None, 0)
         db.delete(prefix="ballast/")
         db.cluster.compact(db.revision())
-        wait_for(lambda: db.get("results/b") and db.get("chords/chord/done"), "both writes")
+        wait_for(lambda: not any(writer.is_alive() for writer in writers), "both writes")
+        assert db.get("chords/chord/done")
         assert app.AsyncResult("b").result == value
 
 

@@ -7,7 +7,7 @@ Celery alone would do so only during a later ``get``. It does tell the backend a
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from contextlib import suppress
 from functools import wraps
 from threading import Lock, Thread
@@ -16,6 +16,7 @@ from typing import Any, Final
 from celery.result import AsyncResult, ResultSet
 from vine import barrier, promise
 
+from kvorum.integrations.celery.backend.waiting import list_unfinished
 from kvorum.integrations.celery.store import log
 
 _INTERVAL_SECONDS: Final = 0.2
@@ -31,7 +32,7 @@ class Subscription:
 
     def __init__(self, result: Any) -> None:
         self.result, self.promise = result, promise()
-        self.unfinished = {task.id: task for task in _list_tasks(result)}
+        self.unfinished = {task.id: task for task in list_unfinished(result)}
         self._first = Lock()
 
     def fulfill(self, *_: object) -> None:
@@ -103,14 +104,6 @@ class Notifier:
                 subscription.unfinished.pop(task_id)._maybe_set_cache(meta)
                 if not subscription.unfinished:
                     subscription.fulfill()
-
-
-def _list_tasks(result: Any) -> Iterator[Any]:
-    if isinstance(result, ResultSet):
-        for member in result.results:
-            yield from _list_tasks(member)
-    elif not result._cache:  # which Celery sets only once a task has finished
-        yield result
 
 
 def _subscribe(result: Any, callback: Any, on_error: Any) -> Any:

@@ -14,12 +14,13 @@ from typing import Any, Final, NamedTuple
 from celery import states
 from celery.canvas import maybe_signature
 from celery.exceptions import ChordError
-from celery.result import GroupResult, allow_join_result
+from celery.result import GroupResult, ResultSet, allow_join_result
 from kombu.exceptions import EncodeError
 from kombu.utils.encoding import ensure_bytes
 
 from kvorum.client import CommitResult, Entry, Get, Key, Put
 from kvorum.integrations.celery.backend.storage import Storage, outlast_soft_time_limit, read_whole
+from kvorum.integrations.celery.backend.waiting import list_unfinished
 from kvorum.integrations.celery.store import log
 from kvorum.recipes.large_values import Staged
 
@@ -126,7 +127,7 @@ class Chord:
     def _send_callback(self, callback: Any, count: int) -> Any:
         try:
             if (results := self._collect_results(count)) is not None:
-                callback.delay(results)
+                outlast_soft_time_limit(partial(callback.delay, results))
         except Exception as error:
             log.exception("Chord %r raised: %r", self._group_id, error)
             return self._backend.chord_error_from_stack(callback, _to_chord_error(error))
@@ -148,8 +149,17 @@ class Chord:
         app = self._backend.app
         if (nested := GroupResult.restore(self._group_id, app=app)) is None:
             return [part.result for part in parts]
+        self._load_results(nested)
         with allow_join_result():
-            return list(nested.join_native(timeout=app.conf.result_chord_join_timeout))
+            return [_join(one, app.conf.result_chord_join_timeout) for one in nested.results]
+
+    def _load_results(self, group: Any) -> None:
+        """Wait through an outage here, because it would count toward the timeout of a join."""
+        backend, tasks = self._backend, list(list_unfinished(group))
+        values = backend.mget([backend.get_key_for_task(task.id) for task in tasks])
+        for task, value in zip(tasks, values, strict=True):
+            if value is not None:
+                task._maybe_set_cache(backend.decode_result(value))
 
     def _read_parts(self) -> list[bytes]:
         """Return the parts in the order in which they have finished."""
@@ -157,6 +167,12 @@ class Chord:
         in_order = sorted(entries, key=lambda entry: entry.create_revision)
         values = (read_whole(self._db, entry) for entry in in_order)
         return [value for value in values if value is not None]
+
+
+def _join(result: Any, timeout: float) -> Any:
+    if isinstance(result, ResultSet):
+        return [_join(member, timeout) for member in result.results]
+    return result.get(timeout, follow_parents=False)
 
 
 def _to_chord_error(error: Exception) -> Any:

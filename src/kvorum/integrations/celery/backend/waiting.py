@@ -11,6 +11,7 @@ from typing import Any, Final
 
 from celery import VERSION, states
 from celery.exceptions import TimeoutError as ResultTimeoutError
+from celery.result import ResultSet
 
 from kvorum.client import Client, Get
 from kvorum.client.backoff import OutageBackoff
@@ -21,6 +22,15 @@ Meta = dict[str, Any]
 
 _ZERO_MEANS_NO_TIMEOUT: Final = VERSION < (5, 7)
 """As in Celery's own backends, which now look only once."""
+
+
+def list_unfinished(result: Any) -> Iterator[Any]:
+    """Yield the tasks of a result or a nested group that are not yet known to have finished."""
+    if isinstance(result, ResultSet):
+        for member in result.results:
+            yield from list_unfinished(member)
+    elif not result._cache:  # which Celery sets only once a task has finished
+        yield result
 
 
 class Timer:
