@@ -41,7 +41,14 @@ from kvorum.client.plan import Plan
 from kvorum.client.rpc_methods import KEEP_ALIVE, LEASE_GRANT, LEASE_REVOKE, RETRYABLE_TXN
 from kvorum.client.txn_ops import Scan, Touch
 from kvorum.pb import etcdserverpb as pb
-from kvorum.recipes.space import OVERHEAD_BYTES, Level, count_write, make_full_error, plan_has_room
+from kvorum.recipes.space import (
+    OVERHEAD_BYTES,
+    Level,
+    count_write,
+    make_full_error,
+    plan_has_room,
+    plan_usage,
+)
 
 if TYPE_CHECKING:
     from kvorum.client import AsyncClient, Client
@@ -209,7 +216,7 @@ def _announce(view: SessionWithOptions, notice: str, lease: int, level: Level | 
     if level is None or len(uploads) == 1:
         return
     size = 2 * sum(int(key.rpartition(".")[2]) for key in uploads)
-    if not (yield from plan_has_room(view, level, size)):
+    if size > (yield from plan_usage(view)).get_room(level):
         yield from view.call(LEASE_REVOKE, pb.LeaseRevokeRequest(ID=lease))
         raise make_full_error(level, size)
 

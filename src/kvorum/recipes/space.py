@@ -45,7 +45,9 @@ _FILL_BYTES_PER_SECOND: Final = 100 << 20
 _MIN_VALID_SECONDS: Final = 0.02
 _MAX_VALID_SECONDS: Final = 1.0
 _SAFE_SHARE: Final = 0.95
-"""Of the quota. It applies to the size of the file, which is larger than the size in use."""
+"""Of the quota, which a server compares with the size of its file, not with the size in use."""
+_FRAGMENTED_SHARE: Final = 0.4
+"""Of the quota. This much free space within the file may be in pieces that are too small to use."""
 _WRITERS_KEY: Final = "space/writers"
 _MAX_PAUSES: Final = 2
 """Per call, so that a thread gets its answer even if other threads keep writing."""
@@ -74,9 +76,19 @@ class Usage(NamedTuple):
     quota: float
     read_at: float
     """When the server was asked, on the monotonic clock."""
+    free: int = 0
+    """The unused space within the server's file."""
+
+    @property
+    def unusable(self) -> float:
+        """The part of the file that a write cannot count on."""
+        return self.used + min(self.free, _FRAGMENTED_SHARE * self.quota)
 
     def get_room(self, level: Level) -> float:
-        return level * self.quota - self.used
+        # The levels have the same order for the file, but closer together, because it stays large
+        # after a peak, until it is defragmented.
+        file_share = _SAFE_SHARE - (Level.RESERVE - level) / 5
+        return min(level * self.quota - self.used, file_share * self.quota - self.unusable)
 
 
 class Verdict(Enum):
@@ -95,7 +107,7 @@ def judge(room: float, size: int, unreported: int) -> Verdict:
 
 def is_risky(usage: Usage, level: Level, size: int) -> bool:
     """Whether a write fits, but the store would be full if other processes did the same now."""
-    headroom = _SAFE_SHARE * usage.quota - usage.used
+    headroom = min(_SAFE_SHARE * usage.quota - usage.used, usage.quota - usage.unusable)
     return size <= usage.get_room(level) and size * _ASSUMED_WRITERS > headroom
 
 
@@ -158,7 +170,8 @@ def _read(view: SessionWithOptions, gauge: Gauge) -> Plan[None]:
     read_at = monotonic()
     status = yield from view.call(STATUS, pb.StatusRequest())
     quota = inf if status.dbSizeQuota < 0 else status.dbSizeQuota or _ETCD_QUOTA_BYTES
-    gauge.update(Usage(status.dbSizeInUse, quota, read_at))
+    used = status.dbSizeInUse
+    gauge.update(Usage(used, quota, read_at, free=max(status.dbSize - used, 0)))
 
 
 def count_write(view: SessionWithOptions, size: int) -> None:
@@ -238,6 +251,6 @@ def make_full_error(level: Level, size: int) -> QuotaExceeded:
     """Return the error for a write that `has_room` has refused."""
     return QuotaExceeded(
         f"the store has no space for {size:,} more bytes, because the last {1 - level:.0%} of its"
-        " quota are reserved. Let the workers catch up, let results expire sooner, or run"
-        " `kvorumctl config set quota-backend-bytes`"
+        " quota are reserved. Let the workers catch up, let results expire sooner, compact and"
+        " defragment the store, or run `kvorumctl config set quota-backend-bytes`"
     )

@@ -12,7 +12,7 @@ import pytest
 from kvorum import AsyncClient, Client, Delete, InvalidRequest, QuotaExceeded
 from kvorum.recipes import large_values
 from kvorum.recipes.large_values import MAX_SMALL_BYTES, MAX_VALUE_BYTES, Head, read, stage
-from kvorum.recipes.space import Level
+from kvorum.recipes.space import Level, Usage
 from kvorum.testing import Factory
 from tests.harness.member_process import MemberProcess
 from tests.harness.polling import wait_for
@@ -120,3 +120,19 @@ def test_many_writers_stop_short_of_the_quota(
             assert sum(pool.map(fill, range(8))) * size > quota / 5
         with Client(member.endpoint, timeout=30) as db, db.lock("lock"):
             assert not db.cluster.status()[0].alarms
+
+
+@pytest.mark.parametrize(
+    ("used", "free", "open_levels"),
+    [
+        (10, 85, set(Level)),
+        (60, 30, set(Level)),
+        (82, 0, {Level.CLAIMS, Level.RESERVE}),
+        (70, 26, set()),
+    ],
+)
+def test_large_file_stops_writers_only_if_it_may_grow_to_the_quota(
+    used: int, free: int, open_levels: set[Level]
+) -> None:
+    usage = Usage(used, quota=100, read_at=0, free=free)
+    assert {level for level in Level if usage.get_room(level) > 0} == open_levels
