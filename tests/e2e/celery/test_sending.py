@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import shutil
 import time
+from itertools import count
 from pathlib import Path
 from typing import Any
 
@@ -11,7 +12,7 @@ import pytest
 from kombu.exceptions import OperationalError
 
 from kvorum import InvalidRequest, QuotaExceeded
-from kvorum.recipes.space import get_usage
+from kvorum.recipes.space import Level, get_usage
 from kvorum.testing import Factory
 from tests.e2e.celery.sending_tasks import add_queues
 from tests.e2e.celery.workers import Site, SiteFactory
@@ -118,6 +119,24 @@ def test_eager_task_in_a_web_process_does_not_wait(
 
 
 @pytest.mark.long
+def test_fan_out_that_fills_the_store_continues_when_its_tasks_have_run(
+    make_site: SiteFactory, kvorum_factory: Factory
+) -> None:
+    with kvorum_factory.member(quota_backend_bytes=QUOTA) as member:
+        site = make_site(member.url, task_ignore_result=True)
+        site.start_worker()
+        site.send("fan_out", "x" * 100_000)
+        log = site.machine.directory / "worker0.log"
+        wait_for(lambda: "waiting for space" in log.read_text(), "the task to wait")
+        with site.db.lock("lock"):
+            site.start_worker("--queues=other")
+            wait_for(lambda: site.db.count(prefix="bodies/") == 1, "the other tasks")
+        with site.db.watch(prefix="queues/other/") as changes:
+            free(site)
+            changes.wait(HANG_SECONDS)
+
+
+@pytest.mark.long
 def test_locks_keep_working_while_workers_fill_the_store(
     make_site: SiteFactory, kvorum_factory: Factory
 ) -> None:
@@ -128,17 +147,18 @@ def test_locks_keep_working_while_workers_fill_the_store(
         repeat = site.app.signature("tasks.repeat")
         chains = [(repeat.clone(("x", 100_000)) | repeat.clone((0,))).delay() for _ in range(150)]
         site.app.control.add_consumer("celery")
-        unfinished = {chain.id for chain in chains}
+        unfinished, rounds = {chain.id for chain in chains}, count()
 
         def is_done() -> bool:
-            if get_usage(site.db).used > 0.84 * QUOTA:
+            if get_usage(site.db).get_room(Level.NEW_WORK) < 0:
                 for _ in range(20):
                     with site.db.lock("lock"):
                         time.sleep(0.1)
                 assert not site.db.cluster.status()[0].alarms
                 collect()
                 site.db.cluster.compact(site.db.put("last", ""))
-                time.sleep(1)
+                if next(rounds) % 3 == 2:  # in between, the file grows although it has free space
+                    site.db.cluster.defragment(site.db.cluster.status()[0].member)
             return not site.db.count(prefix="bodies/")
 
         def collect() -> None:
@@ -147,7 +167,7 @@ def test_locks_keep_working_while_workers_fill_the_store(
                 unfinished.discard(entry.json()["task_id"])
                 site.db.delete(entry.key)
 
-        wait_for(is_done, "all chains", timeout=4 * HANG_SECONDS)
+        wait_for(is_done, "all chains", timeout=2 * HANG_SECONDS)
         collect()
         assert not unfinished
 
@@ -164,6 +184,16 @@ def test_large_tasks_commands_and_replies(make_site: SiteFactory, store: MemberP
     site.app.control.revoke(ids, reply=True, limit=1, timeout=HANG_SECONDS)
     (revoked,) = site.app.control.inspect(limit=1, timeout=HANG_SECONDS).revoked().values()
     assert sorted(revoked) == ids
+
+
+@pytest.mark.long
+def test_killed_sender_leaves_nothing_behind(make_site: SiteFactory, store: MemberProcess) -> None:
+    site = make_site(f"etcd://{store.endpoint}/{time.time_ns()}/")
+    with site.db.watch(prefix="parts/") as parts:
+        sender = site.machine.start("-c", "import tasks; tasks.repeat.delay('x' * 2**25, 0)")
+        parts.wait(HANG_SECONDS)
+        sender.kill()
+    wait_for(lambda: site.db.count() == site.db.count(prefix="bindings/"), "the parts to expire")
 
 
 def test_broadcast_and_temporary_topic_queues(make_site: SiteFactory) -> None:

@@ -160,19 +160,6 @@ def test_full_store_refuses_tasks_but_keeps_working(
         assert not site.db.cluster.status()[0].alarms
 
 
-def test_task_that_sends_others_cannot_fill_the_store(
-    make_site: SiteFactory, kvorum_factory: Factory
-) -> None:
-    with kvorum_factory.member(quota_backend_bytes=16 << 20) as member:
-        site = make_site(member.url)
-        site.start_worker()
-        with pytest.raises(QuotaExceeded, match="accepts no more tasks"):
-            site.send("fan_out", "x" * 100_000).get(HANG_SECONDS)
-        with site.db.lock("lock"):
-            site.start_worker("--queues=other")
-            site.wait_until_drained()
-
-
 def test_solo_pool_acknowledges_each_task_before_the_next(make_site: SiteFactory) -> None:
     site = make_site()
     for name, seconds in (("first", 0), ("second", 600)):
