@@ -34,6 +34,7 @@ class Claims(bootsteps.StartStopStep):  # type: ignore[misc]
         super().__init__(consumer, **options)
         self._receiver: Receiver | None = None
         guard_pool(consumer.pool)
+        consumer.on_close = partial(_keep_running_jobs, consumer.on_close, consumer.pool)
         consumer.on_unknown_task = partial(_postpone_unknown_task, consumer.on_unknown_task)
 
     def start(self, consumer: Any) -> None:
@@ -58,6 +59,15 @@ def _has_started(delivery: Delivery) -> bool:
     """Whether Celery is going to settle it."""
     request = delivery.request
     return request is not None and bool(request.time_start) and not request._already_cancelled
+
+
+def _keep_running_jobs(on_close: Callable[[], None], pool: Any) -> None:
+    """After a connection error, the prefork pool of Celery 5.5 also forgets its running jobs, which
+    would then never be acknowledged."""
+    jobs = getattr(getattr(pool, "_pool", None), "_cache", {})
+    running = {id: job for id, job in jobs.items() if job.accepted()}
+    on_close()
+    jobs.update({id: job for id, job in running.items() if not job.ready()})
 
 
 def _cancel_lost_tasks(consumer: Any) -> None:
