@@ -2,7 +2,7 @@
 
 - ``bodies/ID.SIZE``: a message. It is written once, and only its small *ticket* moves. The message
   is finished when this key is deleted, and whoever then claims the ticket deletes it too.
-- ``parts/bodies/ID.SIZE#...``: the parts of a *split* message (`large_values`).
+- ``parts/bodies/ID.SIZE#...``: the parts of a *split* message (see ``large_values.py``).
 - ``queues/QUEUE/TICKET``: the messages that wait, in order. In this key and the following ones, a
   split message has ``QUEUE+split``, which consumers that cannot read it never look at.
 - ``waiting/QUEUE/``: the consumers that wait for a message (`WaitingLine`).
