@@ -2,9 +2,13 @@
 
 - ``bodies/ID.SIZE``: a message. It is written once, and only its small *ticket* moves. The message
   is finished when this key is deleted, and whoever then claims the ticket deletes it too.
-- ``parts/bodies/ID.SIZE#...``: the parts of a *split* message (see ``large_values.py``).
+- ``parts/bodies/ID.SIZE#...``: the parts of a *split* message, and ``uploads/``: those that are
+  still being written (`kvorum.recipes.large_values`).
 - ``queues/QUEUE/TICKET``: the messages that wait, in order. In this key and the following ones, a
   split message has ``QUEUE+split``, which consumers that cannot read it never look at.
+- ``queues/fence`` and ``queues/receipt`` tell a publisher what became of a lost request.
+- ``broadcasts/TOPIC/SUBJECT``: the latest message for all listeners. A split one has a key of its
+  own below ``broadcasts/TOPIC+split/SUBJECT/``.
 - ``waiting/QUEUE/``: the consumers that wait for a message (`WaitingLine`).
 - ``claims/LEASE/QUEUE/TICKET``: the messages that a consumer has not acknowledged yet.
 - ``state/alive/LEASE`` is on a consumer's lease, and ``state/consumers/LEASE`` outlasts it. When
