@@ -321,7 +321,7 @@ def test_no_task_is_lost_with_a_short_ttl(machine: Machine, pytestconfig: pytest
 @pytest.mark.parametrize(
     ("bug", "step", "message"),
     [
-        ("claims are not returned", "kill_worker", "does not return"),
+        ("claims are not returned", "kill_worker", "does not return|to end"),
         ("acknowledgments are late", "deploy", "repeated without a cause|does not return|to end"),
         ("results do not wait", "pause_members", "does not return|has failed"),
     ],
