@@ -12,10 +12,11 @@ from unittest.mock import patch
 import pytest
 from celery import Celery, chord
 
-from kvorum import Client, OutcomeUnknown, Put
+from kvorum import Client, OutcomeUnknown, Put, Unavailable
 from kvorum.integrations.celery import configure
 from kvorum.integrations.celery.backend.chords import Chord
 from kvorum.integrations.celery.store import get_shared_client
+from kvorum.recipes.blocking.call_context import RecipeCallContext
 from kvorum.testing import Factory
 from tests.e2e.celery.workers import Site, SiteFactory, stop_warmly
 from tests.harness.certificates import CertificateAuthority
@@ -84,9 +85,10 @@ def test_lost_responses_neither_lose_nor_repeat_tasks(
     assert (len(starts), starts.total()) == (61, 61)
 
 
+@pytest.mark.parametrize("outages", [0, 2])
 @pytest.mark.parametrize("arrives", [True, False])
 def test_message_is_written_once_if_its_response_is_lost(
-    make_site: SiteFactory, arrives: bool
+    make_site: SiteFactory, arrives: bool, outages: int
 ) -> None:
     """A second write would run the task again if a worker had taken it in the meantime."""
     site, commit, failures = make_site(), Client.commit, [OutcomeUnknown("no response")]
@@ -98,9 +100,20 @@ def test_message_is_written_once_if_its_response_is_lost(
             raise failures.pop()
         return commit(db, *ops, **options)
 
-    with patch.object(Client, "commit", lose_response):
+    # If the sender cannot find out what has happened, Celery calls it again.
+    search, down = RecipeCallContext.fence_and_read_history, [Unavailable("down")] * outages
+
+    def search_later(*arguments: Any) -> object:
+        if down:
+            raise down.pop()
+        return search(*arguments)
+
+    with (
+        patch.object(Client, "commit", lose_response),
+        patch.object(RecipeCallContext, "fence_and_read_history", search_later),
+    ):
         site.app.send_task("tasks.work", (0, "once"))
-    assert not failures
+    assert not failures + down
     assert [entry.version for entry in site.db.range(prefix="bodies/")] == [1]
 
 

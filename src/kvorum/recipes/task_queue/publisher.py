@@ -9,6 +9,7 @@ from __future__ import annotations
 import logging
 import time
 from collections.abc import Callable, Sequence
+from contextvars import ContextVar
 from functools import partial
 from secrets import token_hex
 from typing import Final, NamedTuple, TypeVar
@@ -50,6 +51,20 @@ class _Transaction(NamedTuple):
     ops: list[TxnOp]
     conditions: list[TxnGuard]
     values: list[Staged]
+    retried_as: Sequence[Message | Broadcast]
+    """The messages, if only their content shows that a later call is a retry."""
+
+
+class _Doubt(NamedTuple):
+    """A transaction whose outcome could not be found out in time."""
+
+    db: Client
+    transaction: _Transaction
+    fence: CommitResult
+
+
+_doubt: Final = ContextVar[_Doubt | None]("doubt", default=None)
+"""That of this thread's last call. A caller that retries may do so with another publisher."""
 
 
 def wait_for_space(attempt: Callable[[], T]) -> T:
@@ -103,10 +118,12 @@ class Publisher:
         Accepted work, such as the next task of a chain, may use the reserve of space, and waits for
         space and through outages. Anything else raises QuotaExceeded or Unavailable instead.
         Raises ValueTooLarge, OutcomeUnknown if the outcome cannot be found out, and the client's
-        other errors.
+        other errors. If the thread then publishes the same messages again, they are not doubled.
         """
         for message in messages:
             check_size(len(message.body))
+        if self._was_published(messages):
+            return True
         if not is_accepted_work:
             self._check_backlog(messages)
         while True:
@@ -118,6 +135,20 @@ class Publisher:
                 return False
             if not is_accepted_work:
                 raise Unavailable("the parts of a message expired before it could be sent")
+
+    def _was_published(self, messages: Sequence[Message | Broadcast]) -> bool:
+        """Whether this is the retry of a call that has succeeded. Raises OutcomeUnknown."""
+        if (doubt := _doubt.get()) is None:
+            return False
+        has_succeeded = False
+        if doubt.db is self._db and messages and doubt.transaction.retried_as == messages:
+            context = RecipeCallContext.without_waiting(self._db, _DESCRIPTION, None)
+            error = OutcomeUnknown("cannot find out whether the message was sent")
+            has_succeeded = _has_succeeded(
+                context, doubt.transaction, doubt.fence, error, waits=False
+            )
+        _doubt.set(None)
+        return has_succeeded
 
     def _check_backlog(self, messages: Sequence[Message | Broadcast]) -> None:
         size = sum(len(one.body) for one in messages if isinstance(one, Message))
@@ -150,7 +181,11 @@ class Publisher:
         markers = tickets or [Put(_RECEIPT, token_hex(8).encode())]
         writes = [op for value in values for op in (value.put, *value.keep)]
         conditions = [condition for value in values for condition in value.conditions]
-        return _Transaction(markers[0], [*markers, *writes, *ops], [*conditions, *when], values)
+        # Accepted work is rather sent twice than given up, and conditions recognize a retry.
+        retried_as = [] if waits or when else messages
+        return _Transaction(
+            markers[0], [*markers, *writes, *ops], [*conditions, *when], values, retried_as
+        )
 
     def _get_next_microseconds(self) -> int:
         """Messages keep their order even if the clock is set back."""
@@ -185,7 +220,10 @@ class Publisher:
                 # A write that crosses the quota can take effect and still raise the latter.
                 if isinstance(error, QuotaExceeded) and not waits:
                     raise
-                if _has_succeeded(context, transaction, fence, error, waits=waits):
+                _doubt.set(_Doubt(self._db, transaction, fence))
+                has_succeeded = _has_succeeded(context, transaction, fence, error, waits=waits)
+                _doubt.set(None)
+                if has_succeeded:
                     return CommitResult(True, 0, {}, 0)
             else:
                 if result or result.found.get(_FENCE) == fence.found.get(_FENCE):

@@ -36,6 +36,8 @@ _collector: Final = ContextVar[tuple[Client, Outbox] | None]("collector", defaul
 """The store whose messages this thread is holding back, and those messages."""
 _EVENT_PAUSE_SECONDS: Final = 10.0
 """How long events are dropped after one has failed, because each would block Celery's loop."""
+_MAX_COPIES, _MAX_COPIES_BYTES = 32, 1 << 20
+"""For a message with several queues. These fit into one request with etcd's default limits."""
 _MAX_EXEMPT_BYTES: Final = 4096
 """Commands and replies up to this size ignore the limits on space, so that an operator can still
 ping, revoke and shut down."""
@@ -138,8 +140,10 @@ class PublishingChannel(DeclaringChannel):
         if (collector := _collector.get()) and collector[0] is self._db:
             collector[1].extend(outbox)
             return
-        for one in outbox:  # together, they could be too large for a request
-            _run(partial(self._publisher.publish, [one], is_accepted_work=waits), waits=waits)
+        # In one transaction, a retry cannot repeat the copies that have arrived.
+        fits = len(outbox) <= _MAX_COPIES and len(outbox) * len(data) <= _MAX_COPIES_BYTES
+        for batch in [outbox] if fits else ([one] for one in outbox):
+            _run(partial(self._publisher.publish, batch, is_accepted_work=waits), waits=waits)
 
     def _send_control(self, message: Any, data: bytes, exchange: str, routing_key: str) -> None:
         level = None if len(data) <= _MAX_EXEMPT_BYTES else Level.RESERVE
