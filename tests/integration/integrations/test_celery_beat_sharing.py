@@ -101,6 +101,22 @@ def test_each_application_sends_its_own_entries(site: Site) -> None:
 
 
 @pytest.mark.realtime
+def test_runs_of_two_applications_have_different_ids(site: Site) -> None:
+    """Otherwise they would share a result, and `Once` would drop one of them."""
+    entry = every_interval("report") | {"last_run_at": datetime.now(UTC) - timedelta(seconds=1)}
+
+    def list_runs(name: str) -> dict[str, str]:
+        headers = (message["headers"] for message in site.list_messages("report"))
+        return {one["due"]: one["id"] for one in headers if name in one["argsrepr"]}
+
+    site.start(site.create_app("shop", report=entry | {"args": ["shop"]}))
+    site.wait_for_runs("report")
+    site.start(site.create_app("blog", report=entry | {"args": ["blog"]}))
+    wait_for(lambda: bool(list_runs("shop").keys() & list_runs("blog")), "a common due time")
+    assert set(list_runs("shop").values()).isdisjoint(list_runs("blog").values())
+
+
+@pytest.mark.realtime
 def test_renamed_application_continues_without_repetitions(site: Site) -> None:
     yesterday = datetime.now(UTC) - timedelta(days=1, seconds=1)
     schedule = {

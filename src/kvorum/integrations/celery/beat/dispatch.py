@@ -22,12 +22,14 @@ from kvorum.integrations.celery.store import log
 _RETRY_MS: Final = 5000
 
 
-def build_options(calendar: Calendar, due: int) -> dict[str, Any]:
-    """Return the options of a run's message. Its ID is the same, whichever machine sends it."""
-    entry, options = calendar.entry, calendar.celery_options
+def build_options(plan: Plan, due: int) -> dict[str, Any]:
+    """Return the options of a run's message. Its ID is the same, whichever machine sends it, but
+    differs from that of another application's entry with the same name."""
+    entry, options = plan.calendar.entry, plan.calendar.celery_options
+    name = plan.key.removeprefix("runs/")  # for the first record, as with legacy beats
     due_text = datetime.fromtimestamp(due / 1000, UTC).isoformat()
     return options | {
-        "task_id": str(uuid5(NAMESPACE_URL, f"{entry.task} {entry.name} {due_text}")),
+        "task_id": str(uuid5(NAMESPACE_URL, f"{entry.task} {name} {due_text}")),
         "headers": {**(options.get("headers") or {}), "due": due_text},
         "retry": False,  # a retry could duplicate the message
     }
@@ -101,7 +103,7 @@ class Dispatcher:
         scheduler, entry = self._scheduler, plan.calendar.entry
         log.info("Scheduler: Sending due task %s (%s)", entry.name, entry.task)
         try:
-            run = scheduler.Entry(**dict(entry, options=build_options(plan.calendar, due)))
+            run = scheduler.Entry(**dict(entry, options=build_options(plan, due)))
             scheduler.apply_async(run, producer, advance=False)
         except Exception as error:
             log.error("beat: Cannot send %r: %s", entry.name, error)
