@@ -18,7 +18,9 @@ from django.core.exceptions import ImproperlyConfigured
 
 from kvorum import Client, InvalidRequest, InvalidValue, OutcomeUnknown, Unavailable
 from kvorum.client.blocking.transport import Transport
+from kvorum.client.internal import send as send_rpc
 from kvorum.client.plan import RpcAttemptStep
+from kvorum.client.rpc_methods import LEASE_REVOKE
 from kvorum.common.errors import Code
 from kvorum.http2.core.grpc_headers import RpcError
 from kvorum.integrations.django.cache import KvorumCache
@@ -114,6 +116,35 @@ def test_largest_value(cache: KvorumCache) -> None:
     with pytest.raises(InvalidRequest, match="the limit is 32 MiB"):
         cache.set("key", value + LARGE)
     assert cache.get("key") is None
+
+
+@pytest.mark.parametrize("meanwhile", ["set", "expiry"])
+def test_large_value_loses_its_parts(
+    shared_server_kvorum: MemberProcess,
+    make_cache: CacheFactory,
+    monkeypatch: pytest.MonkeyPatch,
+    meanwhile: str,
+) -> None:
+    """Many requests render a large page at once. None may delete what another has stored."""
+    url, send = make_url(shared_server_kvorum.endpoint), Transport._send
+    cache, other = make_cache(url), make_cache(url + "1")
+    cache.set("key", LARGE + b"old")
+
+    def overtake(transport: Transport, step: RpcAttemptStep) -> Any:
+        is_own = transport is get_client(cache)._transport
+        if is_own and is_conditional(step) and b"generation" in step.message:
+            if meanwhile == "set":
+                other.set("key", LARGE + b"other")
+            else:
+                monkeypatch.undo()
+                (upload,) = get_client(other).range(prefix="uploads/")
+                send_rpc(get_client(other), LEASE_REVOKE, pb.LeaseRevokeRequest(ID=upload.lease))
+                other.touch("key")
+        return send(transport, step)
+
+    monkeypatch.setattr(Transport, "_send", overtake)
+    assert cache.set_many({"key": LARGE + b"own"}) == []
+    assert cache.get("key")[len(LARGE) :] == (b"other" if meanwhile == "set" else b"own")
 
 
 def test_clear_deletes_only_its_prefix(

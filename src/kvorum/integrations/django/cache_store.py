@@ -127,6 +127,8 @@ class CacheStore:
         return dropped
 
     def _set_batch(self, values: Mapping[str, bytes], deadline: float) -> bool:
+        large = [self._make_key(name) for name in values if large_values.is_large(values[name])]
+        old_heads = self._read_heads(large)
         for _ in range(_MAX_SET_ATTEMPTS):
             try:
                 self._generation.ensure_current(self._db)
@@ -139,7 +141,16 @@ class CacheStore:
             except QuotaExceeded:
                 self._budget.report_drop()
                 break
+            if self._read_heads(large) - old_heads:
+                # Another large value has deleted the parts, and counts as the later write. If each
+                # writer tried again, they would keep deleting each other's.
+                return True
         return False
+
+    def _read_heads(self, keys: Sequence[str]) -> set[bytes]:
+        """Return what identifies the large values among these keys."""
+        found = self._generation.read(self._db, keys).found.values() if keys else ()
+        return set(filter(large_values.is_head, (Record.parse(one.raw).body for one in found)))
 
     def _commit(self, writes: Sequence[Write]) -> bool:
         ops = [op for write in writes for op in write.ops]
