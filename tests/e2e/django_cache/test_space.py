@@ -5,6 +5,7 @@ from __future__ import annotations
 import random
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from itertools import count
 from pathlib import Path
 from typing import Final
 
@@ -64,7 +65,7 @@ def test_current_entries_take_a_quarter(
     member: MemberProcess, make_cache: CacheFactory, size: int
 ) -> None:
     url = make_url(member.endpoint)
-    caches = [make_cache(url + str(n), KEY_PREFIX=str(n), TIMEOUT=None) for n in range(2)]
+    caches = [make_cache(url + str(n), KEY_PREFIX=str(n), TIMEOUT=3600) for n in range(2)]
     stored, per_call = 0, 200_000 // size or 1
     for cache in caches * 1000:
         data = dict.fromkeys(range(stored, stored + per_call), bytes(size))
@@ -74,6 +75,17 @@ def test_current_entries_take_a_quarter(
     assert 0.15 < stored * size / QUOTA < 0.33
     cache.clear()
     assert cache.set_many(data) == []
+
+
+def test_entries_without_a_timeout_leave_space_for_the_others(
+    member: MemberProcess, make_cache: CacheFactory
+) -> None:
+    cache, names = make_cache(make_url(member.endpoint)), count()
+    while not cache.set_many({next(names): bytes(10_000) for _ in range(20)}, None):
+        pass
+    assert 0.1 < next(names) * 10_000 / QUOTA < 0.22
+    assert cache.set_many(dict.fromkeys("abcde", bytes(200_000)), 60) == []
+    assert cache.add("counter", 1, None)
 
 
 def test_full_store(member: MemberProcess, db: Client, make_cache: CacheFactory) -> None:

@@ -24,6 +24,9 @@ log: Final = logging.getLogger("kvorum.django")
 
 _SHARES: Final = {Level.CACHE: 0.25, Level.CACHE_COUNTERS: 0.3}
 """The share of the quota that current entries may take."""
+_PERMANENT_SHARE: Final = 2 / 3
+"""The part of that for entries without a timeout. Nothing evicts them, so if they could take it
+all, the cache would never recover."""
 _MAX_COUNTER_BYTES: Final = 1024
 """Up to this size, a value of ``add``, ``incr`` or ``touch`` may be a counter or a lock."""
 _SAMPLES_PER_QUOTA: Final = 1024
@@ -53,16 +56,18 @@ class Budget:
     lock, because a lost update only makes the estimate slightly worse."""
 
     def __init__(self) -> None:
-        self._measured = self._written = 0
+        self._measured = self._permanent = self._written = 0
         self._measured_at = self._warned_at = -inf
 
-    def admits(self, db: Client, size: int, level: Level) -> bool:
+    def admits(self, db: Client, size: int, level: Level, *, expires: bool) -> bool:
         """Return whether an entry fits into the cache's share, and if so, count it."""
         size += space.OVERHEAD_BYTES
         limit = _SHARES[level] * space.get_usage(db).quota
         if self._is_outdated(size, limit):
             self._measure(db)
         if self._measured + self._written + size > limit:
+            return False
+        if not expires and self._permanent + self._written + size > limit * _PERMANENT_SHARE:
             return False
         self._written += size
         return True
@@ -76,6 +81,7 @@ class Budget:
     def _measure(self, db: Client) -> None:
         self._written = 0
         sample = db.commit(Get(prefix=SIZES)).found.values()
+        self._permanent = sum(int(one.raw) for one in sample if not one.lease)
         self._measured, self._measured_at = sum(int(one.raw) for one in sample), monotonic()
 
     def forget(self) -> None:
@@ -87,7 +93,8 @@ class Budget:
             self._warned_at = monotonic()
             log.warning(
                 "the cache is dropping new entries, because it takes a quarter of the store's"
-                " quota, or the store is three quarters full. Use shorter timeouts, or run"
+                " quota, its entries without a timeout take a sixth, or the store is three quarters"
+                " full. Use shorter timeouts, call cache.clear(), or run"
                 " `kvorumctl config set quota-backend-bytes`"
             )
 

@@ -164,9 +164,9 @@ class CacheStore:
         self, key: str, value: bytes, deadline: float, level: Level, *, is_new: bool = True
     ) -> Write:
         """Upload the parts of a large value. Raises QuotaExceeded."""
-        if is_new and not self._budget.admits(self._db, len(value), level):
-            raise QuotaExceeded("the cache has used up its share of the store's quota")
         ttl = choose_lease_ttl(deadline - time.time())
+        if is_new and not self._budget.admits(self._db, len(value), level, expires=bool(ttl)):
+            raise QuotaExceeded("the cache has used up its share of the store's quota")
         staged = large_values.stage(self._db, key, value, ttl=ttl, level=level)
         record = Record.create(deadline, get_view(self._db).encode_value(staged.put.value))
         ops = *staged.cleanup, *staged.keep, update_sample(self._db, key, len(value), ttl)
