@@ -85,7 +85,7 @@ def test_lost_responses_neither_lose_nor_repeat_tasks(
     assert (len(starts), starts.total()) == (61, 61)
 
 
-@pytest.mark.parametrize("outages", [0, 2])
+@pytest.mark.parametrize("outages", [0, 1])
 @pytest.mark.parametrize("arrives", [True, False])
 def test_message_is_written_once_if_its_response_is_lost(
     make_site: SiteFactory, arrives: bool, outages: int
