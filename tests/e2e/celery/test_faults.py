@@ -148,9 +148,11 @@ class Run:
         with suppress(QuotaExceeded):
             for _ in range(3 * QUOTA_BYTES // FILLER_BYTES // 2):
                 pending.append(site.send("make_noise", FILLER_BYTES))
-        level = space.Level.NEW_WORK * QUOTA_BYTES
         wait_for(
-            lambda: space.get_usage(site.db).used > level, "a full store", timeout=self._patience
+            lambda: not space.has_room(site.db, space.Level.CLAIMS, FILLER_BYTES),
+            "a full store",
+            timeout=self._patience,
+            interval=1,
         )
         time.sleep(3)
         self._lock_user.check("filling the quota")
@@ -161,6 +163,8 @@ class Run:
                 result.forget()
                 pending.remove(result)
             self._compact()
+            for member in site.db.cluster.members():  # as the autopilot would
+                site.db.cluster.defragment(member.id)
             return not pending
 
         wait_for(discard_results, "the accepted tasks", timeout=self._patience, interval=1)
