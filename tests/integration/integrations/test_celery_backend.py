@@ -15,7 +15,7 @@ from uuid import uuid4
 
 import pytest
 from celery import Celery, group
-from celery.exceptions import ImproperlyConfigured, SoftTimeLimitExceeded
+from celery.exceptions import ImproperlyConfigured
 from celery.exceptions import TimeoutError as ResultTimeoutError
 from kombu.exceptions import EncodeError
 
@@ -171,7 +171,7 @@ def test_only_a_worker_waits_through_an_outage(
         with pytest.raises(Unavailable):
             call()
     act_as_worker(monkeypatch)
-    errors += [Unavailable("down"), SoftTimeLimitExceeded(), OutcomeUnknown("lost")]
+    errors += [Unavailable("down"), OutcomeUnknown("lost")]
     app.backend.mark_as_revoked("a")
     assert (errors, app.AsyncResult("a").state) == ([], "REVOKED")
 

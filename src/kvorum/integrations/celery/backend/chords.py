@@ -19,7 +19,7 @@ from kombu.exceptions import EncodeError
 from kombu.utils.encoding import ensure_bytes
 
 from kvorum.client import CommitResult, Entry, Get, Key, Put
-from kvorum.integrations.celery.backend.storage import Storage, outlast_soft_time_limit, read_whole
+from kvorum.integrations.celery.backend.storage import Storage, read_whole
 from kvorum.integrations.celery.backend.waiting import list_unfinished
 from kvorum.integrations.celery.store import log
 from kvorum.recipes.large_values import Staged
@@ -105,8 +105,7 @@ class Chord:
         part = Part(request.group_index, request.id, state, backend.encode_result(result, state))
         value = ensure_bytes(backend.encode(list(part)))
         commit = partial(self._commit_part, key, state == states.SUCCESS)
-        write = partial(self._storage.write, key, value, self._ttl, commit)
-        found = outlast_soft_time_limit(write).found
+        found = self._storage.write(key, value, self._ttl, commit).found
         done, size, extra = (found.get(counter) for counter in self._list_counters())
         return Progress(done, size, extra, found.get(key))
 
@@ -127,7 +126,7 @@ class Chord:
     def _send_callback(self, callback: Any, count: int) -> Any:
         try:
             if (results := self._collect_results(count)) is not None:
-                outlast_soft_time_limit(partial(callback.delay, results))
+                callback.delay(results)
         except Exception as error:
             log.exception("Chord %r raised: %r", self._group_id, error)
             return self._backend.chord_error_from_stack(callback, _to_chord_error(error))
@@ -135,7 +134,7 @@ class Chord:
 
     def _collect_results(self, count: int) -> list[Any] | None:
         """Return None if a repetition of the last part was faster. Raises ChordError."""
-        values = outlast_soft_time_limit(partial(self._storage.run, self._read_parts))
+        values = self._storage.run(self._read_parts)
         if not values:
             return None
         if len(values) < count:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import UserList
 from collections.abc import Iterator, Sequence
 from datetime import timedelta
-from functools import cached_property, partial
+from functools import cached_property
 from math import ceil, nan
 from typing import Any, Final
 
@@ -19,7 +19,7 @@ from kombu.utils.encoding import ensure_bytes
 from kvorum.client import Key
 from kvorum.integrations.celery.backend.callbacks import Notifier, extend_then
 from kvorum.integrations.celery.backend.chords import Chord
-from kvorum.integrations.celery.backend.storage import Storage, outlast_soft_time_limit
+from kvorum.integrations.celery.backend.storage import Storage
 from kvorum.integrations.celery.backend.waiting import Meta, Timer, Wait
 from kvorum.integrations.celery.store import get_backend_client
 from kvorum.integrations.stores import UNNAMED, hide_password
@@ -102,11 +102,7 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
     def _store_meta(self, meta: Meta) -> None:
         """A success is final. Otherwise, a task that runs again could take it back."""
         key, value = Key(self.get_key_for_task(meta["task_id"])), ensure_bytes(self.encode(meta))
-        write = partial(self._storage.put_unless, key, value, self._ttl, self._is_success)
-        if meta["status"] in states.READY_STATES:
-            outlast_soft_time_limit(write)
-        else:
-            write()
+        self._storage.put_unless(key, value, self._ttl, self._is_success)
 
     def _is_success(self, value: bytes) -> bool:
         return bool(self.decode(value)["status"] == states.SUCCESS)

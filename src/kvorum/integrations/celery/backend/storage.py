@@ -7,17 +7,16 @@ an error instead, and leaves the reserve to the workers.
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from contextlib import suppress
 from functools import partial
 from typing import Final, TypeVar
 
-from celery.exceptions import SoftTimeLimitExceeded
 from kombu.exceptions import EncodeError
 
 from kvorum.client import Client, CommitResult, Delete, Entry, Get, Key
 from kvorum.client.errors import InvalidRequest
 from kvorum.integrations.celery.accepted_work import is_accepted_work
 from kvorum.integrations.celery.store import is_too_large, keep_trying
+from kvorum.integrations.celery.time_limits import outlast_time_limits
 from kvorum.recipes import large_values
 from kvorum.recipes.large_values import Staged, ValueTooLarge
 from kvorum.recipes.space import Level
@@ -27,13 +26,6 @@ T = TypeVar("T")
 
 _MAX_READS: Final = 32
 """Per transaction, which limits the size of its response."""
-
-
-def outlast_soft_time_limit(write: Callable[[], T]) -> T:
-    """Write the outcome of a task, which the task's time limit must not interrupt any more."""
-    while True:
-        with suppress(SoftTimeLimitExceeded):
-            return write()
 
 
 def read_values(db: Client, keys: Sequence[str]) -> dict[str, bytes]:
@@ -65,7 +57,7 @@ class Storage:
         """Make requests that are safe to repeat. A worker repeats them until they succeed."""
         if not is_accepted_work():
             return attempt()
-        return wait_for_space(partial(keep_trying, attempt))
+        return outlast_time_limits(partial(wait_for_space, partial(keep_trying, attempt)))
 
     def read(self, keys: Sequence[str]) -> dict[str, bytes]:
         return self.run(partial(read_values, self.db, keys))

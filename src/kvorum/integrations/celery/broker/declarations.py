@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from contextlib import suppress
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from celery.exceptions import ImproperlyConfigured
@@ -19,6 +20,7 @@ from kvorum.integrations.celery.broker.routing import (
     make_listener_key,
 )
 from kvorum.integrations.celery.store import keep_trying
+from kvorum.integrations.celery.time_limits import outlast_time_limits
 from kvorum.recipes.task_queue.purge import purge
 from kvorum.recipes.task_queue.tickets import SPLIT_SUFFIX
 
@@ -68,7 +70,7 @@ class DeclaringChannel(virtual.Channel):  # type: ignore[misc]
 
         # A sender declares a queue before its first message, so this must wait like the message.
         if is_in_task():
-            keep_trying(bind, QuotaExceeded)
+            outlast_time_limits(partial(keep_trying, bind, QuotaExceeded))
         elif is_accepted_work():
             try:
                 bind()

@@ -19,6 +19,7 @@ from kvorum.integrations.celery.accepted_work import get_running_task, is_accept
 from kvorum.integrations.celery.broker.declarations import DeclaringChannel
 from kvorum.integrations.celery.broker.routing import Route, escape, find_route, is_fanout_for_tasks
 from kvorum.integrations.celery.store import is_too_large, keep_trying, log
+from kvorum.integrations.celery.time_limits import outlast_time_limits
 from kvorum.recipes.large_values import ValueTooLarge
 from kvorum.recipes.space import Level
 from kvorum.recipes.task_queue.messages import Broadcast, Message
@@ -83,7 +84,7 @@ def _explain(error: Error, size: int) -> Error:
 
 
 def _run(attempt: Callable[[], T], *, waits: bool) -> T:
-    return keep_trying(attempt) if waits else attempt()
+    return outlast_time_limits(partial(keep_trying, attempt)) if waits else attempt()
 
 
 class PublishingChannel(DeclaringChannel):

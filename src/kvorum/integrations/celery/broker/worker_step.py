@@ -14,6 +14,7 @@ from kvorum.integrations.celery.broker.channel import Channel, get_delivery
 from kvorum.integrations.celery.broker.receiver import Delivery, Receiver
 from kvorum.integrations.celery.broker.start_guard import guard_pool, guard_worker, settle
 from kvorum.integrations.celery.store import log
+from kvorum.integrations.celery.time_limits import adjust_time_limits, prepare_for_forks
 from kvorum.recipes.task_queue.holdings import Outcome
 
 _UNKNOWN_TASK_SECONDS: Final = 24 * 3600
@@ -22,6 +23,7 @@ _UNKNOWN_TASK_SECONDS: Final = 24 * 3600
 
 def install_worker_step(worker: Any) -> None:
     guard_worker(worker)
+    prepare_for_forks()
     worker.app.steps["consumer"].add(Claims)
 
 
@@ -42,6 +44,7 @@ class Claims(bootsteps.StartStopStep):  # type: ignore[misc]
         if not isinstance(channel, Channel):  # the application has since changed its broker
             return
         if self._receiver is None:
+            adjust_time_limits(consumer.pool, consumer.timer)
             self._receiver = Receiver(channel.connection, partial(_cancel_lost_tasks, consumer))
         channel.borrow_receiver(self._receiver)
         # Celery has forgotten the tasks that were waiting when it lost its previous connection.
