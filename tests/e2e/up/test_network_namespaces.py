@@ -57,12 +57,18 @@ class NamespacedHost:
 
         return wait_for(poll_output, "the member to be ready", timeout=100)
 
-    def run_ctl(self, *args: str) -> str:
+    def run_ctl(self, *args: str, stdin: str = "") -> str:
         command = make_netns_command(
             self._namespace, [str(KVORUM_BINARY.with_name("kvorumctl")), *args]
         )
         return subprocess.run(
-            command, env=self._env, capture_output=True, text=True, check=True, timeout=60
+            command,
+            env=self._env,
+            input=stdin,
+            capture_output=True,
+            text=True,
+            check=True,
+            timeout=60,
         ).stdout
 
     def kill(self) -> None:
@@ -89,9 +95,10 @@ def test_cluster_forms_and_replaces_lost_machine(network: NamespaceNetwork, tmp_
         NamespacedHost(node.namespace, tmp_path / f"{n}") for n, node in enumerate(network.hosts)
     ]
     first, second, third, fourth = hosts
+    password = "for-this-test"
     try:
         output = first.run_up()
-        password = re.findall(r"password (\w+)", output)[0]
+        first.run_ctl("user", "passwd", "root", "--interactive=false", stdin=f"{password}\n")
         output = second.run_up("--join", extract_token(output))
         output = third.run_up("--join", extract_token(output))
         for number, host in enumerate(hosts[:3]):

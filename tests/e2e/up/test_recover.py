@@ -130,7 +130,8 @@ def test_second_recovery_from_older_data_raises_revision_again(
     first.delete_data()
     first.start()
     first.wait_for_text(f"`kvorumctl recover` on {older.address}")
-    assert "raised by 2,000,000,000" in run_ctl(older.member_dir, "kvorumctl recover --yes")
+    output = run_ctl(older.member_dir, "kvorumctl recover --yes")
+    assert "raised by at least 2,000,000,000" in output
     first.wait_for_write()
 
 
