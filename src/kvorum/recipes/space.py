@@ -1,7 +1,8 @@
 """How full a store is, so that caches and tasks stop short of the quota, and locks keep working.
 
 Before a write, ask `has_room` for the writer's `Level`. All clients that share connections share
-one gauge, which asks the server about once per second, and more often near a limit.
+one gauge, which asks the server about once per second, and more often near a limit. The members'
+files differ in size, and the first to reach the quota stops all writes, so the fullest one counts.
 
 A server reports its size with a delay, and other processes write too. So a process uses only a
 part of the free space at a time, and near a limit it pauses until the size includes its writes.
@@ -20,10 +21,10 @@ from time import monotonic
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from weakref import WeakKeyDictionary
 
-from kvorum.client.errors import QuotaExceeded
+from kvorum.client.errors import Error, QuotaExceeded
 from kvorum.client.internal import get_view, run_plan, run_plan_async
 from kvorum.client.operations import kv, transactions
-from kvorum.client.plan import Plan, SleepStep
+from kvorum.client.plan import Endpoint, Plan, SleepStep
 from kvorum.client.rpc_methods import IDEMPOTENT_TXN, STATUS
 from kvorum.client.txn_ops import Get, Put
 from kvorum.pb import etcdserverpb as pb
@@ -48,6 +49,11 @@ _SAFE_SHARE: Final = 0.95
 """Of the quota, which a server compares with the size of its file, not with the size in use."""
 _FRAGMENTED_SHARE: Final = 0.4
 """Of the quota. This much free space within the file may be in pieces that are too small to use."""
+_ALL_MEMBERS_SHARE: Final = 0.25
+"""Of the quota. While one member uses less, no other can be near a limit, so they are not asked."""
+_MEMBER_TIMEOUT_SECONDS: Final = 1.0
+_SILENCE_FACTOR: Final = 20
+"""A member that fails to respond is left out for this many times as long as that took."""
 _WRITERS_KEY: Final = "space/writers"
 _MAX_PAUSES: Final = 2
 """Per call, so that a thread gets its answer even if other threads keep writing."""
@@ -122,6 +128,7 @@ class Gauge:
     def __init__(self) -> None:
         self.pid = os.getpid()
         self.usage = Usage(0, 0, -inf)
+        self.skipped_until: dict[Endpoint, float] = {}
         self._lock = threading.RLock()
         self._writes: deque[tuple[float, int]] = deque()
         self._unreported = 0
@@ -168,10 +175,36 @@ def _get_gauge(view: SessionWithOptions) -> Gauge:
 
 def _read(view: SessionWithOptions, gauge: Gauge) -> Plan[None]:
     read_at = monotonic()
-    status = yield from view.call(STATUS, pb.StatusRequest())
+    usage = _parse_usage((yield from view.call(STATUS, pb.StatusRequest())), read_at)
+    if usage.used > _ALL_MEMBERS_SHARE * usage.quota:
+        others = yield from _ask_other_members(view, gauge)
+        usages = usage, *(_parse_usage(status, read_at) for status in others)
+        usage = min(usages, key=lambda one: one.get_room(Level.RESERVE))
+    gauge.update(usage)
+
+
+def _parse_usage(status: pb.StatusResponse, read_at: float) -> Usage:
     quota = inf if status.dbSizeQuota < 0 else status.dbSizeQuota or _ETCD_QUOTA_BYTES
     used = status.dbSizeInUse
-    gauge.update(Usage(used, quota, read_at, free=max(status.dbSize - used, 0)))
+    return Usage(used, quota, read_at, free=max(status.dbSize - used, 0))
+
+
+def _ask_other_members(view: SessionWithOptions, gauge: Gauge) -> Plan[list[pb.StatusResponse]]:
+    session, statuses = view.session, []
+    for endpoint in [one for one in session.endpoints if one is not session.endpoint]:
+        if (started_at := monotonic()) < gauge.skipped_until.get(endpoint, -inf):
+            continue
+        # Most of the caller's time is for its write.
+        timeout = min(_MEMBER_TIMEOUT_SECONDS, view.get_request_timeout() / 4)
+        try:
+            status = yield from session.call(STATUS, pb.StatusRequest(), timeout, at=endpoint)
+        except Error:
+            seconds = _SILENCE_FACTOR * (monotonic() - started_at)
+            gauge.skipped_until[endpoint] = monotonic() + seconds
+        else:
+            if status.leader:  # a member that is cut off would report its old size forever
+                statuses.append(status)
+    return statuses
 
 
 def count_write(view: SessionWithOptions, size: int) -> None:
