@@ -51,8 +51,10 @@ def prepare_tests(sources: Path, directory: Path) -> None:
     shutil.copytree(sources / "t", directory / "t")
     for name in FILES:
         path = directory / "t" / "integration" / name
-        guard = r"""(if not manager.app.conf.result_backend.startswith)\(['"]redis['"]\)"""
-        text = re.sub(guard, r'\1(("redis", "kvorum"))', path.read_text())
+        guard = r"""(if not manager.app.conf.result_backend.startswith)\(+['"]redis.*:"""
+        text = re.sub(guard, r'\1(("redis", "kvorum")):', path.read_text())
+        # Chords of a thousand tasks keep their minute, which they need on a busy machine.
+        text = re.sub(r"TIMEOUT(\) == (1000|499500)\n)", r"60\1", text)
         path.write_text(text.replace("TIMEOUT = 60", "TIMEOUT = 20"))
     # The tests block in Redis for longer than the default timeout of redis-py 8.
     path = directory / "t" / "integration" / "tasks.py"
