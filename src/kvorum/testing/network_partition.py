@@ -27,8 +27,8 @@ class PartitionableEventLoop(uvloop.Loop):
     """The port for clients."""
     _peer_port = 0
     _is_isolated = False
-    _listener: asyncio.AbstractServer | None = None
-    """The listener on the port for members. ``_protocol_factory`` creates the protocols of its
+    _listeners: tuple[asyncio.AbstractServer, ...] = ()
+    """The listeners on the port for members. ``_protocol_factory`` creates the protocols of their
     connections."""
     _protocol_factory: Any = None
 
@@ -40,9 +40,9 @@ class PartitionableEventLoop(uvloop.Loop):
     def isolate(self) -> None:
         """Close the connections to all other members, and refuse new ones."""
         self._is_isolated = True
-        if self._listener is not None:
-            self._listener.close()
-            self._listener = None
+        for listener in self._listeners:
+            listener.close()
+        self._listeners = ()
         # The loop has no list of its connections, but the process has a list of its file
         # descriptors.
         for name in os.listdir("/dev/fd"):
@@ -67,7 +67,7 @@ class PartitionableEventLoop(uvloop.Loop):
             # this option.
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
             sock.bind(("127.0.0.1", self._peer_port))
-            self._listener = await super().create_server(self._protocol_factory, sock=sock)
+            await self.create_server(self._protocol_factory, sock=sock)
 
     # --- asyncio overrides----------------------------------------------------------------------
 
@@ -79,5 +79,6 @@ class PartitionableEventLoop(uvloop.Loop):
     async def create_server(self, *args: Any, **kwargs: Any) -> Any:
         server: Any = await super().create_server(*args, **kwargs)
         if server.sockets[0].getsockname()[1] == self._peer_port:
-            self._protocol_factory, self._listener = args[0], server
+            self._protocol_factory = args[0]
+            self._listeners += (server,)
         return server

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import queue
+import re
 import socket
 import subprocess
 import time
+from urllib.request import urlopen
 
 import pytest
 
@@ -171,6 +173,20 @@ def test_isolated_follower_catches_up_after_heal(kvorum_cluster: Cluster) -> Non
     follower.heal()
     assert get_value(follower, stale=True) == "1"
     assert kvorum_cluster.leader() is leader
+
+
+@pytest.mark.slow
+def test_isolated_member_does_not_spin(kvorum_cluster: Cluster) -> None:
+    member = kvorum_cluster.members[0]
+
+    def read_cpu_seconds() -> float:
+        with urlopen(f"{member.url}/metrics", timeout=HANG_SECONDS) as response:
+            return float(re.findall(rb"(?m)^process_cpu_seconds_total (.+)", response.read())[0])
+
+    member.isolate()
+    before = read_cpu_seconds()
+    time.sleep(2)
+    assert read_cpu_seconds() - before < 0.5
 
 
 def test_paused_follower_catches_up_after_resume(kvorum_cluster: Cluster) -> None:
