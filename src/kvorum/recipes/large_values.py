@@ -268,8 +268,6 @@ async def read_async(db: AsyncClient, entry: Entry[Any]) -> bytes | None:
 
 
 def plan_read(view: SessionWithOptions, entry: Entry[Any]) -> Plan[bytes | None]:
-    if not is_head(entry.raw):
-        return entry.raw
     parts = []
     # One request for each part, so that a slow network does not run into the client's timeout.
     for key in Head.parse(entry.raw).list_part_keys():

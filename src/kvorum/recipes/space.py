@@ -258,15 +258,10 @@ def _take_among_writers(
 def has_room(db: Client[Any], level: Level, size: int = 0) -> bool:
     """Return whether ``size`` more bytes fit below the level, and if so, count them as written.
 
-    This never waits for space, but near the level it can take up to a second. Raises the client's
-    errors.
+    This never waits for space, but near the level it can take a second, and another for each member
+    that has just gone silent. Raises the client's errors.
     """
     return run_plan(db, plan_has_room(get_view(db), level, size))
-
-
-async def has_room_async(db: AsyncClient[Any], level: Level, size: int = 0) -> bool:
-    """Like `has_room`."""
-    return await run_plan_async(db, plan_has_room(get_view(db), level, size))
 
 
 def get_usage(db: Client[Any]) -> Usage:

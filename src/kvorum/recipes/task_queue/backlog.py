@@ -8,8 +8,8 @@ from statistics import median_low
 from time import monotonic
 from typing import Final
 
-from kvorum.client import AsyncClient, Client
-from kvorum.client.internal import get_view, run_plan, run_plan_async
+from kvorum.client import Client
+from kvorum.client.internal import get_view, run_plan
 from kvorum.client.operations import transactions
 from kvorum.client.operations.kv import SessionWithOptions
 from kvorum.client.plan import Plan
@@ -57,11 +57,6 @@ def _plan_measurement(view: SessionWithOptions) -> Plan[int]:
 def measure(db: Client) -> int:
     """Return the bytes of all unfinished messages. Their keys contain their sizes."""
     return run_plan(db, _plan_measurement(get_view(db)))
-
-
-async def measure_async(db: AsyncClient) -> int:
-    """Like `measure`."""
-    return await run_plan_async(db, _plan_measurement(get_view(db)))
 
 
 class Backlog:
