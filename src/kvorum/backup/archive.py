@@ -113,6 +113,7 @@ class Archive:
                 files = (info for info in files if info.name > after)
                 while batch := await asyncio.to_thread(lambda: list(islice(files, LIST_PAGE_SIZE))):
                     yield batch
+                await self._check_still_mounted()
                 return
             async for page in list_objects(self._store, directory, after):
                 yield page
@@ -125,8 +126,15 @@ class Archive:
             try:
                 await obstore.head_async(self._store, name)
             except FileNotFoundError:
+                await self._check_still_mounted()
                 return False
         return True
+
+    async def _check_still_mounted(self) -> None:
+        """Raise ArchiveAccessError if the directory of a ``file://`` archive is gone. That is an
+        outage, which says nothing about the objects in it."""
+        if self._directory is not None:
+            await asyncio.to_thread(_check_or_create_directory, self.url, self._directory, False)
 
     async def upload_and_verify(
         self, backup: BackupObject, source: Path, recipient: str = ""
@@ -269,6 +277,7 @@ class Archive:
             except CorruptBackupError:
                 raise
             except FileNotFoundError:
+                await self._check_still_mounted()
                 raise CorruptBackupError(backup, "it is missing") from None
             except Exception:
                 if (delay := next(delays, None)) is None:
@@ -293,6 +302,8 @@ class Archive:
         """Turn any error of the store or the network into an ArchiveAccessError."""
         try:
             yield
+        except ArchiveAccessError:
+            raise
         except Exception as error:
             raise ArchiveAccessError(f"{self.url} {problem}: {describe_error(error)}") from None
 

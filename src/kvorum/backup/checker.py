@@ -10,6 +10,7 @@ from kvorum.backup.errors import (
     ArchiveAccessError,
     BackupError,
     DiskSpaceError,
+    InconclusiveTestError,
     NoMatchingBackupError,
     VerificationError,
 )
@@ -21,6 +22,7 @@ from kvorum.backup.retention import parse_retention_policy
 from kvorum.backup.status import FULL_BACKUP, SURVEY, TEST
 from kvorum.backup.survey import ArchiveSurvey, SurveyResult
 from kvorum.backup.verify import (
+    fetch_expected_hash,
     verify_in_subprocess,
     write_corruption_markers,
     write_verification_marker,
@@ -143,13 +145,12 @@ class BackupChecker:
         if newest is None:
             self._state.report_unrestorable("it was deleted")
             raise NoMatchingBackupError("the newest backups were deleted")
-        expected = await self._writer.source.fetch_majority_hash(newest.last_revision)
+        expected = await fetch_expected_hash(self._writer.source, newest.last_revision)
         directory, started_at = self._writer.spool.directory / "test", self._writer.unix_time()
         try:
             await verify_in_subprocess(self._archive, newest, expected, directory)
-        # If the archive does not respond or the disk is full, this says nothing about the backup.
-        except (ArchiveAccessError, DiskSpaceError):
-            raise
+        except (ArchiveAccessError, DiskSpaceError, InconclusiveTestError):
+            raise  # these say nothing about the backup
         except BackupError as error:
             if isinstance(error, VerificationError):
                 await write_corruption_markers(self._archive, newest, error)

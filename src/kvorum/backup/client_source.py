@@ -126,7 +126,7 @@ class ClientBackupSource:
         except Error as error:
             raise BackupError(f"the cluster does not respond: {error}") from None
 
-    async def _fetch_revision(self) -> int:
+    async def fetch_revision(self) -> int:
         """Return the newest revision."""
         # Every response has a revision in its header. This read is linearizable, so it returns the
         # newest one.
@@ -135,7 +135,7 @@ class ClientBackupSource:
 
     async def start_collecting(self, end: LastArchivedRevision | None) -> None:
         self.stop_collecting()
-        current = await self._fetch_revision()
+        current = await self.fetch_revision()
         self._last_revision = current if end is None else end.revision
         if self._last_revision > current:
             raise HistoryGapError(
@@ -228,12 +228,12 @@ class ClientBackupSource:
 
     async def find_diverged(self, timelines: list[Timeline]) -> set[str]:
         """Only the revisions are compared, because a watch reads one of them at a time."""
-        revision = await self._fetch_revision()
+        revision = await self.fetch_revision()
         ahead = {timeline.name for timeline in timelines if timeline.last_revision > revision}
         return ahead | find_replaced_by_snapshot(timelines, revision)
 
     async def take_changes(self) -> ChangeBatch:
-        is_complete = await self._wait_for_revision(await self._fetch_revision())
+        is_complete = await self._wait_for_revision(await self.fetch_revision())
         items, write_times, new_leases = self._items, self._write_times, self._new_leases
         after = self._last_revision
         self._clear_pending_changes()
@@ -325,14 +325,14 @@ class ClientBackupSource:
         # A hash leaves out compacted revisions, and members compact at different times. So hashes
         # are comparable only if their compacted revisions are equal.
         counts = Counter(
-            (response.hash, response.compact_revision)
+            (response.hash, response.compact_revision, revision or response.header.revision)
             for response in responses
             if not isinstance(response, BaseException)
         )
         if not counts:
             raise BackupError(f"no member returned a hash for revision {revision}: {responses[0]}")
-        (value, compact_rev), _ = counts.most_common(1)[0]
-        return KeyValueHash(value, Revision(compact_rev), Revision(revision))
+        (value, compact_rev, hashed_rev), _ = counts.most_common(1)[0]
+        return KeyValueHash(value, Revision(compact_rev), Revision(hashed_rev))
 
 
 def _translate_watch_error(error: BaseException | None) -> Exception:

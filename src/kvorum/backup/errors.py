@@ -24,6 +24,10 @@ class DiskSpaceError(BackupError):
     """Raised when this machine cannot hold a temporary file."""
 
 
+class InconclusiveTestError(BackupError):
+    """Raised when a backup cannot be compared with the cluster at the moment."""
+
+
 class NoMatchingBackupError(BackupError):
     """Raised when no backup contains the requested revision or time. ``alternative`` is a nearby
     revision that can be restored, if one is known."""

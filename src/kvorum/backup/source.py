@@ -65,5 +65,8 @@ class BackupSource(Protocol):
     async def save_full_backup(self, target: Path) -> int:
         """Write a compressed full backup. Return a revision up to which it is complete."""
 
+    async def fetch_revision(self) -> int:
+        """Return the cluster's newest revision."""
+
     async def fetch_majority_hash(self, revision: int) -> KeyValueHash:
-        """Return the hash that most members have at a revision."""
+        """Return the hash that most members have at a revision, or with 0, at the newest one."""

@@ -14,19 +14,21 @@ from kvorum.backup.errors import (
     ArchiveAccessError,
     BackupError,
     CorruptBackupError,
+    InconclusiveTestError,
     NoMatchingBackupError,
     VerificationError,
 )
 from kvorum.backup.listing import list_backups
 from kvorum.backup.merged_view import ViewScope
 from kvorum.backup.object_names import BackupObject, BackupObjectKind
+from kvorum.backup.source import BackupSource
 from kvorum.backup.timelines import Timeline, find_restore_chain
 from kvorum.bolt.errors import BoltError
 from kvorum.common.log import get_logger
 from kvorum.common.thread_pool import run_in_thread_to_completion
 from kvorum.common.worker_processes import Worker, WorkerError, WorkerStalledError
 from kvorum.member.mvcc.hash import KeyValueHash
-from kvorum.member.mvcc.offline_reader import hash_at_revision
+from kvorum.member.mvcc.offline_reader import hash_at_revision, read_compact_revision
 
 NICENESS: Final = 15
 """Lowest priority, because nothing waits for the result."""
@@ -34,6 +36,19 @@ STALL_TIMEOUT_SECONDS: Final = 3600.0
 """Requests have their own timeouts, and a slow download takes minutes to show as CPU time."""
 
 lg = get_logger()
+
+
+async def fetch_expected_hash(source: BackupSource, revision: int) -> KeyValueHash:
+    """Return the hash with which to compare a backup of this revision.
+
+    If an idle cluster has compacted at that very revision, members return the hash that they saved
+    before, of history that a later full backup lacks. The hash of "now" is always computed again.
+    """
+    if await source.fetch_revision() == revision:
+        current = await source.fetch_majority_hash(0)
+        if current.rev == revision:
+            return current
+    return await source.fetch_majority_hash(revision)
 
 
 async def verify_in_subprocess(
@@ -87,6 +102,11 @@ def download_and_hash(
     VerificationError if an object is corrupt, even if an older backup can replace it."""
     try:
         with downloader.open_merged_view(timeline, ViewScope(revision, compact_rev)) as view:
+            if read_compact_revision(view) > compact_rev:
+                raise InconclusiveTestError(
+                    "the cluster was compacted, so it cannot be compared with the backup until its"
+                    " latest writes have been backed up"
+                )
             if not downloader.corrupt:
                 return hash_at_revision(view, revision, compact_rev).hash
     except (NoMatchingBackupError, CorruptBackupError) as error:

@@ -210,6 +210,7 @@ def _test_archive_locally(invocation: Invocation) -> int:
     from kvorum.backup.verify import (
         check_hash_matches_cluster,
         download_and_hash,
+        fetch_expected_hash,
         write_corruption_markers,
         write_verification_marker,
     )
@@ -233,7 +234,7 @@ def _test_archive_locally(invocation: Invocation) -> int:
             )
             named = request._replace(cluster=request.cluster or source.cluster)
             point = await find_point(invocation.args[0], invocation["identity"], named, directory)
-            return point, await source.fetch_majority_hash(point.timeline.last_revision)
+            return point, await fetch_expected_hash(source, point.timeline.last_revision)
 
         point, expected = run_with_connections(invocation, find_newest)
         newest, [archive] = point.timeline, point.history.advice.archives

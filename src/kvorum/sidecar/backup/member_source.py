@@ -263,6 +263,9 @@ class MemberBackupSource:
             await asyncio.to_thread(write_full_backup, view, revision, target)
         return revision
 
+    async def fetch_revision(self) -> int:
+        return int((await self._context.files.refresh()).rev)
+
     async def fetch_majority_hash(self, revision: int) -> KeyValueHash:
         try:
             hashes = await self._context.server.request(to_server.HASHES, revision)
@@ -272,7 +275,11 @@ class MemberBackupSource:
         # A hash leaves out compacted revisions, and members compact at different times.
         comparable = [
             local,
-            *(kv_hash for kv_hash in others if kv_hash.compact_rev == local.compact_rev),
+            *(
+                one
+                for one in others
+                if (one.compact_rev, one.rev) == (local.compact_rev, local.rev)
+            ),
         ]
         # In a tie, this member's hash wins, because it comes first.
         return local._replace(

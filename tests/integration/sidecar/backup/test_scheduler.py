@@ -49,7 +49,7 @@ from kvorum.sidecar.backup.service import MemberBackupService
 from kvorum.sidecar.insight.peer_client import PeerResult
 from tests.harness.async_runner import poll_until
 from tests.harness.embedded_member import async_test, make_member_config, run_member_with_config
-from tests.harness.grpc_client import COMPACT, LEASE_GRANT, LEASE_REVOKE, ROLE_ADD
+from tests.harness.grpc_client import COMPACT, LEASE_GRANT, LEASE_REVOKE, PUT, ROLE_ADD
 from tests.harness.inprocess_sidecar_accessor import get_sidecar_insight
 from tests.integration.backup.archive_fixture import ArchiveFixture, generate_key
 from tests.integration.backup.random_writer import RandomWriter, assert_revisions_restorable
@@ -154,6 +154,43 @@ async def test_revisions_compacted_during_archive_outage_are_backed_up(tmp_path:
         errors = (await get_backup_report(member)).errors
         assert not [error for error in errors if not error.startswith(retried_later)]
     await assert_revisions_restorable(storage, writer, *list(writer.states)[5:])
+
+
+@async_test
+async def test_full_backup_after_compaction_of_an_idle_cluster_passes_its_test(
+    tmp_path: Path,
+) -> None:
+    async with run_member_with_config(make_backup_config(tmp_path)) as (member, client):
+        await client.call(PUT, key=b"overwritten")
+        revision = (await client.call(PUT, key=b"overwritten")).header.revision
+        await wait_for_backup(member)
+        await wait_for_report(member, lambda report: report.tested)
+        before = await get_backup_report(member)
+        await client.call(COMPACT, revision=revision, physical=True)
+        backups = (await get_sidecar_insight(member)).backups
+        backups.trigger(insightpb.BackupsRequest.FULL)
+        await wait_for_report(member, lambda report: report.full_name != before.full_name)
+        backups.trigger(insightpb.BackupsRequest.TEST)
+        await wait_for_report(member, lambda report: report.errors or report.tested > before.tested)
+        report = await get_backup_report(member)
+        assert not report.errors
+        assert not report.damage
+
+
+@async_test
+async def test_missing_directory_is_an_outage_and_not_a_loss(tmp_path: Path) -> None:
+    storage = ArchiveFixture(tmp_path)
+    async with run_member_with_config(make_backup_config(tmp_path)) as (member, _):
+        await wait_for_backup(member)
+    archive, [backup, *_] = Archive(f"file://{storage.directory}"), await storage.list_backups()
+    storage.directory.rename(tmp_path / "unmounted")
+    for call in (
+        archive.has_object(backup.name),
+        archive.download(backup, tmp_path / "download"),
+        anext(archive.list_object_pages(f"{backup.cluster:016x}")),
+    ):
+        with pytest.raises(ArchiveAccessError, match="does not exist"):
+            await call
 
 
 def has_error_metric(member: Member, value: int) -> bool:
