@@ -47,7 +47,7 @@ from kvorum.recipes.space import (
     count_write,
     make_full_error,
     plan_has_room,
-    plan_usage,
+    plan_settled_room,
 )
 
 if TYPE_CHECKING:
@@ -213,10 +213,11 @@ def _announce(view: SessionWithOptions, notice: str, lease: int, level: Level | 
     """Raise QuotaExceeded unless this upload fits together with those that have started before."""
     ops = Put(notice, "", lease=lease), Scan("uploads/")
     uploads = (yield from transactions.commit(view, ops, (), (), method=RETRYABLE_TXN)).found
-    if level is None or len(uploads) == 1:
+    if level is None:
         return
     size = 2 * sum(int(key.rpartition(".")[2]) for key in uploads)
-    if size > (yield from plan_usage(view)).get_room(level):
+    # An upload without a notice has finished by now, so only a later reading is sure to include it.
+    if size > (yield from plan_settled_room(view, level, size)):
         yield from view.call(LEASE_REVOKE, pb.LeaseRevokeRequest(ID=lease))
         raise make_full_error(level, size)
 

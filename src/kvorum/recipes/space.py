@@ -38,7 +38,8 @@ OVERHEAD_BYTES: Final = 400
 _ETCD_QUOTA_BYTES: Final = 2 << 30
 """The default of etcd 3.5, which does not report its quota."""
 _LAG_SECONDS: Final = 0.25
-"""How long it takes until the reported size includes a write. Servers commit every 0.1 seconds."""
+"""How long it takes until the reported size includes a write. etcd reports it after its next
+commit, which comes every 0.1 seconds."""
 _ASSUMED_WRITERS: Final = 16
 """How many processes may be writing as much as this one, without showing in the size yet."""
 _FILL_BYTES_PER_SECOND: Final = 100 << 20
@@ -217,6 +218,18 @@ def plan_usage(view: SessionWithOptions) -> Plan[Usage]:
     if not gauge.is_valid(Level.CLAIMS):
         yield from _read(view, gauge)
     return gauge.usage
+
+
+def plan_settled_room(view: SessionWithOptions, level: Level, size: int) -> Plan[float]:
+    """Return the room below a level. If it is close for ``size`` bytes, this waits for a reading
+    that includes everything that anybody has written before the call."""
+    gauge = _get_gauge(view)
+    if not gauge.is_valid(level):
+        yield from _read(view, gauge)
+    if is_risky(gauge.usage, level, size):
+        yield SleepStep(_LAG_SECONDS)
+        yield from _read(view, gauge)
+    return gauge.usage.get_room(level)
 
 
 def plan_has_room(view: SessionWithOptions, level: Level, size: int) -> Plan[bool]:

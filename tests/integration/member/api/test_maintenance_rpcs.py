@@ -73,6 +73,15 @@ async def test_status_reports_member_state(tmp_path: Path) -> None:
 
 
 @async_test
+async def test_status_includes_large_writes_before_their_commit(tmp_path: Path) -> None:
+    async with run_embedded_member(tmp_path, backend_batch_interval=600) as (member, client):
+        await client.put(b"k", bytes(1 << 20))
+        response = await client.call(STATUS)
+        assert member.server.state.backend.size() < 1 << 20 < response.dbSizeInUse
+        assert response.dbSizeInUse <= response.dbSize
+
+
+@async_test
 async def test_status_reports_alarms_and_missing_leader(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -20,6 +20,7 @@ from kvorum.version import ETCD_VERSION
 MAX_CONCURRENT_HASHES: Final = 2
 """Number of hashes to compute at the same time. Each reads the whole database, in one of the
 threads that snapshots also need."""
+_PENDING_STEP_BYTES: Final = 64 << 10
 _ALARM_ACTIONS = frozenset(pb.AlarmRequest.AlarmAction.values())
 
 
@@ -44,10 +45,15 @@ class MaintenanceService:
 
     def status(self, call: ServerCall, request: pb.StatusRequest) -> None:
         server = self._server
+        backend = server.state.backend
+        # The quota counts these, so a client that wants to stay below it must see them, however
+        # long the commit takes. Rounding keeps the sizes of a quiet member equal to its file's.
+        pending = backend.uncommitted_bytes - backend.uncommitted_bytes % _PENDING_STEP_BYTES
+        in_use = backend.size_in_use() + pending
         response = pb.StatusResponse(
             version=ETCD_VERSION,
-            dbSize=server.state.backend.size(),
-            dbSizeInUse=server.state.backend.size_in_use(),
+            dbSize=max(backend.size(), in_use),
+            dbSizeInUse=in_use,
             leader=server.consensus.raft.leader,
             raftIndex=server.consensus.raft.committed,
             raftAppliedIndex=server.consensus.applier.index,
