@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
-from copy import copy
 from time import monotonic
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
@@ -84,8 +83,9 @@ class SessionWithOptions:
     def replace(self, **settings: Any) -> SessionWithOptions:
         """Return a view with other settings, on the same connections. None keeps the current
         setting."""
-        view = copy(self)
-        vars(view).update({name: value for name, value in settings.items() if value is not None})
+        view = object.__new__(SessionWithOptions)  # `copy` takes five times as long
+        changes = {name: value for name, value in settings.items() if value is not None}
+        view.__dict__ = self.__dict__ | changes
         check_seconds("timeout", view.timeout, positive=True)
         return view
 

@@ -59,20 +59,20 @@ def commit(
     failure_ops: tuple[Any, ...] = (
         tuple(otherwise) if isinstance(otherwise, Iterable) else (otherwise,)
     )
+    request = pb.TxnRequest()
     for guard in guards:
-        if isinstance(guard, Lock) and not guard.held:
-            raise LeaseLost(f"the lock {guard.key} is no longer held")
-    request = pb.TxnRequest(
-        compare=[_build_compare(view, guard) for guard in guards],
-        success=[_build_request_op(view, op) for op in ops],
-        failure=[_build_request_op(view, op) for op in failure_ops],
-    )
+        _add_compare(view, request, guard)
+    for op in ops:
+        _fill_request_op(view, request.success.add(), op)
+    for op in failure_ops:
+        _fill_request_op(view, request.failure.add(), op)
     all_ops = (*ops, *failure_ops)
     if all(isinstance(op, Get) for op in all_ops):
         method = IDEMPOTENT_TXN
-    puts = _find_puts_with_ttl(request, all_ops)
+    has_ttl = any(isinstance(op, Put) and op.ttl is not None for op in all_ops)
     try:
-        if puts:
+        if has_ttl:
+            puts = _find_puts_with_ttl(request, all_ops)
             txn_response = yield from call_with_shared_leases(view, method, request, puts)
         else:
             txn_response = yield from view.call(method, request)
@@ -95,9 +95,17 @@ def _find_puts_with_ttl(
     return puts
 
 
-def _build_compare(view: SessionWithOptions, guard: TxnGuard) -> pb.Compare:
+# These fill messages in place, because protobuf copies a message that is passed to a constructor.
+
+
+def _add_compare(view: SessionWithOptions, request: pb.TxnRequest, guard: TxnGuard) -> None:
     if isinstance(guard, Lock):
-        return pb.Compare(key=guard.raw_key, target=pb.Compare.CREATE, create_revision=guard.token)
+        if not guard.held:
+            raise LeaseLost(f"the lock {guard.key} is no longer held")
+        request.compare.add(
+            key=guard.raw_key, target=pb.Compare.CREATE, create_revision=guard.token
+        )
+        return
     guard = getattr(guard, "entry", guard)
     if isinstance(guard, Entry):
         # An entry that represents a missing key has revision 0, like missing keys in etcd. So this
@@ -105,40 +113,38 @@ def _build_compare(view: SessionWithOptions, guard: TxnGuard) -> pb.Compare:
         guard = Condition(guard.key, "mod_revision", EQUAL, guard.mod_revision)
     if not isinstance(guard, Condition):
         raise TypeError(f"when= accepts conditions, entries, locks and claims, not {guard!r}")
-    value = guard.value
-    operand: Any = value.encode() if isinstance(value, str) else value
-    compare = pb.Compare(
-        key=view.namespace.to_server_key(guard.key),
-        target=_COMPARE_TARGETS[guard.field],
-        **{guard.field: operand},
-    )
+    compare, value = request.compare.add(), guard.value
+    compare.key = view.namespace.to_server_key(guard.key)
+    compare.target = _COMPARE_TARGETS[guard.field]
     compare.result = guard.operator  # type: ignore[assignment]
-    return compare
+    setattr(compare, guard.field, value.encode() if isinstance(value, str) else value)
 
 
-def _build_request_op(view: SessionWithOptions, op: TxnOp[Any]) -> pb.RequestOp:
+def _fill_request_op(view: SessionWithOptions, request_op: pb.RequestOp, op: TxnOp[Any]) -> None:
     if isinstance(op, Put):
-        put = pb.PutRequest(
-            key=view.encode_writable_key(op.key),
-            value=view.encode_value(op.value),
-            lease=resolve_lease_id(op.lease),
-            ignore_value=isinstance(op, Touch),
-        )
-        return pb.RequestOp(request_put=put)
-    if not isinstance(op, Get | Delete):
-        raise TypeError(f"a step must be a Put, Get or Delete, not {op!r}")
-    selector = {"key": op.key, "prefix": op.prefix, "start": op.start, "end": op.end}
-    if isinstance(op, Get):
-        key, end = view.namespace.resolve_range(**selector)  # type: ignore[arg-type]
-        read = pb.RangeRequest(key=key, range_end=end)
+        put = request_op.request_put
+        put.key, put.value = view.encode_writable_key(op.key), view.encode_value(op.value)
+        if op.lease is not None:
+            put.lease = resolve_lease_id(op.lease)
+        if isinstance(op, Touch):
+            put.ignore_value = True
+    elif isinstance(op, Get):
+        read = request_op.request_range
+        read.key, read.range_end = view.namespace.resolve_range(op.key, op.prefix, op.start, op.end)
         if isinstance(op, Scan):
             read.keys_only = not op.with_values
             read.limit, read.max_create_revision = op.limit, op.created_by
-            read.sort_order = read.DESCEND if op.reverse else read.NONE
-            read.sort_target = read.CREATE if op.by_creation else read.KEY
-        return pb.RequestOp(request_range=read)
-    key, end = resolve_delete_range(view.namespace, **selector)
-    return pb.RequestOp(request_delete_range=pb.DeleteRangeRequest(key=key, range_end=end))
+            if op.reverse:
+                read.sort_order = read.DESCEND
+            if op.by_creation:
+                read.sort_target = read.CREATE
+    elif isinstance(op, Delete):
+        delete = request_op.request_delete_range
+        delete.key, delete.range_end = resolve_delete_range(
+            view.namespace, key=op.key, prefix=op.prefix, start=op.start, end=op.end
+        )
+    else:
+        raise TypeError(f"a step must be a Put, Get or Delete, not {op!r}")
 
 
 def _build_commit_result(
@@ -147,12 +153,15 @@ def _build_commit_result(
     entries = {}
     deleted, counts = 0, []
     for response in txn_response.responses:
-        if response.HasField("response_range"):
-            counts.append(response.response_range.count)
-        for pair in response.response_range.kvs:
-            entry = view.to_entry(pair)
-            entries[entry.key] = entry
-        deleted += response.response_delete_range.deleted
+        kind = response.WhichOneof("response")
+        if kind == "response_range":
+            read = response.response_range
+            counts.append(read.count)
+            for pair in read.kvs:
+                entry = view.to_entry(pair)
+                entries[entry.key] = entry
+        elif kind == "response_delete_range":
+            deleted += response.response_delete_range.deleted
     revision = txn_response.header.revision
     return CommitResult(txn_response.succeeded, revision, entries, deleted, tuple(counts))
 

@@ -3,17 +3,20 @@
 from __future__ import annotations
 
 import asyncio
+from collections import defaultdict
 from collections.abc import Callable, Sequence
 from functools import partial
 from itertools import accumulate
 from typing import Final
 
 from kvorum.client import CommitResult, Delete, Entry, Get, Put, TxnOp
+from kvorum.client.txn_ops import Scan
 from kvorum.recipes.aio.waiting_line import WaitingLine
 from kvorum.recipes.large_values import is_head, read_async
 from kvorum.recipes.task_queue.claim_gate import ClaimGate
 from kvorum.recipes.task_queue.holdings import Claim, Holdings, Message, Outcome
 from kvorum.recipes.task_queue.lookout import Lookout
+from kvorum.recipes.task_queue.preview import PREVIEW_SIZE, Preview
 from kvorum.recipes.task_queue.session import Session
 from kvorum.recipes.task_queue.tickets import MAX_MOVES, Ticket, make_batches
 from kvorum.recipes.task_queue.waiting import MAX_CLAIMS, View, Waiter, list_tickets, scan_queue
@@ -52,6 +55,8 @@ class Claimer:
         """The queue whose task must not be canceled, because a claim would be left behind."""
         self.places: dict[str, str] = {}
         """This consumer's key in the line of each queue."""
+        self._line_lengths: dict[str, int] = {}
+        self._previews = defaultdict[str, Preview](Preview)
 
     def set_queues(self, queues: set[str]) -> None:
         self._queues = queues
@@ -94,9 +99,11 @@ class Claimer:
             async with self._turn:
                 await self._holdings.wait_for_room()
                 self._wanting_turn.discard(queue)
-                if view is None or queue not in self.places:
-                    view = await self._claim_and_look(queue, [])
-                if view is not None and (tickets := view.list_own_tickets()):
+                if not (tickets := self._previews[queue].take()):
+                    if view is None or queue not in self.places:
+                        view = await self._claim_and_look(queue, [])
+                    tickets = view.list_own_tickets() if view else []
+                if tickets:
                     await self._gate.wait_for_space()
                     view = await self._claim_and_look(queue, tickets)
                 self._leave_lines_if_full()
@@ -123,14 +130,30 @@ class Claimer:
             own = line.make_key(revision, session.lease)
         else:
             own = old
-        looks = [*scan_queue(queue, _MAX_SCAN), *line.scan(own)] if own else []
+        looks, preview = self._choose_looks(queue, line, own), self._previews[queue]
         self._claiming = queue
         result = await self._claim(batch, self._change_place(old, own), looks)
         self._claiming = None
-        if own is None:
+        if own is not None:
+            self.places[queue] = own
+        if not result:
+            preview.pause()
             return None
-        self.places[queue] = own
-        return View(own, line.locate(result, own), list_tickets(result)) if result else None
+        if own is None:
+            preview.keep(list_tickets(result))
+            return None
+        place = line.locate(result, own)
+        self._line_lengths[queue] = place.workers
+        if place.workers > 1:
+            preview.pause()
+        return View(own, place, list_tickets(result))
+
+    def _choose_looks(self, queue: str, line: WaitingLine, own: str | None) -> list[Scan]:
+        if own is None:
+            return scan_queue(queue, PREVIEW_SIZE) if self._previews[queue].is_wanted else []
+        # Each consumer that is ahead in the line may take one batch.
+        limit = min(max(self._line_lengths.get(queue, 0), 1) * MAX_CLAIMS, _MAX_SCAN)
+        return [*scan_queue(queue, limit), *line.scan(own)]
 
     def _change_place(self, old: str | None, new: str | None) -> list[TxnOp]:
         ops: list[TxnOp] = []

@@ -22,6 +22,8 @@ from kvorum.recipes.task_queue.tickets import MAX_DELETIONS, MAX_MOVES, make_bat
 _DESCRIPTION: Final = "the consumer of tasks"
 _MAX_FORMER_SESSIONS: Final = 16
 """If more end in a row before they have recovered, the oldest is left to the sweepers."""
+_DELETION_PAUSE_SECONDS: Final = 0.01
+"""After each transaction that deletes messages, so that very short tasks share the next one."""
 
 
 class Consumer:
@@ -89,6 +91,8 @@ class Consumer:
             if not all(claim.lease.held for claim in claims):
                 self._has_finished_late = True
                 holdings.has_changed.set()
+            if len(messages) < MAX_DELETIONS and not self._is_closing:
+                await asyncio.sleep(_DELETION_PAUSE_SECONDS)
 
     # Sessions
 
