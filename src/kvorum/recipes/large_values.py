@@ -174,13 +174,6 @@ def stage(
     return run_plan(db, plan_stage(get_view(db), key, value, ttl=ttl, level=level))
 
 
-async def stage_async(
-    db: AsyncClient, key: str, value: bytes, *, ttl: int | None = None, level: Level | None = None
-) -> Staged:
-    """Like `stage`."""
-    return await run_plan_async(db, plan_stage(get_view(db), key, value, ttl=ttl, level=level))
-
-
 def plan_stage(
     view: SessionWithOptions, key: str, value: bytes, *, ttl: int | None, level: Level | None
 ) -> Plan[Staged]:

@@ -14,7 +14,7 @@ from kvorum.client.rpc_methods import LEASE_REVOKE
 from kvorum.pb import etcdserverpb as pb
 from kvorum.recipes.task_queue import messages
 from kvorum.recipes.task_queue.consumer import Consumer
-from kvorum.recipes.task_queue.holdings import Message, Outcome
+from kvorum.recipes.task_queue.holdings import HeldMessage, Outcome
 from kvorum.recipes.task_queue.publisher import Publisher
 from kvorum.recipes.task_queue.session import Session
 from tests.harness.flaky_proxy import FlakyProxy
@@ -39,7 +39,7 @@ class Worker(Consumer):
         super().__init__(db, LONG_TTL, self._receive, lambda: None)
         self._site, self.proxy = site, proxy
         self.session: Session | None = None
-        self.held: dict[str, Message] = {}
+        self.held: dict[str, HeldMessage] = {}
         self.received: list[str] = []
         self.finished: set[str] = set()
         self.task = asyncio.create_task(self.run())
@@ -48,7 +48,7 @@ class Worker(Consumer):
         self.session = session
         await super()._recover(session)
 
-    def _receive(self, message: Message, body: bytes) -> None:
+    def _receive(self, message: HeldMessage, body: bytes) -> None:
         name, size = (field.decode() for field in body.split(b" ")[:2])
         if body != make_body(name, int(size)):
             self._site.violations.append(f"{name} is damaged")

@@ -50,18 +50,19 @@ def test_keys_hold_their_last_values_and_no_other_parts(db: Client, name: str, s
 
 def test_largest_value_is_stored_and_a_larger_one_refused(store: MemberProcess, name: str) -> None:
     value = random.Random(0).randbytes(MAX_VALUE_BYTES)
+    with Client(store.endpoint, timeout=30) as client:
+        db = client.namespace(name)
+        with pytest.raises(InvalidRequest, match="the limit is 32 MiB"):
+            stage(db, "key", value + b"!")
+        assert not db.count()
+        write(db, "key", value, ttl=600)
 
-    async def run() -> None:
+    async def read_back() -> bytes | None:
         async with AsyncClient(store.endpoint, timeout=30) as client:
             db = client.namespace(name)
-            with pytest.raises(InvalidRequest, match="the limit is 32 MiB"):
-                await large_values.stage_async(db, "key", value + b"!")
-            assert not await db.count()
-            staged = await large_values.stage_async(db, "key", value, ttl=600)
-            assert await db.commit(*staged.ops, when=staged.conditions)
-            assert await large_values.read_async(db, await db.get("key")) == value
+            return await large_values.read_async(db, await db.get("key"))
 
-    asyncio.run(run())
+    assert asyncio.run(read_back()) == value
 
 
 def test_reader_gets_the_value_of_its_entry_or_nothing(db: Client, name: str) -> None:

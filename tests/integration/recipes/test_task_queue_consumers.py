@@ -14,7 +14,7 @@ import pytest
 from kvorum import AsyncClient, Client, Put
 from kvorum.recipes.large_values import MAX_SMALL_BYTES
 from kvorum.recipes.space import Usage
-from kvorum.recipes.task_queue import claim_gate, sweeper, tickets, waiting
+from kvorum.recipes.task_queue import claim_gate, preview, sweeper, tickets, waiting
 from kvorum.recipes.task_queue.holdings import Holdings, Outcome
 from kvorum.recipes.task_queue.purge import purge
 from kvorum.recipes.task_queue.tickets import Ticket, get_due_time
@@ -312,6 +312,24 @@ async def test_busy_queues_take_turns(site: Site) -> None:
             await until(lambda: worker.held, "a delivery")
             worker.end(*worker.held)
         assert all(one[0] != following[0] for one, following in pairwise(worker.received))
+
+
+@async_test
+@pytest.mark.parametrize(("valid_seconds", "second"), [(HANG_SECONDS, "b"), (0, "urgent")])
+async def test_only_a_very_short_task_is_followed_without_another_look(
+    site: Site, monkeypatch: pytest.MonkeyPatch, valid_seconds: float, second: str
+) -> None:
+    monkeypatch.setattr(preview, "_VALID_SECONDS", valid_seconds)
+    async with site:
+        for name in "ab":
+            site.publish(name, "q")
+        worker = await site.start_worker("q", limit=1)
+        await until(lambda: worker.held, "a delivery")
+        site.publish("urgent", "q", 0, 9)
+        for _ in range(3):
+            await until(lambda: worker.held, "a delivery")
+            worker.end(*worker.held)
+        assert worker.received[:2] == ["a", second]
 
 
 @async_test

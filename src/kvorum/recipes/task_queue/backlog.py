@@ -26,8 +26,13 @@ _PAUSE_FACTOR: Final = 20
 """A count is valid for this many times as long as it took."""
 
 
+def get_stored_size(body_key: str) -> int:
+    """Return how much space a message takes."""
+    return int(body_key.rpartition(".")[2]) + OVERHEAD_BYTES
+
+
 def _list_sizes(keys: Iterable[str]) -> list[int]:
-    return [int(key.rpartition(".")[2]) + OVERHEAD_BYTES for key in keys]
+    return [get_stored_size(key) for key in keys]
 
 
 def add_up(first: list[str], last: list[str], count: int) -> int:

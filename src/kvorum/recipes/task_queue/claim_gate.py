@@ -7,7 +7,8 @@ from functools import partial
 from time import monotonic
 from typing import Final
 
-from kvorum.recipes.space import OVERHEAD_BYTES, Level, get_usage_async
+from kvorum.recipes.space import Level, get_usage_async
+from kvorum.recipes.task_queue.backlog import get_stored_size
 from kvorum.recipes.task_queue.session import SPACE_RETRY_SECONDS, Session, log
 
 _PAUSE_FACTOR: Final = 10
@@ -49,7 +50,7 @@ class ClaimGate:
     async def _has_backlog_of(self, size: float) -> bool:
         """Return whether the unfinished messages take at least this many bytes."""
         async for body in self._session.scan("bodies/"):
-            size -= int(body.key.rpartition(".")[2]) + OVERHEAD_BYTES
+            size -= get_stored_size(body.key)
             if size <= 0:
                 return True
         return False

@@ -14,14 +14,14 @@ from kvorum.client.txn_ops import Scan
 from kvorum.recipes.aio.waiting_line import WaitingLine
 from kvorum.recipes.large_values import is_head, read_async
 from kvorum.recipes.task_queue.claim_gate import ClaimGate
-from kvorum.recipes.task_queue.holdings import Claim, Holdings, Message, Outcome
+from kvorum.recipes.task_queue.holdings import Claim, HeldMessage, Holdings, Outcome
 from kvorum.recipes.task_queue.lookout import Lookout
 from kvorum.recipes.task_queue.preview import PREVIEW_SIZE, Preview
 from kvorum.recipes.task_queue.session import Session
 from kvorum.recipes.task_queue.tickets import MAX_MOVES, Ticket, make_batches
 from kvorum.recipes.task_queue.waiting import MAX_CLAIMS, View, Waiter, list_tickets, scan_queue
 
-Deliver = Callable[[Message, bytes], None]
+Deliver = Callable[[HeldMessage, bytes], None]
 
 _MAX_CLAIM_BYTES: Final = 1 << 20
 _MAX_SCAN: Final = 8 * MAX_CLAIMS
@@ -189,7 +189,7 @@ class Claimer:
         return result
 
     async def _pass_on(
-        self, earlier: dict[Ticket, Message | None], revision: int, bodies: CommitResult
+        self, earlier: dict[Ticket, HeldMessage | None], revision: int, bodies: CommitResult
     ) -> None:
         for ticket in earlier:
             body = await self._read_body(bodies.found.get(ticket.body_key))

@@ -13,7 +13,7 @@ from kvorum.client import AsyncClient, Delete, Get, Lease, Put
 from kvorum.client.errors import LeaseLost, QuotaExceeded, Unavailable
 from kvorum.recipes.aio.call_context import RecipeCallContext
 from kvorum.recipes.task_queue.claimer import Claimer, Deliver
-from kvorum.recipes.task_queue.holdings import Holdings, Message, Outcome
+from kvorum.recipes.task_queue.holdings import HeldMessage, Holdings, Outcome
 from kvorum.recipes.task_queue.recovery import recover
 from kvorum.recipes.task_queue.session import SPACE_RETRY_SECONDS, Session, get_consumer_key, log
 from kvorum.recipes.task_queue.sweeper import Sweeper, return_claims
@@ -31,7 +31,7 @@ class Consumer:
     be called in the event loop of its client.
 
     If its lease is lost, it calls ``on_lost``, continues with a new one, and takes back what nobody
-    else has claimed. Check `Message.may_start` before you start one, and settle each in any case.
+    else has claimed. Check `HeldMessage.may_start` before you start one, and always settle it.
     """
 
     def __init__(
@@ -55,7 +55,7 @@ class Consumer:
         self._queues = queues
         self._holdings.has_changed.set()
 
-    def settle(self, message: Message, outcome: Outcome) -> None:
+    def settle(self, message: HeldMessage, outcome: Outcome) -> None:
         """A message that is done is deleted, even if another consumer has claimed it by now."""
         self._holdings.settle(message, outcome)
 
@@ -191,7 +191,7 @@ class Consumer:
         await return_claims(session, session.name, is_interrupted=False, when=[])
 
 
-def _delete(message: Message) -> list[Delete]:
+def _delete(message: HeldMessage) -> list[Delete]:
     ops = [Delete(message.claim.key), *message.ticket.delete_body()]
     if not message.claim.lease.held:
         ops.append(Delete(prefix=message.ticket.waiting_prefix))

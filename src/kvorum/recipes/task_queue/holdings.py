@@ -40,7 +40,7 @@ class Claim(NamedTuple):
     lease: Lease
 
 
-class Message:
+class HeldMessage:
     """One delivery of a message. Other threads may read ``ticket`` and `may_start`."""
 
     def __init__(self, ticket: Ticket, claim: Claim) -> None:
@@ -65,11 +65,11 @@ class Message:
 
 class Holdings:
     def __init__(self) -> None:
-        self.unsettled: dict[str, Message] = {}
+        self.unsettled: dict[str, HeldMessage] = {}
         """By the ticket's ID."""
-        self.to_delete: dict[str, Message] = {}
+        self.to_delete: dict[str, HeldMessage] = {}
         """By the ticket's ID, until the store has confirmed the deletion."""
-        self.to_put_back: list[Message] = []
+        self.to_put_back: list[HeldMessage] = []
         self.has_deletions, self.has_changed, self._has_room = Event(), Event(), Event()
         self._limit = inf
         self._passed_on: OrderedDict[str, float] = OrderedDict()
@@ -89,25 +89,25 @@ class Holdings:
             self._has_room.clear()
             await self._has_room.wait()
 
-    def find(self, ticket: Ticket) -> Message | None:
+    def find(self, ticket: Ticket) -> HeldMessage | None:
         """Return the earlier delivery that a new claim of this ticket may belong to."""
         return self.unsettled.get(ticket.id) or self.to_delete.get(ticket.id)
 
-    def add(self, ticket: Ticket, claim: Claim, earlier: Message | None) -> Message | None:
+    def add(self, ticket: Ticket, claim: Claim, earlier: HeldMessage | None) -> HeldMessage | None:
         """Record a claim, and return the message if it must be delivered. ``earlier`` is what
         `find` has returned before the request, because it may have been finished since."""
         if earlier is not None and earlier.outcome in (None, Outcome.DONE):
             self.renew(earlier, claim)
             return None
-        message = self.unsettled[ticket.id] = Message(ticket, claim)
+        message = self.unsettled[ticket.id] = HeldMessage(ticket, claim)
         return message
 
-    def renew(self, message: Message, claim: Claim) -> None:
+    def renew(self, message: HeldMessage, claim: Claim) -> None:
         message.claim = claim
         if message.outcome is Outcome.DONE:  # its deletion may have missed this claim
             self._delete(message)
 
-    def settle(self, message: Message, outcome: Outcome) -> None:
+    def settle(self, message: HeldMessage, outcome: Outcome) -> None:
         """Only the first outcome counts."""
         if message.outcome is not None:
             return
@@ -132,10 +132,10 @@ class Holdings:
         passed_on[ticket.id] = now
         return False
 
-    def _delete(self, message: Message) -> None:
+    def _delete(self, message: HeldMessage) -> None:
         self.to_delete[message.ticket.id] = message
         self.has_deletions.set()
 
-    def confirm_deletion(self, message: Message, deleted: Claim) -> None:
+    def confirm_deletion(self, message: HeldMessage, deleted: Claim) -> None:
         if message.claim is deleted and self.to_delete.get(message.ticket.id) is message:
             del self.to_delete[message.ticket.id]

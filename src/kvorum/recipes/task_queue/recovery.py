@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from kvorum.client import Delete, Entry, Get, Put
-from kvorum.recipes.task_queue.holdings import Claim, Holdings, Message
+from kvorum.recipes.task_queue.holdings import Claim, HeldMessage, Holdings
 from kvorum.recipes.task_queue.session import Session, get_claims_prefix
 from kvorum.recipes.task_queue.sweeper import return_claims
 from kvorum.recipes.task_queue.tickets import DELAYED_PREFIX, MAX_MOVES, Ticket, make_batches
@@ -26,8 +26,8 @@ async def recover(session: Session, holdings: Holdings, former_names: Sequence[s
 
 
 async def _locate(
-    session: Session, messages: dict[str, Message], former_names: Sequence[str]
-) -> list[tuple[Message, Entry]]:
+    session: Session, messages: dict[str, HeldMessage], former_names: Sequence[str]
+) -> list[tuple[HeldMessage, Entry]]:
     """Return the tickets that no other consumer has claimed. This looks in the order in which
     tickets move, so that it misses none."""
     if not messages:
@@ -43,8 +43,8 @@ async def _locate(
 
 
 async def _take_back(
-    session: Session, located: Sequence[tuple[Message, Entry]]
-) -> list[tuple[Message, Claim]]:
+    session: Session, located: Sequence[tuple[HeldMessage, Entry]]
+) -> list[tuple[HeldMessage, Claim]]:
     """Return the new claims, or none if a ticket has moved in the meantime."""
     keys = {message: session.get_claim_key(message.ticket) for message, _ in located}
     result = await session.commit(

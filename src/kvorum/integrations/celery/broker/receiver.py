@@ -6,7 +6,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, NoReturn
 
 from kvorum.recipes.task_queue.consumer import Consumer
-from kvorum.recipes.task_queue.holdings import Message, Outcome
+from kvorum.recipes.task_queue.holdings import HeldMessage, Outcome
 
 if TYPE_CHECKING:
     from kvorum.integrations.celery.broker.transport import Transport
@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 class Delivery:
     """A message that was passed to Celery. Any thread may settle it."""
 
-    def __init__(self, receiver: Receiver, message: Message) -> None:
+    def __init__(self, receiver: Receiver, message: HeldMessage) -> None:
         self._receiver, self.message = receiver, message
         self.request: Any = None
         """Celery's request, once it has been passed to the pool."""
@@ -72,7 +72,7 @@ class Receiver:
         except Exception as error:
             self._transport.post(_raise_cause, error)
 
-    def _receive(self, message: Message, data: bytes) -> None:
+    def _receive(self, message: HeldMessage, data: bytes) -> None:
         assert self._deliver is not None
         delivery = Delivery(self, message)
         self.deliveries.add(delivery)
