@@ -40,6 +40,9 @@ Times come from the clock of the member that takes the backups, and are accurate
 seconds. Backups with future dates do not displace others, and the store's clock decides which are
 old enough to delete. Names have up to 246 characters.
 
+``foreign_objects.py`` recognizes the names of other releases, and `kvorum.upgrade` converts earlier
+ones.
+
 Read in this order: ``object_names.py``, ``timelines.py`` (which objects are needed to restore a
 revision), ``listing.py`` (which objects are authentic), ``lineage.py`` and ``forks.py`` (which
 history is the current one), ``catalog.py``, ``restore_point.py`` (what a restore returns), and

@@ -149,13 +149,15 @@ class Archive:
             backup, source, recipient
         )
         try:
-            # `_read_and_verify` verifies the digest. The content itself is not needed, so ``len``
-            # discards it.
-            await self._read_and_verify(written, len)
+            await self.verify(written)
         except ArchiveAccessError:
             self._unverified[backup] = written
             raise
         return written
+
+    async def verify(self, backup: BackupObject) -> None:
+        """Read an object, and raise CorruptBackupError unless it has the digest in its name."""
+        await self._read_and_verify(backup, len)  # which discards the content
 
     async def _encrypt_and_upload(
         self, backup: BackupObject, source: Path, recipient: str
@@ -215,8 +217,12 @@ class Archive:
 
     async def write_object(self, name: str, data: bytes) -> None:
         """Write a small object with a new name."""
+        await self.write_file(name, BytesIO(data))
+
+    async def write_file(self, name: str, file: IO[bytes]) -> None:
+        """Write a whole file as an object."""
         with self._wrap_store_errors("cannot be written"):
-            await self._write(name, BytesIO(data))
+            await self._write(name, file)
 
     async def read_object(self, name: str, size: int) -> bytes:
         """Return the first ``size`` bytes of a small object, or nothing if it is gone."""
@@ -253,12 +259,12 @@ class Archive:
             on_chunk(chunk)
             sha256.update(chunk)
 
-        async for chunk in self._read_chunks(backup):
+        async for chunk in self.read_chunks(backup):
             await asyncio.to_thread(consume_chunk, chunk)
         if encode_digest(sha256) != backup.digest:
             raise CorruptBackupError(backup, "its content has changed since it was written")
 
-    async def _read_chunks(self, backup: BackupObject) -> AsyncIterator[Any]:
+    async def read_chunks(self, backup: BackupObject) -> AsyncIterator[Any]:
         """Yield the content of an object. If the connection breaks, continue where it did."""
         import obstore
 

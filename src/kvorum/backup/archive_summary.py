@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from bisect import bisect_left
+from collections.abc import Callable
 from contextlib import suppress
 from itertools import accumulate
 from pathlib import Path
@@ -48,11 +49,13 @@ def summarize_timelines(listing: BackupListing, now: float) -> list[pb.BackupTim
 
 
 async def summarize_archive(
-    archive: Archive, directory: Path, now: float
+    archive: Archive, directory: Path, now: float, warn: Callable[[str], object] = lambda _: None
 ) -> list[pb.BackupTimeline]:
     """Return the timelines of all clusters, line by line, with any key that the archive has.
     ``directory`` is for downloads. Raises BackupError."""
     catalog = await read_catalog([archive], {NO_KEY, *await list_public_keys([archive])})
+    if foreign := catalog.describe_foreign():
+        warn(f"the list is incomplete, because {foreign}")
     lines = find_lines(catalog.clusters, catalog.choice, has_key=False)
     advice, summaries = Advice([archive], catalog, Caller.TOOL), list[pb.BackupTimeline]()
     ends = {id: line.id for line in lines for id in line.family} | {one.id: one.id for one in lines}

@@ -14,6 +14,7 @@ from typing import Final, NamedTuple
 from kvorum.backup import forks, lineage
 from kvorum.backup.archive import Archive
 from kvorum.backup.errors import BackupError
+from kvorum.backup.foreign_objects import describe_foreign
 from kvorum.backup.lineage import ArchivedCluster, Lineage, merge_lineages
 from kvorum.backup.listing import (
     KEYS_DIRECTORY,
@@ -25,6 +26,7 @@ from kvorum.backup.listing import (
 from kvorum.backup.object_names import BackupObject, format_time, parse_timeline_start
 from kvorum.backup.signing import NO_KEY, SigningKey, encode_digest, is_public_key
 from kvorum.backup.timelines import Timeline, group_into_timelines, sort_timelines
+from kvorum.common.stored_formats import describe_later
 
 _MAX_RECORD_BYTES: Final = 4 << 20
 """Enough for 30,000 restores."""
@@ -92,15 +94,33 @@ class Catalog:
         )
 
     def check(self) -> None:
-        """Raise BackupError if a record is damaged, or if no object is a usable backup."""
+        """Raise BackupError if the archive has a later format, if a record is damaged, or if no
+        object is a usable backup."""
+        self.check_format()
         if self.damage:
             raise BackupError(self.damage)
         names = [one.listing.example for one in self.directories if one.listing.example]
         if names and not self.clusters:
             raise BackupError(
-                f"the archive has no usable backups, but it is not empty. If {names[0][:100]}... is"
-                " from another release of Kvorum, restore with that release"
+                self.describe_foreign()
+                or f"the archive has no usable backups, but it is not empty. If {names[0][:100]}..."
+                " is from a later release of Kvorum, restore with that release"
             )
+
+    def check_format(self) -> None:
+        """Raise BackupError if a later release has marked the archive as its own."""
+        for archive, listing, *_ in self.directories:
+            if listing.has_later_format:
+                raise BackupError(describe_later(f"the archive {archive.url}"))
+
+    def describe_foreign(self, cluster: int = 0, after: BackupObject | None = None) -> str:
+        """Name a backup of another release, if there is one: only of this cluster, and only one
+        that may be newer than ``after``."""
+        for archive, listing, *_ in self.get_directories(cluster) if cluster else self.directories:
+            for one in sorted(listing.foreign, reverse=True):
+                if after is None or one.time >= after.time or one.last > after.last:
+                    return describe_foreign(one, archive.url)
+        return ""
 
     def find_cluster(self, id: int) -> ArchivedCluster | None:
         return next((cluster for cluster in self.clusters if cluster.id == id), None)

@@ -12,6 +12,12 @@ from typing import Final, NamedTuple
 
 from kvorum.backup.archive import Archive
 from kvorum.backup.bucket_listing import StoredObjectInfo
+from kvorum.backup.foreign_objects import (
+    ForeignObject,
+    exclude_copied,
+    is_later_marker,
+    parse_foreign_name,
+)
 from kvorum.backup.object_names import (
     DIGEST_AND_SIGNER,
     SIGNER_LENGTH,
@@ -64,6 +70,8 @@ class BackupListing:
         self.has_unknown_key = False
         self.example = ""
         """The name of any object where backups belong, even if it cannot be used."""
+        self.has_later_format = False
+        self._foreign: list[ForeignObject] = []
         self._keys = keys
         self._keys_by_prefix = defaultdict[str, list[str]](list)
         for key in keys:
@@ -84,6 +92,11 @@ class BackupListing:
         results count for encrypted backups, because whoever tests them may lack the signing key."""
         is_encrypted = any(backup.is_encrypted for backup in self.trusted)
         return [m for m in self._markers if is_encrypted or m.kind is not BackupObjectKind.TEST]
+
+    @property
+    def foreign(self) -> list[ForeignObject]:
+        """The backups of other releases that have no trusted copy."""
+        return exclude_copied(self._foreign, self.trusted)
 
     def add_objects(self, page: Iterable[StoredObjectInfo]) -> None:
         for info in page:
@@ -106,6 +119,12 @@ class BackupListing:
                 len(self.public_keys) < MAX_UNTRUSTED or match[1] in self._keys
             ):
                 self.public_keys.append(ListedRecord(info, match[1]))
+            elif foreign := parse_foreign_name(info.name, info.time):
+                if len(self._foreign) >= MAX_UNVERIFIED:
+                    foreign = max(foreign, self._foreign.pop())
+                self._foreign.append(foreign)
+            elif is_later_marker(info.name):
+                self.has_later_format = True
 
     def _find_key(self, name: str, signer: str) -> str | None:
         """Return the trusted key that has signed a name, if any."""

@@ -82,10 +82,10 @@ class BackupObject(NamedTuple):
         """The name without its digest and signature, which is enough to find the object."""
         return self.name.partition(f"-{self.digest}")[0] if self.digest else self.name
 
-    def with_new_name(self) -> BackupObject:
-        """Return the backup with a new, unique name. It is not signed yet."""
+    def with_new_name(self, nonce: str = "") -> BackupObject:
+        """Return the backup with a name, which is not signed yet. Without a nonce, it is unique."""
         prefix = f"{self.cluster:016x}/{self.timeline}/{self.kind.value}"
-        time, nonce = format_compact_timestamp(self.time), secrets.token_hex(2)
+        time, nonce = format_compact_timestamp(self.time), nonce or secrets.token_hex(2)
         tail = f"{time}-{self.sequence}-{self.size}-{self.writer}-{nonce}"
         if self.digest:
             tail += f"-{self.digest}"

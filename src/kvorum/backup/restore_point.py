@@ -133,7 +133,25 @@ async def find_restore_point(
         catalog = await read_catalog(archives, request.keys)
     else:
         catalog = await read_catalog_with_only_key(archives, request.cluster)
-    advice = Advice(archives, catalog, request.caller)
+    try:
+        point = await _find_in_catalog(
+            Advice(archives, catalog, request.caller), request, directory
+        )
+    except NoMatchingBackupError as error:
+        if foreign := catalog.describe_foreign(request.cluster):
+            raise error.with_advice(f"Not all backups were considered, because {foreign}") from None
+        raise
+    # A revision names its state. The newest one, or that of a time, may be in what cannot be read.
+    is_named = isinstance(request.at, int)
+    if not is_named and (foreign := catalog.describe_foreign(request.cluster, point.chain.full)):
+        raise BackupError(f"the restore could miss later writes, because {foreign}")
+    return point
+
+
+async def _find_in_catalog(
+    advice: Advice, request: RestoreRequest, directory: Path
+) -> RestorePoint:
+    catalog = advice.catalog
     cluster = line = _find_line(advice, request.cluster)
     if request.at and not request.timeline:
         cluster = _find_ancestor(catalog, line, request.at)

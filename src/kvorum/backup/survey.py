@@ -121,6 +121,7 @@ class ArchiveSurvey:
 
     async def delete_expired(self, policy: RetentionPolicy, obsolete: Iterable[str]) -> None:
         """Apply the rules, and also delete the ``obsolete`` objects. Raises BackupError."""
+        self._catalog.check_format()
         expired = await asyncio.to_thread(self._find_expired, policy)
         await self._archive.delete([*expired, *sorted(obsolete)])
         await self._delete_empty_ancestors(set(expired))
@@ -186,7 +187,8 @@ class ArchiveSurvey:
         """Delete the keys and records of the ancestors that have no backups left."""
         for ancestor in self._lineage.ancestors:
             for listing in self._catalog.get_listings(ancestor.cluster):
-                if listing.untrusted or any(one.name not in deleted for one in listing.trusted):
+                is_left = any(one.name not in deleted for one in listing.trusted)
+                if is_left or listing.untrusted or listing.foreign:
                     continue
                 for name in (LINEAGE_DIRECTORY, KEYS_DIRECTORY):
                     directory = f"{listing.cluster:016x}/{name}"

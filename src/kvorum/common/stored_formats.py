@@ -23,7 +23,7 @@ UP_DIRECTORY: Final = StoredFormat("up", 1)
 JOIN_DIRECTORY: Final = StoredFormat("join", 2)
 LOCAL_DIRECTORY: Final = StoredFormat("local", 2)
 
-ARCHIVE: Final = StoredFormat("archive", 4)
+ARCHIVE: Final = StoredFormat("archive", 5)
 
 EXPORT: Final = StoredFormat("export", 1)
 QUEUE: Final = StoredFormat("queue", 3)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import sys
 import time
 from collections.abc import Callable, Iterator
 from datetime import UTC, datetime
@@ -69,8 +70,12 @@ def _list_archive_timelines(invocation: Invocation) -> list[pb.BackupTimeline]:
     from kvorum.backup.archive_summary import summarize_archive
     from kvorum.cli.framework.backup_archives import temporary_download_dir
 
+    def warn(text: str) -> None:
+        sys.stderr.write(f"Warning: {escape_for_terminal(text)}\n")
+
     with temporary_download_dir(invocation) as directory:
-        return asyncio.run(summarize_archive(Archive(invocation.args[0]), directory, time.time()))
+        archive = Archive(invocation.args[0])
+        return asyncio.run(summarize_archive(archive, directory, time.time(), warn))
 
 
 def format_backup_list(response: pb.BackupsResponse) -> Iterator[str]:

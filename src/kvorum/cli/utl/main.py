@@ -127,6 +127,21 @@ MIGRATE_COMMAND: Final = Command(
     Flag("to-etcd", BOOL, "convert the database from Kvorum's format to etcd's"),
 )
 
+UPGRADE_COMMAND: Final = Command(
+    "upgrade DIRECTORY|ARCHIVE",
+    "Convert a stopped member's directory, or an archive, from an earlier release of Kvorum",
+    ".utl.upgrade:run_upgrade",
+    Flag("signing-key", STRING, "file with the private key that signs the converted backups"),
+    Flag(
+        "secret-file",
+        STRING,
+        "trust the secrets of embed.join in these files, separated by commas; the first one signs",
+    ),
+    Flag("signed-by", STRING, "also trust these public keys, separated by commas"),
+    Flag("unsigned", BOOL, "also convert backups without a signature, and sign them like the rest"),
+    Flag("drop-signatures", BOOL, "check the signatures, and leave the converted backups unsigned"),
+)
+
 ROOT_COMMAND: Final = Command(
     "kvorumutl",
     "Work on backups and data directories of etcd and of Kvorum.",
@@ -190,6 +205,7 @@ ROOT_COMMAND: Final = Command(
             Flag("data-dir", STRING, "data directory of the stopped member"),
             Flag("from", STRING, "copy the records from another member's kvorum.mdb instead"),
         ),
+        UPGRADE_COMMAND,
         Command(
             "verify FILE|DIRECTORY",
             "Check a data directory or a backup for damage, and report what is lost",

@@ -1,0 +1,79 @@
+"""``upgrade``, which converts a directory or an archive of an earlier release."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import sys
+from pathlib import Path
+from typing import Final
+
+from kvorum.cli.framework.argparser import Invocation
+from kvorum.cli.framework.errors import EXIT_BAD_ARGS, CommandError
+from kvorum.cli.framework.progress_bar import erase_progress, show_progress
+from kvorum.common.stdio import escape_for_terminal
+from kvorum.upgrade.errors import UpgradeError
+
+_ARCHIVE_FLAGS: Final = ("drop-signatures", "secret-file", "signed-by", "signing-key", "unsigned")
+
+
+def run_upgrade(invocation: Invocation) -> int:
+    if len(invocation.args) != 1:
+        raise CommandError("upgrade requires one directory, or an archive's URL", EXIT_BAD_ARGS)
+    [location] = invocation.args
+    try:
+        with show_progress("Looking for earlier formats"):
+            if "://" in location:
+                _upgrade_archive(location, invocation)
+            else:
+                _upgrade_directory(Path(location), invocation)
+    except (UpgradeError, OSError) as error:
+        raise CommandError(str(error)) from None
+    return 0
+
+
+def _report(text: str) -> None:
+    erase_progress()
+    sys.stdout.write(f"{escape_for_terminal(text)}\n")
+
+
+def _upgrade_directory(path: Path, invocation: Invocation) -> None:
+    from kvorum.upgrade.directories import upgrade_directory
+
+    if flags := [flag for flag in _ARCHIVE_FLAGS if invocation[flag]]:
+        raise CommandError(
+            f"--{flags[0]} is for an archive, which needs a URL such as file:///backups",
+            EXIT_BAD_ARGS,
+        )
+    upgrade_directory(path, _report)
+
+
+def _upgrade_archive(url: str, invocation: Invocation) -> None:
+    from kvorum.backup.archive import Archive
+    from kvorum.backup.signing import SigningKey, is_public_key
+    from kvorum.cli.framework.backup_archives import (
+        load_secrets,
+        parse_keys,
+        translate_backup_errors,
+    )
+    from kvorum.upgrade.archives.conversion import upgrade_archive
+    from kvorum.upgrade.archives.inventory import SignatureOptions
+
+    with translate_backup_errors():
+        archive, signers = Archive(url), load_secrets(invocation)
+        if path := invocation["signing-key"]:
+            signers.insert(0, SigningKey.load(Path(path)))
+        if url.startswith("file://"):
+            _check_owner(Path(url.removeprefix("file://")))
+        keys = [*filter(is_public_key, parse_keys(invocation)), *(s.public_key for s in signers)]
+        drops_signatures = invocation["drop-signatures"]
+        signer = signers[0] if signers and not drops_signatures else None
+        options = SignatureOptions(signer, keys, invocation["unsigned"], drops_signatures)
+        asyncio.run(upgrade_archive(archive, options, _report))
+
+
+def _check_owner(directory: Path) -> None:
+    """Members could not use the directories that another user adds."""
+    for cluster in directory.glob("[0-9a-f]" * 16):
+        if (owner := cluster.stat().st_uid) != os.geteuid():
+            raise CommandError(f"{cluster} belongs to user {owner}: run this command as that user")

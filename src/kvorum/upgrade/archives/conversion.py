@@ -1,0 +1,149 @@
+"""The steps of an archive's conversion, in an order that is safe to interrupt.
+
+Records come first, then the copies, and only then are the originals deleted. Until an original has
+its copy, a restore that could need it stops: see `kvorum.backup.foreign_objects`.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import json
+from collections.abc import Callable, Sequence
+from typing import NamedTuple
+
+from kvorum.backup.archive import Archive
+from kvorum.backup.catalog import store_lineage
+from kvorum.backup.errors import ArchiveAccessError
+from kvorum.backup.foreign_objects import describe_foreign
+from kvorum.backup.lineage import Lineage, parse_lineage
+from kvorum.backup.listing import KEYS_DIRECTORY, BackupListing, list_backups
+from kvorum.backup.signing import encode_digest
+from kvorum.common.progress import report_phase
+from kvorum.common.stored_formats import describe_later
+from kvorum.upgrade.archives.copying import Copier
+from kvorum.upgrade.archives.inventory import (
+    Inventory,
+    SignatureOptions,
+    authenticate,
+    take_inventory,
+)
+from kvorum.upgrade.archives.lineages import EarlierCluster, convert_lineages
+from kvorum.upgrade.archives.renaming import Copy, get_writer, plan_copies, plan_damage_markers
+from kvorum.upgrade.errors import UpgradeError
+
+
+class _Cluster(NamedTuple):
+    inventory: Inventory
+    listing: BackupListing
+    """Its objects of today's format that have the new key."""
+    copies: list[Copy]
+
+
+async def upgrade_archive(
+    archive: Archive, options: SignatureOptions, report: Callable[[str], None]
+) -> None:
+    """Raises UpgradeError, BackupError and OSError. The same call then continues."""
+    archive.signer = options.signer
+    ids = await archive.list_cluster_ids()
+    listings = [await _list_current(archive, cluster) for cluster in ids]
+    inventories = authenticate([await take_inventory(archive, id) for id in ids], options)
+    clusters = [
+        _Cluster(inventory, listing, plan_copies(inventory.backups, listing.trusted))
+        for inventory, listing in zip(inventories, listings, strict=True)
+    ]
+    if count := sum(len(one.copies) for one in clusters):
+        await _store_records(archive, clusters)
+        await _copy_backups(archive, clusters)
+        signed = f" They are signed with the key {archive.key}." if archive.key else ""
+        report(f"Converted {count:,} backups, and read them back.{signed}")
+    elif any(listing.example for listing in listings):
+        report("The archive already has the current format.")
+    else:
+        raise UpgradeError("there are no backups here")
+    await _delete_originals(archive, inventories, report)
+
+
+async def _list_current(archive: Archive, cluster: int) -> BackupListing:
+    """Raises UpgradeError if a later release has written to the archive."""
+    listing = await list_backups(archive, cluster, {archive.key})
+    if listing.has_later_format:
+        raise UpgradeError(describe_later(f"the archive of cluster {cluster:x}"))
+    if later := [one for one in listing.foreign if not one.is_earlier]:
+        raise UpgradeError(describe_foreign(max(later), archive.url))
+    return listing
+
+
+async def _store_records(archive: Archive, clusters: Sequence[_Cluster]) -> None:
+    earlier = {one.listing.cluster: await _read_cluster(archive, one) for one in clusters}
+    try:
+        lineages = convert_lineages({id: one for id, one in earlier.items() if one.backups})
+        for lineage in lineages.values():
+            parse_lineage(lineage._asdict())
+    except (KeyError, TypeError, ValueError) as error:
+        raise UpgradeError(f"a record in the archive cannot be read: {error!r}") from None
+    for inventory, listing, copies in clusters:
+        if not copies:
+            continue
+        if archive.key and all(one.key != archive.key for one in listing.public_keys):
+            name = f"{listing.cluster:016x}/{KEYS_DIRECTORY}/{archive.key}-00000000"
+            await archive.write_object(name, archive.key.encode())
+        if (lineage := lineages[listing.cluster]) != Lineage():
+            await store_lineage(archive, listing.cluster, lineage, archive.signer)
+        for marker in plan_damage_markers(inventory.objects, copies):
+            await archive.write_json_marker(marker, {"size": marker.size})
+
+
+async def _read_cluster(archive: Archive, cluster: _Cluster) -> EarlierCluster:
+    contents: dict[str, bytes] = {}
+    for record in cluster.inventory.lineage_records:
+        if record.subject not in contents:
+            data = await archive.read_object(record.info.name, record.info.size)
+            if encode_digest(hashlib.sha256(data)) == record.subject:
+                contents[record.subject] = data
+    # Skipping a record could bring an earlier choice back.
+    for record in cluster.inventory.lineage_records:
+        if record.subject not in contents:
+            raise UpgradeError(
+                f"{record.info.name} is damaged. Delete it and, if you have ever run kvorumctl"
+                " backup choose, repeat your last choice after the conversion"
+            )
+    copied = [one for one in cluster.listing.trusted if one.writer == get_writer(one.timeline)]
+    return EarlierCluster(
+        [*(one for one in copied if one.has_data), *(copy.target for copy in cluster.copies)],
+        [json.loads(data) for data in contents.values()],
+        {copy.target.timeline for copy in cluster.copies if not copy.original.backup.sequence},
+    )
+
+
+async def _copy_backups(archive: Archive, clusters: Sequence[_Cluster]) -> None:
+    copies = [copy for cluster in clusters for copy in cluster.copies]
+    done, total = 0, sum(copy.target.size for copy in copies) or 1
+
+    def count(copy: Copy) -> None:
+        nonlocal done
+        done += copy.target.size
+
+    report_phase("Converting the backups", lambda: done / total)
+    existing = {backup.name for cluster in clusters for backup in cluster.listing.trusted}
+    await Copier(archive, existing).copy_all(copies, count)
+    # Only a listing shows that a restore finds them.
+    for cluster in clusters:
+        if left := (await _list_current(archive, cluster.listing.cluster)).foreign:
+            raise UpgradeError(
+                f"{max(left).start}... has no converted copy. If an earlier release still writes"
+                " to the archive, upgrade it. Then run this command again"
+            )
+
+
+async def _delete_originals(
+    archive: Archive, inventories: Sequence[Inventory], report: Callable[[str], None]
+) -> None:
+    """The keys and records go last, because another run needs them for the remaining backups."""
+    names = [one.backup.name for inventory in inventories for one in inventory.objects]
+    for inventory in inventories:
+        names += [one.info.name for one in (*inventory.lineage_records, *inventory.endorsements)]
+    report_phase("Deleting the originals")
+    try:
+        await archive.delete(names)
+    except ArchiveAccessError as error:
+        report(f"Restores ignore the originals. To delete them, run this again later: {error}")

@@ -1,0 +1,134 @@
+"""Finds the earlier objects of a cluster, and checks their signatures as their releases did."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+from typing import NamedTuple
+
+from kvorum.backup.archive import Archive
+from kvorum.backup.catalog import MAX_NAMED_IN_ERROR
+from kvorum.backup.signing import SigningKey, is_signed_by
+from kvorum.upgrade.archives.names import (
+    EarlierObject,
+    SignedRecord,
+    parse_earlier_object,
+    parse_endorsement,
+    parse_lineage_name,
+)
+from kvorum.upgrade.errors import UpgradeError
+
+
+class SignatureOptions(NamedTuple):
+    """What the user has decided about signatures."""
+
+    signer: SigningKey | None = None
+    """Signs the new names."""
+    trusted_keys: Collection[str] = ()
+    accepts_unsigned: bool = False
+    drops_signatures: bool = False
+
+
+class Inventory(NamedTuple):
+    """The earlier objects of one cluster."""
+
+    cluster: int
+    objects: list[EarlierObject]
+    endorsements: list[SignedRecord]
+    lineage_records: list[SignedRecord]
+
+    @property
+    def backups(self) -> list[EarlierObject]:
+        """The objects with data."""
+        return [one for one in self.objects if one.backup.has_data]
+
+    @property
+    def oldest_key(self) -> str:
+        """What a restore trusted by default. Each member endorsed its own key."""
+        own = [one for one in self.endorsements if one.key == one.subject]
+        own.sort(key=lambda one: one.info.time)
+        return next((one.key for one in own if one.is_authentic), "")
+
+
+async def take_inventory(archive: Archive, cluster: int) -> Inventory:
+    """Raises BackupError."""
+    inventory = Inventory(cluster, [], [], [])
+    async for page in archive.list_object_pages(f"{cluster:016x}"):
+        inventory.objects.extend(filter(None, map(parse_earlier_object, page)))
+        inventory.endorsements.extend(filter(None, map(parse_endorsement, page)))
+        inventory.lineage_records.extend(filter(None, map(parse_lineage_name, page)))
+    return inventory
+
+
+def authenticate(inventories: Sequence[Inventory], options: SignatureOptions) -> list[Inventory]:
+    """Return the inventories without the records that a restore would have ignored. Raises
+    UpgradeError unless every backup is authentic, because its new name would vouch for it."""
+    _check_signer(inventories, options)
+    authentic = []
+    for inventory in inventories:
+        keys = _resolve_keys(inventory, options)
+        for one in inventory.backups:
+            if not _is_accepted(one, keys, options):
+                raise UpgradeError(_describe_refusal(one, keys, inventories, options))
+        endorsements, records = (
+            [one for one in group if one.key in keys and one.is_authentic]
+            for group in (inventory.endorsements, inventory.lineage_records)
+        )
+        authentic.append(inventory._replace(endorsements=endorsements, lineage_records=records))
+    return authentic
+
+
+def _check_signer(inventories: Sequence[Inventory], options: SignatureOptions) -> None:
+    is_signed = any(one.backup.signer for inventory in inventories for one in inventory.backups)
+    if (is_signed or options.trusted_keys) and not (options.signer or options.drops_signatures):
+        raise UpgradeError(
+            "the backups are signed, so their new names need a signature. Pass the key that the"
+            " cluster uses now as --signing-key (for kvorum up, tls/backup.key in its directory),"
+            " or the secret of embed.join as --secret-file. If that is lost, pass a new key. Only"
+            " if the cluster does not sign its backups any more, pass --drop-signatures"
+        )
+
+
+def _resolve_keys(inventory: Inventory, options: SignatureOptions) -> set[str]:
+    """Return the keys that the user trusts, and all that they have endorsed. A signature must not
+    come to vouch for a key that anybody could have added, so only an unsigned result can start from
+    the oldest key."""
+    keys = set(options.trusted_keys)
+    if options.signer:
+        keys.add(options.signer.public_key)
+    keys = keys or {inventory.oldest_key}
+    while endorsed := {
+        one.subject
+        for one in inventory.endorsements
+        if one.key in keys and one.subject not in keys and one.is_authentic
+    }:
+        keys |= endorsed
+    return keys
+
+
+def _is_accepted(one: EarlierObject, keys: Collection[str], options: SignatureOptions) -> bool:
+    name, signer = one.backup.name, one.backup.signer
+    if not signer:
+        return options.accepts_unsigned or not any(keys)
+    return any(key.startswith(signer) and is_signed_by(name, key) for key in keys)
+
+
+def _describe_refusal(
+    one: EarlierObject,
+    keys: Collection[str],
+    inventories: Sequence[Inventory],
+    options: SignatureOptions,
+) -> str:
+    name, signer = one.backup.display_name, one.backup.signer
+    if not signer:
+        return (
+            f"{name} is not signed, so anyone who can write to the archive could have added it."
+            " Only if you trust them all, add --unsigned"
+        )
+    if any(key.startswith(signer) for key in keys):
+        return f"{name} has a forged signature. Move it out of the archive"
+    problem = f"{name} is not signed with a trusted key"
+    oldest = {inventory.oldest_key for inventory in inventories} - {""}
+    if oldest <= {*keys, *options.trusted_keys}:
+        return f"{problem}. Pass its key in --signed-by or, if it is forged, move it out"
+    named = ",".join(sorted(oldest)[:MAX_NAMED_IN_ERROR])
+    return f"{problem}. Only if these keys are yours, pass --signed-by {named}"
