@@ -7,6 +7,8 @@ from datetime import UTC, datetime, timedelta
 from typing import Final, NamedTuple
 
 from kvorum.client.backoff import get_retry_delay
+from kvorum.client.format_marker import LaterFormat
+from kvorum.common.stored_formats import EVERY
 
 MAX_ATTEMPTS: Final = 3
 """After this many, a run is given up once the next one is due."""
@@ -31,8 +33,12 @@ class Schedule(NamedTuple):
 
     @classmethod
     def parse(cls, text: str) -> Schedule:
+        """Raises InvalidRequest if the JSON after the first line has a later ``version``."""
         last, _, rest = text.partition("\n")
-        return cls(datetime.fromisoformat(last).astimezone(UTC), **json.loads(rest or "{}"))
+        fields = json.loads(rest or "{}")
+        if fields.pop("version", 0) > EVERY.version:
+            raise LaterFormat.of("the schedule of this leader job")
+        return cls(datetime.fromisoformat(last).astimezone(UTC), **fields)
 
     def format(self) -> str:
         fields = self._asdict()

@@ -30,10 +30,12 @@ QUEUE: Final = StoredFormat("queue", 3)
 RATE_LIMITER: Final = StoredFormat("rate-limiter", 2)
 COUNTER: Final = StoredFormat("counter", 1)
 EVERY: Final = StoredFormat("every", 2)
-TYPED_VALUES: Final = StoredFormat("typed-values", 1)
-APSCHEDULER: Final = StoredFormat("apscheduler", 1)
-BEAT: Final = StoredFormat("beat", 1)
-CELERY: Final = StoredFormat("celery", 1)
+TYPED_VALUES: Final = StoredFormat("typed-values", 2)
+APSCHEDULER: Final = StoredFormat("apscheduler", 2)
+BEAT: Final = StoredFormat("beat", 2)
+CELERY: Final = StoredFormat("celery", 2)
+DJANGO_CACHE: Final = StoredFormat("django-cache", 1)
+LARGE_VALUES: Final = StoredFormat("large-values", 1)
 
 
 def describe_earlier(what: str, location: str) -> str:

@@ -35,11 +35,13 @@ from kvorum.client.errors import (
     Unavailable,
     convert_error,
 )
+from kvorum.client.format_marker import LaterFormat
 from kvorum.client.internal import get_view, run_plan, run_plan_async
 from kvorum.client.operations import kv, transactions
 from kvorum.client.plan import Plan
 from kvorum.client.rpc_methods import KEEP_ALIVE, LEASE_GRANT, LEASE_REVOKE, RETRYABLE_TXN
 from kvorum.client.txn_ops import Scan, Touch
+from kvorum.common.stored_formats import LARGE_VALUES
 from kvorum.pb import etcdserverpb as pb
 from kvorum.recipes.space import (
     OVERHEAD_BYTES,
@@ -64,7 +66,7 @@ _UPLOAD_TTL: Final = 15
 """In seconds. At least two thirds of it are left for the writer's transaction."""
 _MARKER: Final = b"\0kvorum-parts\0"
 """Starts each head. A small value that starts like this is stored in parts, too."""
-_VERSION: Final = b"1"
+_VERSION: Final = b"%d" % LARGE_VALUES.version
 
 
 class ValueTooLarge(InvalidRequest):
@@ -81,7 +83,7 @@ class Head(NamedTuple):
     def parse(cls, raw: bytes) -> Head:
         version, _, fields = raw.removeprefix(_MARKER).partition(b" ")
         if version != _VERSION:
-            raise InvalidRequest("a newer version of Kvorum has stored this value: upgrade Kvorum")
+            raise LaterFormat.of("a large value")
         size, part_count, prefix = fields.split(b" ", 2)
         return cls(int(size), int(part_count), Key(prefix))
 

@@ -16,7 +16,7 @@ import pytest
 from django.core.cache.backends.locmem import LocMemCache
 from django.core.exceptions import ImproperlyConfigured
 
-from kvorum import Client, InvalidRequest, InvalidValue, OutcomeUnknown, Unavailable
+from kvorum import Client, InvalidRequest, OutcomeUnknown, Unavailable
 from kvorum.client.blocking.transport import Transport
 from kvorum.client.internal import send as send_rpc
 from kvorum.client.plan import RpcAttemptStep
@@ -67,7 +67,11 @@ def choose_call(rng: random.Random) -> tuple[str, tuple[Any, ...]]:
 
 
 def is_conditional(step: RpcAttemptStep) -> bool:
-    return step.path.endswith("Txn") and bool(pb.TxnRequest.FromString(step.message).compare)
+    """Whether it is a write with a condition. Reads have one too, for the format."""
+    if not step.path.endswith("Txn"):
+        return False
+    request = pb.TxnRequest.FromString(step.message)
+    return bool(request.compare) and not all(op.HasField("request_range") for op in request.success)
 
 
 def get_outcome(call: Callable[..., Any], *args: Any) -> Any:
@@ -319,7 +323,7 @@ def test_stored_format(cache: KvorumCache) -> None:
     get_client(cache).put(entry.key, counter)  # the key's third version
     assert cache.get("key") == 42 + 2 * 5
     get_client(cache).put(entry.key, b"\2" + sample[1:])
-    with pytest.raises(InvalidValue, match="newer version"):
+    with pytest.raises(InvalidRequest, match="a later release"):
         cache.get("key")
 
 

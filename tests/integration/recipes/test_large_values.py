@@ -100,7 +100,7 @@ def test_head_of_this_version_is_read_and_a_newer_one_refused() -> None:
     raw = b"\0kvorum-parts\x001 2000000 2 parts/a b#0123456789abcdef/"
     assert Head.parse(raw) == (2_000_000, 2, "parts/a b#0123456789abcdef/")
     assert Head.parse(raw).encode() == raw
-    with pytest.raises(InvalidRequest, match="a newer version"):
+    with pytest.raises(InvalidRequest, match="a later release"):
         Head.parse(b"\0kvorum-parts\x002 whatever")
 
 

@@ -1,7 +1,8 @@
 """Claims runs, so that only one scheduler starts each, and releases them when they have ended.
 
 One transaction advances ``jobs/ID``, creates ``claims/ID/N`` with a lease and, for at least once,
-``runs/ID/N`` without one. A run without a claim is repeated.
+``runs/ID/N`` without one. A run without a claim is repeated. For ``format``, see
+`kvorum.client.format_marker`.
 """
 
 from collections import Counter
@@ -16,6 +17,7 @@ from typing import Any, NamedTuple
 from urllib.parse import unquote
 
 from kvorum import Client, Delete, Entry, Error, Get, InvalidRequest, LeaseLost, Put, WatchEvent
+from kvorum.client.format_marker import FORMAT_KEY, LaterFormat
 from kvorum.integrations._startup import RETRY_SECONDS
 from kvorum.integrations.apscheduler.outages import (
     MAX_FAILOVER_SECONDS,
@@ -26,6 +28,7 @@ from kvorum.integrations.apscheduler.outages import (
 from kvorum.integrations.apscheduler.serialization import (
     MAX_RUNS_PER_CLAIM,
     NEXT_RUN_TIME,
+    STORED_JOBS,
     JobSerializer,
     get_due_timestamp,
     parse_time,
@@ -166,6 +169,8 @@ class RunClaimer:
     def _iter_claimable_jobs(self) -> Iterator[tuple[Entry, Any]]:
         """Yield the jobs and the abandoned runs that can be claimed, earliest first."""
         entries = dict(self._mirror.items())
+        if FORMAT_KEY in entries:
+            raise LaterFormat.of(STORED_JOBS)
         runs = {key.partition("/")[2] for key in entries if key.startswith(("runs/", "claims/"))}
         run_counts = Counter(unquote(name.partition("/")[0]) for name in runs)
         cache, self._job_cache, candidates = self._job_cache, {}, []
@@ -243,7 +248,11 @@ class RunClaimer:
         try:
             with self.outages.measure():
                 result = self._db.commit(
-                    *ops, Put(key, "", lease=lease), when=entry, otherwise=Get(key), retry=True
+                    *ops,
+                    Put(key, "", lease=lease),
+                    when=[entry, FORMAT_KEY.missing],
+                    otherwise=Get(key),
+                    retry=True,
                 )
         except InvalidRequest as error:  # for example, it is too large
             self._pending_claim = None

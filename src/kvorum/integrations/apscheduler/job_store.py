@@ -13,6 +13,8 @@ from apscheduler import events
 from apscheduler.jobstores.base import BaseJobStore, ConflictingIdError, JobLookupError
 
 from kvorum import Delete, Error, Get, InvalidRequest, Key, Put, Transaction
+from kvorum.client import CommitResult, TxnOp
+from kvorum.client.format_marker import FORMAT_KEY, LaterFormat, refuse_if_later
 from kvorum.integrations._scheduler_utils import UrlOrClient, connect_with_prefix
 from kvorum.integrations._startup import (
     OUTAGE_ERRORS,
@@ -23,6 +25,7 @@ from kvorum.integrations._startup import (
 from kvorum.integrations.apscheduler.claims import ClaimedJobTrigger, RunClaimer
 from kvorum.integrations.apscheduler.serialization import (
     NEXT_RUN_TIME,
+    STORED_JOBS,
     JobSerializer,
     StoredJob,
     get_due_timestamp,
@@ -141,6 +144,19 @@ class KvorumJobStore(BaseJobStore):  # type: ignore[misc]
             self._finish_start()
             yield
 
+    def _commit(self, *ops: TxnOp) -> CommitResult:
+        """Raises InvalidRequest if a later release has taken over the jobs."""
+        return refuse_if_later(self._db.commit(*ops, when=FORMAT_KEY.missing), STORED_JOBS)
+
+    def _create(self, absent: Sequence[Key], *ops: TxnOp) -> CommitResult:
+        """Like `_commit`, but only if these keys are missing. Otherwise, read them."""
+        keys = *absent, FORMAT_KEY
+        when, reads = [key.missing for key in keys], [Get(key) for key in keys]
+        result = self._db.commit(*ops, when=when, otherwise=reads)
+        if FORMAT_KEY in result.found:
+            raise LaterFormat.of(STORED_JOBS)
+        return result
+
     def _add_initial_job(self, job: Any, *, replace_existing: bool) -> None:
         marker = Key(f"added/{uuid4().hex}")
         initial = _InitialJob(job, self._serializer.serialize(job), replace_existing, marker)
@@ -156,8 +172,7 @@ class KvorumJobStore(BaseJobStore):  # type: ignore[misc]
     def _store_initial_job(self, initial: _InitialJob) -> None:
         job, state, replace_existing, marker = initial
         key = _make_job_key(job.id)
-        ops = Put(key, to_json(state)), Put(marker, "")
-        result = self._db.commit(*ops, when=[key.missing, marker.missing], otherwise=Get(marker))
+        result = self._create([key, marker], Put(key, to_json(state)), Put(marker, ""))
         if result or marker in result.found:
             with suppress(Error):  # a leftover marker has no effect
                 self._db.commit(Delete(marker), retry=True)
@@ -185,12 +200,14 @@ class KvorumJobStore(BaseJobStore):  # type: ignore[misc]
         self._db.close()
 
     def lookup_job(self, job_id: str) -> Any:
+        key = _make_job_key(job_id)
         with self._use_store():
-            entry = self._db.get(_make_job_key(job_id))
+            entry = self._commit(Get(key)).found.get(key)
         return entry and self._serializer.deserialize(entry)
 
     def get_all_jobs(self) -> list[Any]:
         with self._use_store():
+            self._commit()
             entries = list(self._db.range(prefix="jobs/"))
         jobs = filter(None, map(self._serializer.deserialize, entries))
         return sorted(jobs, key=get_due_timestamp)
@@ -202,7 +219,7 @@ class KvorumJobStore(BaseJobStore):  # type: ignore[misc]
                 return
         key, state = _make_job_key(job.id), self._serializer.serialize(job)
         with self._use_store():
-            is_added = self._db.commit(Put(key, to_json(state)), when=key.missing)
+            is_added = self._create([key], Put(key, to_json(state)))
         if not is_added:
             self._conflicting_job = job  # with replace_existing, update_job follows
             raise ConflictingIdError(job.id)
@@ -217,6 +234,8 @@ class KvorumJobStore(BaseJobStore):  # type: ignore[misc]
             self._scheduler._dispatch_event(removed)
 
     def _merge_job_update(self, tx: Transaction, job: Any, new: dict[str, Any]) -> None:
+        if tx.get(FORMAT_KEY):
+            raise LaterFormat.of(STORED_JOBS)
         if not (entry := tx.get(_make_job_key(job.id))):
             raise JobLookupError(job.id)
         if current := self._serializer.deserialize(entry):
@@ -238,13 +257,13 @@ class KvorumJobStore(BaseJobStore):  # type: ignore[misc]
     def remove_job(self, job_id: str) -> None:
         ops = Delete(_make_job_key(job_id)), Delete(prefix=_make_job_key(job_id, "runs") + "/")
         with self._use_store():
-            deleted = self._db.commit(*ops).deleted
+            deleted = self._commit(*ops).deleted
         if not deleted:
             raise JobLookupError(job_id)
 
     def remove_all_jobs(self) -> None:
         with self._use_store():
-            self._db.commit(Delete(prefix="jobs/"), Delete(prefix="runs/"))
+            self._commit(Delete(prefix="jobs/"), Delete(prefix="runs/"))
 
     def get_due_jobs(self, now: datetime) -> list[Any]:
         """Claim the jobs that are due, and return those that this scheduler got."""

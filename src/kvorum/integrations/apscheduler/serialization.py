@@ -31,6 +31,7 @@ _TRIGGER_TYPES = {
 }
 MAX_RUNS_PER_CLAIM = 1000  # so that one job cannot stall the others
 NEXT_RUN_TIME = "next_run_time"
+STORED_JOBS = "the job store"  # how errors refer to all of its keys
 _SIMPLE_FIELDS = (
     "args",
     "kwargs",

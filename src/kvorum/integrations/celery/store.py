@@ -7,6 +7,7 @@ import os
 import time
 from collections.abc import Callable
 from typing import Any, Final, TypeVar
+from weakref import WeakKeyDictionary
 
 from celery._state import _get_active_apps
 from celery.exceptions import ImproperlyConfigured
@@ -14,6 +15,7 @@ from celery.exceptions import ImproperlyConfigured
 from kvorum.client import Client
 from kvorum.client.backoff import OutageBackoff
 from kvorum.client.errors import Error, OutcomeUnknown, Unavailable
+from kvorum.client.format_marker import FORMAT_KEY, refuse_if_later
 from kvorum.integrations.celery.conf import override
 from kvorum.integrations.celery.store_url import StoreUrl
 from kvorum.integrations.stores import (
@@ -25,6 +27,7 @@ from kvorum.integrations.stores import (
     is_kvorum_url,
     resolve_store,
 )
+from kvorum.recipes.task_queue.tickets import STORED_TASKS
 
 T = TypeVar("T")
 
@@ -37,6 +40,10 @@ _DEFAULT_BEAT_TTL: Final = 10
 
 BROKER_URLS: Final = ("broker_url", "broker_read_url", "broker_write_url")
 _KEY_PREFIX: Final = "celery/"
+_FORMAT_VALID_SECONDS: Final = 10.0
+"""How long `check_format` relies on its last answer, so that a task needs no further request."""
+
+_format_valid_until: Final[WeakKeyDictionary[Client, float]] = WeakKeyDictionary()
 
 
 def read_store(value: Any) -> ResolvedStore:
@@ -142,6 +149,14 @@ def get_broker_client(url: str) -> Client:
     return connect_shared(
         _find_store_of_unnamed_broker() if store == UNNAMED else store, _KEY_PREFIX
     )
+
+
+def check_format(db: Client) -> None:
+    """Raise InvalidRequest if a later release has taken over the store's tasks and results. Raises
+    the client's errors."""
+    if (now := time.monotonic()) >= _format_valid_until.get(db, now):
+        refuse_if_later(db.commit(when=FORMAT_KEY.missing), STORED_TASKS)
+        _format_valid_until[db] = now + _FORMAT_VALID_SECONDS
 
 
 def get_worker_ttl(app: Any) -> int:

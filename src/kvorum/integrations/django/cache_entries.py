@@ -6,6 +6,7 @@
 - ``receipts/RANDOM``: shows for a few seconds that an increment has happened.
 - ``parts/…`` and ``uploads/…``: see `large_values`.
 - ``generation``: see `cache_generation`.
+- ``format``: see `kvorum.client.format_marker`.
 """
 
 from __future__ import annotations
@@ -19,12 +20,16 @@ from secrets import token_bytes
 from typing import Any, Final, NamedTuple
 
 from kvorum.client import Delete, InvalidValue
+from kvorum.client.format_marker import LaterFormat
+from kvorum.common.stored_formats import DJANGO_CACHE
 from kvorum.recipes import large_values
 
 ENTRIES: Final = "entries/"
 SIZES: Final = "sizes/"
+STORED_CACHE: Final = "the cache"
+"""How errors refer to all of the keys."""
 
-_VERSION: Final = 1
+_VERSION: Final = DJANGO_CACHE.version
 _WRITE_ID_BYTES: Final = 8
 _HEADER: Final = struct.Struct(f">Bd{_WRITE_ID_BYTES}sqq")
 """The version, and the fields of a `Record` before its body."""
@@ -57,12 +62,11 @@ class Record(NamedTuple):
 
     @classmethod
     def parse(cls, raw: bytes) -> Record:
-        """Raises InvalidValue."""
+        """Raises InvalidRequest if it is from a later release, and InvalidValue."""
+        if len(raw) >= _HEADER.size and raw[0] > _VERSION:
+            raise LaterFormat.of("an entry of the cache")
         if len(raw) < _HEADER.size or raw[0] != _VERSION:
-            raise InvalidValue(
-                "a cache entry has an unknown format, perhaps from a newer version of Kvorum:"
-                " upgrade Kvorum, or call cache.clear()"
-            )
+            raise InvalidValue("a cache entry has an unknown format: call cache.clear()")
         _, deadline, write_id, step, since = _HEADER.unpack_from(raw)
         return cls(deadline, write_id, step, since, raw[_HEADER.size :])
 

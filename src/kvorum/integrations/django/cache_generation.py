@@ -12,10 +12,11 @@ from contextlib import suppress
 from typing import Final, NamedTuple
 
 from kvorum.client import Client, Condition, Entry, Error, Get, Key, Put
+from kvorum.client.format_marker import FORMAT_KEY, LaterFormat
 from kvorum.client.internal import get_view, send
 from kvorum.client.rpc_methods import IDEMPOTENT_TXN, LEASE_GRANT, LEASE_REVOKE
 from kvorum.common.reserved_names import UNTIL_RESTORE_TTL
-from kvorum.integrations.django.cache_entries import delete_scope
+from kvorum.integrations.django.cache_entries import STORED_CACHE, delete_scope
 from kvorum.pb import etcdserverpb as pb
 
 _KEY: Final = Key("generation")
@@ -62,9 +63,12 @@ class Generation:
     def _read_with_generation(self, db: Client, keys: Iterable[str]) -> Snapshot:
         """This sends a raw request, because `commit` does not return the cluster's ID."""
         view, request = get_view(db), pb.TxnRequest()
+        request.compare.add(key=view.namespace.to_server_key(FORMAT_KEY), version=0)
         for key in (_KEY, *keys):
             request.success.add().request_range.key = view.namespace.to_server_key(key)
         response = send(db, IDEMPOTENT_TXN, request)
+        if not response.succeeded:
+            raise LaterFormat.of(STORED_CACHE)
         pairs = (pair for one in response.responses for pair in one.response_range.kvs)
         found = {entry.key: entry for entry in map(view.to_entry, pairs)}
         self._cluster = b"%x" % response.header.cluster_id
@@ -77,7 +81,7 @@ class Generation:
             *delete_scope(""),
             Put(_KEY, self._cluster, lease=lease),
             Get(_KEY),
-            when=old or _KEY.missing,
+            when=[old or _KEY.missing, FORMAT_KEY.missing],
             otherwise=Get(_KEY),
             retry=True,
         )

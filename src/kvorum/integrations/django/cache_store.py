@@ -13,7 +13,16 @@ from dataclasses import replace
 from typing import Any, Final, NamedTuple, TypeVar
 from weakref import WeakKeyDictionary
 
-from kvorum.client import Client, Entry, Get, InvalidRequest, Key, QuotaExceeded
+from kvorum.client import (
+    Client,
+    Delete,
+    Entry,
+    Get,
+    InvalidRequest,
+    Key,
+    QuotaExceeded,
+)
+from kvorum.client.format_marker import FORMAT_KEY, LaterFormat, refuse_if_later
 from kvorum.client.internal import get_view, run_plan
 from kvorum.client.operations.transactions import ConflictBackoff
 from kvorum.integrations.django import cache_entries as entries
@@ -154,7 +163,8 @@ class CacheStore:
 
     def _commit(self, writes: Sequence[Write]) -> bool:
         ops = [op for write in writes for op in write.ops]
-        when = [self._generation.condition, *(one for write in writes for one in write.conditions)]
+        conditions = (one for write in writes for one in write.conditions)
+        when = [self._generation.condition, FORMAT_KEY.missing, *conditions]
         if self._db.commit(*ops, when=when, retry=True):
             return True
         self._generation.is_current = False
@@ -178,19 +188,24 @@ class CacheStore:
         if not self._generation.is_current:
             self._generation.read(self._db, ())
         ops = entries.delete_entry(key)
-        when = self._generation.condition
-        result = self._db.commit(Get(key), *ops, when=when, otherwise=ops, retry=True)
+        when = self._generation.condition, FORMAT_KEY.missing
+        if not (result := self._db.commit(Get(key), *ops, when=when, retry=True)):
+            self._delete(ops)  # an entry from before a restore does not count
         return Current.parse(result.found.get(key)) is not None
 
     def delete_many(self, names: Iterable[str]) -> None:
         def delete(keys: Sequence[str]) -> None:
-            self._db.commit(*(op for key in keys for op in entries.delete_entry(key)), retry=True)
+            self._delete(op for key in keys for op in entries.delete_entry(key))
 
         _send_in_batches(delete, [self._make_key(name) for name in names], _KEYS_PER_WRITE)
 
     def clear(self) -> None:
-        self._db.commit(*entries.delete_scope(self._scope), retry=True)
+        self._delete(entries.delete_scope(self._scope))
         self._budget.forget()
+
+    def _delete(self, ops: Iterable[Delete]) -> None:
+        result = self._db.commit(*ops, when=FORMAT_KEY.missing, retry=True)
+        refuse_if_later(result, entries.STORED_CACHE)
 
     # Writes that depend on the entry
 
@@ -310,8 +325,8 @@ def _send_in_batches(send: Callable[[Sequence[T]], R], items: Sequence[T], count
         try:
             results.append(send(batch))
             start += len(batch)
-        except InvalidRequest:
-            if len(batch) == 1:
+        except InvalidRequest as error:
+            if len(batch) == 1 or isinstance(error, LaterFormat):
                 raise
             count = len(batch) // 2
     return results

@@ -11,6 +11,7 @@ The keys below a queue's name are:
 - ``timers/SECONDS/POSITION``: expires when that job is due, so no clocks have to agree. Jobs with
   the same delay are due in order, so workers only look at the first few of each.
 - ``failed/ID``: a job without any attempts left.
+- ``format``: see `kvorum.client.format_marker`.
 """
 
 from __future__ import annotations
@@ -27,6 +28,7 @@ from typing import Final, Generic, NamedTuple
 from kvorum.client import (
     AsyncClient,
     AsyncWatch,
+    CommitResult,
     Delete,
     Entry,
     Error,
@@ -37,11 +39,13 @@ from kvorum.client import (
     LeaseLost,
     Put,
     TxnGuard,
+    TxnOp,
     Unavailable,
     WatchEvent,
 )
 from kvorum.client.aio.resource_lifecycle import current_task_or_thread
 from kvorum.client.backoff import MAX_RETRY_DELAY_SECONDS, get_retry_delay
+from kvorum.client.format_marker import FORMAT_KEY, refuse_if_later
 from kvorum.client.operations.kv import shrink_refused_batch
 from kvorum.client.results import V
 from kvorum.client.txn_ops import Scan, Touch
@@ -148,6 +152,12 @@ class AsyncQueue(Generic[V]):
         self._next_due_check = 0.0
         self._hints = _get_hints(name)
         self._line = WaitingLine(f"{name}/waiting/", watched=2)
+        self._format_key = Key(f"{name}/{FORMAT_KEY}")
+
+    async def _commit(self, context: RecipeCallContext, *ops: TxnOp) -> CommitResult:
+        """Raises InvalidRequest if a later release has taken over the queue."""
+        result = await context.commit(*ops, when=self._format_key.missing)
+        return refuse_if_later(result, self._description)
 
     async def put(self, value: V | str, *, timeout: float | None = None) -> str:  # noqa: ASYNC109
         """Add a job exactly once, even if a server fails in the meantime, and return its ID.
@@ -182,19 +192,19 @@ class AsyncQueue(Generic[V]):
         """Return the ID of the last job."""
         fence = f"{self._name}/fence"
         while True:
-            state = await context.commit(Get(fence))
+            state = await self._commit(context, Get(fence))
             # The keys start with the store's current revision, so they sort in the order in which
             # the jobs were added, without synchronized clocks.
             prefix = f"{self._name}/jobs/{state.revision:016x}-{token_hex(8)}"
             puts = [Put(f"{prefix}-{number:08x}", value) for number, value in enumerate(batch)]
+            when: list[TxnGuard] = [self._format_key.missing]
             # A job that only just fits into this request could never be taken. These conditions are
             # always true, and as long as the keys that later requests need.
-            padding: list[TxnGuard] = []
             if len(batch[0]) > _MAX_BATCH_BYTES:
-                padding += [Key(prefix + "-" * 64).missing] * 9
+                when += [Key(prefix + "-" * 64).missing] * 9
             try:
                 if await context.write_at_most_once(
-                    puts, state=state, fence=fence, prefix=f"{self._name}/", when=padding
+                    puts, state=state, fence=fence, prefix=f"{self._name}/", when=when
                 ):
                     return _parse_position(str(puts[-1].key))
             except InvalidRequest as error:
@@ -207,13 +217,13 @@ class AsyncQueue(Generic[V]):
         that wait for another attempt. Raises Unavailable after `timeout` seconds; by default, the
         client's timeout."""
         context = RecipeCallContext.without_waiting(self._db, self._description, timeout)
-        return await context.retry_while_unavailable(
-            lambda: context.db.count(prefix=f"{self._name}/jobs")
-        )
+        scans = Scan(f"{self._name}/jobs/", 1), Scan(f"{self._name}/jobs-delayed/", 1)
+        return sum((await self._commit(context, *scans)).counts)
 
     async def failed(self) -> dict[str, Entry[V]]:
         """Return the jobs that have no attempts left, by their IDs, oldest first. To discard one,
         delete its entry's key. Raises Unavailable."""
+        await self._commit(RecipeCallContext.without_waiting(self._db, self._description, None))
         jobs = self._db.range(prefix=f"{self._name}/failed/")
         return {_parse_position(entry.key): entry async for entry in jobs}
 
@@ -221,7 +231,7 @@ class AsyncQueue(Generic[V]):
         """Move a `failed` job to the end of the queue, where it starts with its first attempt.
         Return False if there is no such job. Raises Unavailable."""
         context = RecipeCallContext.without_waiting(self._db, self._description, None)
-        state = await context.commit(Get(f"{self._name}/failed/{id}"))
+        state = await self._commit(context, Get(f"{self._name}/failed/{id}"))
         for entry in state.found.values():
             await self._move_to_end(entry, f"{id}.0", state.revision, context)
         return bool(state.found)
@@ -320,7 +330,7 @@ class AsyncQueue(Generic[V]):
             Touch(job.key),
             Delete(own),
             *reads,
-            when=job,
+            when=[job, self._format_key.missing],
             otherwise=reads,
         )
         # The lease also identifies an earlier request whose response was lost.
@@ -342,7 +352,7 @@ class AsyncQueue(Generic[V]):
     async def _read_state(self, context: RecipeCallContext, own: str = "", *join: Put) -> _State:
         """``own`` is the worker's key in ``waiting/``, which ``join`` writes first."""
         while True:
-            result = await context.commit(*join, *self._scan(own))
+            result = await self._commit(context, *join, *self._scan(own))
             found, revision, join = result.found, result.revision, ()
             total, delayed, taken = result.counts[:3]
             jobs = [job for key, job in found.items() if key.startswith(f"{self._name}/jobs/")]
@@ -413,7 +423,7 @@ class AsyncQueue(Generic[V]):
                 ):
                     return
             # Later versions are written by workers that take the job.
-            elif is_job and change.entry.version == 1:
+            elif (is_job and change.entry.version == 1) or change.key == self._format_key:
                 return
 
     def _is_due_for_delay(self, job: Entry) -> bool:

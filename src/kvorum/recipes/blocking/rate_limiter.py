@@ -5,6 +5,11 @@
 Each call has a key ``calls/TIME-RANDOM``. It is written without a condition, and the same
 transaction counts the calls of the period. So nobody has to start over, and only a call that turns
 out to be above the limit is taken back. Callers that have to wait do so at the lock ``waiting``.
+
+Version 1 of the format has ``calls/NUMBER`` with the time as its value, and the next number in
+``next``. Those calls are copied, and ``copied`` has the revision up to which that is done. The
+originals are left to expire, because a process that still uses them would otherwise have no limit.
+For ``format``, see `kvorum.client.format_marker`.
 """
 
 from __future__ import annotations
@@ -22,6 +27,7 @@ from kvorum.client import (
     Error,
     Get,
     InvalidRequest,
+    Key,
     LeaseLost,
     OutcomeUnknown,
     Put,
@@ -29,6 +35,7 @@ from kvorum.client import (
     Unavailable,
     WaitTimeout,
 )
+from kvorum.client.format_marker import FORMAT_KEY, refuse_if_later
 from kvorum.client.operations.kv import shrink_refused_batch
 from kvorum.client.txn_ops import Scan
 from kvorum.client.validation import check_int, check_nonempty_str, check_seconds
@@ -36,6 +43,8 @@ from kvorum.recipes.blocking.call_context import Callers, RecipeCallContext, che
 
 _MAX_BATCH: Final = 32
 """How many permits a caller takes at once, for itself and for those behind it."""
+_PAGE: Final = 1000
+"""How many calls of an earlier release are read at once."""
 _WAITER_TTL_SECONDS: Final = 5
 """How long a waiting process that dies can delay the others."""
 _MICROSECONDS: Final = 1_000_000
@@ -67,7 +76,10 @@ class RateLimiter:
         self._name = check_nonempty_str("name", name)
         self._limit = check_int("limit", limit, 1)
         self._period = float(check_seconds("per", per, positive=True))
-        self._period_key = f"{name}/period"
+        self._description = f"the rate limit {name!r}"
+        self._calls_prefix, self._period_key = f"{name}/calls/", f"{name}/period"
+        self._next_key, self._copied_key = f"{name}/next", f"{name}/copied"
+        self._format_key = Key(f"{name}/{FORMAT_KEY}")
         self._max_batch = _MAX_BATCH
 
     def wait(self, *, timeout: float | None = None) -> None:
@@ -77,7 +89,7 @@ class RateLimiter:
         seconds. Its ``retry_after`` says when to try again. By default, this waits indefinitely; 0
         checks once. Raises ValueError while calls with another ``per`` still count.
         """
-        context = RecipeCallContext(self._db, f"the rate limit {self._name!r}", timeout)
+        context = RecipeCallContext(self._db, self._description, timeout)
         with context.take_turn(self._limit, self._period) as callers:
             if callers and callers[0] in callers.served:
                 return
@@ -106,7 +118,7 @@ class RateLimiter:
     def _take_permits(self, context: RecipeCallContext, callers: Callers | None) -> float:
         """Return 0 if this call is allowed, or else the seconds until the next one is."""
         while True:
-            state = context.commit(self._scan_period(time()), Get(self._period_key))
+            state = self._read_state(context)
             if (period := state.found.get(self._period_key)) and float(period.raw) != self._period:
                 raise ValueError(
                     f"the rate limit {self._name!r} is in use with per={period.text}, not"
@@ -126,6 +138,54 @@ class RateLimiter:
             else:
                 return 0 if taken else self._get_expiry(state)
 
+    def _read_state(self, context: RecipeCallContext) -> CommitResult:
+        """Return the period's calls, including those that an earlier release has counted."""
+
+        def read() -> CommitResult:
+            reads = map(Get, (self._period_key, self._next_key, self._copied_key))
+            scan = self._scan_period(time())
+            state = context.commit(scan, *reads, when=self._format_key.missing)
+            return refuse_if_later(state, self._description)
+
+        state = read()
+        last_call, copied = map(state.found.get, (self._next_key, self._copied_key))
+        after = int(copied.raw) if copied else 0
+        if last_call is None or last_call.mod_revision <= after:
+            return state
+        self._copy_numbered_calls(context, after)
+        self._put_all(context, {self._copied_key: str(last_call.mod_revision)})
+        return read()
+
+    def _copy_numbered_calls(self, context: RecipeCallContext, after: int) -> None:
+        """Each call always gets the same key, so any process can repeat this at any time."""
+        prefix = self._calls_prefix
+        first = Get(f"{prefix}0")  # the only number that sorts before the times
+        start = f"{prefix}1"
+        while True:
+            page = context.commit(first, Scan(prefix, _PAGE, start=start, with_values=True))
+            copies = {
+                f"{self._make_key(float(call.raw))}-{key.removeprefix(prefix)}": ""
+                for key, call in page.found.items()
+                if call.mod_revision > after
+            }
+            self._put_all(context, copies)
+            if page.counts[1] <= _PAGE:
+                return
+            start = f"{max(page.found)}\0"
+
+    def _put_all(self, context: RecipeCallContext, values: dict[str, str]) -> None:
+        """Write keys that stay for one period."""
+        puts = [Put(key, value, ttl=ceil(self._period)) for key, value in values.items()]
+        while batch := puts[: self._max_batch]:
+            try:
+                context.commit(*batch)
+            except LeaseLost:
+                continue  # the request took so long that the keys' lease has expired
+            except InvalidRequest as error:
+                self._max_batch = shrink_refused_batch(error, len(batch))
+            else:
+                del puts[: len(batch)]
+
     def _add_calls(
         self, room: int, context: RecipeCallContext, callers: Callers
     ) -> tuple[int, CommitResult]:
@@ -139,7 +199,9 @@ class RateLimiter:
                 self._scan_period(now),
                 *(Put(key, "", ttl=ttl) for key in keys),
                 Put(self._period_key, repr(self._period), ttl=ttl),
+                when=self._format_key.missing,
             )
+            refuse_if_later(state, self._description)
             allowed = max(min(self._limit - state.counts[0], len(keys)), 0)
         finally:
             callers.served = callers.served[:allowed]
@@ -155,13 +217,16 @@ class RateLimiter:
 
     def _get_expiry(self, state: CommitResult) -> float:
         """Return the seconds until the last call in a scan stops counting. They are above 0."""
-        names = [key.rpartition("/")[2] for key in state.found if key != self._period_key]
+        prefix = self._calls_prefix
+        names = [key.removeprefix(prefix) for key in state.found if key.startswith(prefix)]
         called_at = int(max(names, default="0").partition("-")[0], 16) / _MICROSECONDS
         # If the caller's clock was far ahead, its key expires before that time.
         return min(max(called_at + self._period - time(), 1 / _MICROSECONDS), self._period)
 
     def _scan_period(self, now: float, limit: int = 1) -> Scan:
-        return Scan(f"{self._name}/calls/", limit, start=self._make_key(max(now - self._period, 0)))
+        # Times start with a zero, so this leaves out the numbered calls.
+        start, end = self._make_key(max(now - self._period, 0)), f"{self._calls_prefix}1"
+        return Scan(self._calls_prefix, limit, start=start, end=end)
 
     def _make_key(self, time: float) -> str:
-        return f"{self._name}/calls/{int(time * _MICROSECONDS):016x}"
+        return f"{self._calls_prefix}{int(time * _MICROSECONDS):016x}"

@@ -15,4 +15,7 @@
   only the latter is left, any consumer moves the claims back, unless their owner returns first.
 - ``state/delayed/TIME/QUEUE/TICKET``: a message that has been interrupted more than once, or that
   a consumer could not handle.
+- ``format``: see `kvorum.client.format_marker`. No request for a single message checks it. To stop
+  running publishers and consumers at once, a later release also writes ``queues/fence`` and deletes
+  ``state/alive/`` in the same transaction.
 """

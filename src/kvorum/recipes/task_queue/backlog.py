@@ -9,12 +9,14 @@ from time import monotonic
 from typing import Final
 
 from kvorum.client import Client
+from kvorum.client.format_marker import FORMAT_KEY, refuse_if_later
 from kvorum.client.internal import get_view, run_plan
 from kvorum.client.operations import transactions
 from kvorum.client.operations.kv import SessionWithOptions
 from kvorum.client.plan import Plan
 from kvorum.client.txn_ops import Scan
 from kvorum.recipes.space import OVERHEAD_BYTES, get_usage
+from kvorum.recipes.task_queue.tickets import STORED_TASKS
 
 _MAX_SHARE: Final = 0.35
 """Of the quota. Claims, results and their history need about as much again."""
@@ -52,7 +54,8 @@ def _plan_measurement(view: SessionWithOptions) -> Plan[int]:
     pages = []
     for reverse in (False, True):
         scan = Scan("bodies/", _PAGE_KEYS, reverse=reverse)
-        page = yield from transactions.commit(view, (scan,), (), ())
+        page = yield from transactions.commit(view, (scan,), FORMAT_KEY.missing, ())
+        refuse_if_later(page, STORED_TASKS)
         if page.counts[0] <= _PAGE_KEYS:
             return sum(_list_sizes(page.found))
         pages.append(list(page.found))

@@ -23,12 +23,14 @@ from kvorum.client.errors import (
     Unavailable,
     convert_error,
 )
+from kvorum.client.format_marker import FORMAT_KEY, refuse_if_later
 from kvorum.client.internal import derive, get_view
 from kvorum.recipes.blocking.call_context import RecipeCallContext
 from kvorum.recipes.large_values import Staged, check_size, stage
 from kvorum.recipes.space import Level
 from kvorum.recipes.task_queue.backlog import Backlog
 from kvorum.recipes.task_queue.messages import BROADCAST_TTL, Broadcast, Message
+from kvorum.recipes.task_queue.tickets import STORED_TASKS
 
 T = TypeVar("T")
 
@@ -237,7 +239,7 @@ class Publisher:
         ):
             return self._fence
         self._fence_read_at = time.monotonic()
-        return context.commit(Get(_FENCE))
+        return refuse_if_later(context.commit(Get(_FENCE), when=FORMAT_KEY.missing), STORED_TASKS)
 
     def _attempt(
         self, context: RecipeCallContext, transaction: _Transaction, fence: CommitResult

@@ -9,9 +9,10 @@ from typing import Final
 
 from kvorum.client import CommitResult, Condition, Entry, Key, Lease, Put, TxnGuard, TxnOp
 from kvorum.client.errors import LeaseLost, QuotaExceeded
+from kvorum.client.format_marker import FORMAT_KEY, refuse_if_later
 from kvorum.client.txn_ops import Scan
 from kvorum.recipes.aio.call_context import RecipeCallContext
-from kvorum.recipes.task_queue.tickets import Ticket
+from kvorum.recipes.task_queue.tickets import STORED_TASKS, Ticket
 
 log: Final = logging.getLogger(__name__)
 
@@ -57,10 +58,14 @@ class Session:
     async def register(self, former_names: Sequence[str]) -> None:
         """Also put this consumer's former sessions on the new lease. That ends their requests, and
         keeps sweepers away from their claims."""
-        await self.commit(
+        await self.commit_unless_later(
             Put(get_consumer_key(self.name), ""),
             *(Put(get_alive_key(one), "", lease=self.lease) for one in (self.name, *former_names)),
         )
+
+    async def commit_unless_later(self, *ops: TxnOp) -> CommitResult:
+        """Raises InvalidRequest if a later release has taken over the store."""
+        return refuse_if_later(await self.commit(*ops, when=[FORMAT_KEY.missing]), STORED_TASKS)
 
     async def commit(
         self, *ops: TxnOp, when: Sequence[TxnGuard] = (), otherwise: Sequence[TxnOp] = ()

@@ -63,7 +63,7 @@ class Sweeper:
                     await self._session.context.retry_while_unavailable(wait)
 
     async def _look(self) -> CommitResult:
-        state = await self._session.commit(
+        state = await self._session.commit_unless_later(
             Get(prefix="state/consumers/"), Scan("state/alive/"), Scan(DELAYED_PREFIX, MAX_MOVES)
         )
         now = boottime()

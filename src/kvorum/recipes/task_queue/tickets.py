@@ -22,6 +22,8 @@ SPLIT_SUFFIX: Final = "+split"
 """Follows the name of a queue or topic in the keys of messages that are stored in parts. Consumers
 that cannot read parts do not look there. No name contains a plus sign."""
 DELAYED_PREFIX: Final = "state/delayed/"
+STORED_TASKS: Final = "the store of tasks and results"
+"""How errors refer to all of the keys."""
 
 _MIN_POSTPONE_SECONDS: Final = 1
 _MAX_POSTPONE_SECONDS: Final = 300

@@ -15,7 +15,7 @@ from kombu.exceptions import EncodeError
 from kvorum.client import Client, CommitResult, Delete, Entry, Get, Key
 from kvorum.client.errors import InvalidRequest
 from kvorum.integrations.celery.accepted_work import is_accepted_work
-from kvorum.integrations.celery.store import is_too_large, keep_trying
+from kvorum.integrations.celery.store import check_format, is_too_large, keep_trying
 from kvorum.integrations.celery.time_limits import outlast_time_limits
 from kvorum.recipes import large_values
 from kvorum.recipes.large_values import Staged, ValueTooLarge
@@ -55,9 +55,14 @@ class Storage:
 
     def run(self, attempt: Callable[[], T]) -> T:
         """Make requests that are safe to repeat. A worker repeats them until they succeed."""
-        if not is_accepted_work():
+
+        def checked() -> T:
+            check_format(self.db)
             return attempt()
-        return outlast_time_limits(partial(wait_for_space, partial(keep_trying, attempt)))
+
+        if not is_accepted_work():
+            return checked()
+        return outlast_time_limits(partial(wait_for_space, partial(keep_trying, checked)))
 
     def read(self, keys: Sequence[str]) -> dict[str, bytes]:
         return self.run(partial(read_values, self.db, keys))

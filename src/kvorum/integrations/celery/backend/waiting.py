@@ -17,6 +17,7 @@ from kvorum.client import Client, Get
 from kvorum.client.backoff import OutageBackoff
 from kvorum.client.errors import Compacted, OutcomeUnknown, Unavailable
 from kvorum.integrations.celery.backend.storage import read_values, read_whole
+from kvorum.integrations.celery.store import check_format
 
 Meta = dict[str, Any]
 
@@ -79,6 +80,7 @@ class Wait:
 
     def _read(self) -> Generator[tuple[str, Meta], None, int]:
         """Return the revision after which a watch misses nothing."""
+        check_format(self._db)
         first_key, *other_keys = self._pending
         first = self._db.commit(Get(first_key), retry=True)
         if entry := first.found.get(first_key):

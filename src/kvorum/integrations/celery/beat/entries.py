@@ -10,14 +10,17 @@ from typing import Any, Final
 
 from celery import beat, schedules
 
-from kvorum.client import Delete, Put
+from kvorum.client import CommitResult, Delete, Entry, Get, Key, Put, TxnOp
+from kvorum.client.format_marker import FORMAT_KEY, refuse_if_later
 from kvorum.client.stored_json import parse_json
+from kvorum.client.txn_ops import Scan
 from kvorum.integrations._scheduler_utils import check_json_round_trip
 from kvorum.integrations.celery.beat.calendars import Calendar, encode_schedule
-from kvorum.integrations.celery.beat.records import get_app_name
+from kvorum.integrations.celery.beat.records import PREFIX, STORED_SCHEDULE, get_app_name
 from kvorum.integrations.celery.store import create_client
 
 _KEY_KINDS: Final = ("entries", "authors", "disabled", "runs")
+_IGNORED_OPTIONS: Final = ("task_id", "retry", "retry_policy")
 
 
 def decode_entry(raw: bytes) -> dict[str, Any]:
@@ -25,8 +28,17 @@ def decode_entry(raw: bytes) -> dict[str, Any]:
     entry = dict(parse_json(raw))
     if isinstance(entry["schedule"], dict):
         entry["schedule"] = schedules.crontab(**entry["schedule"])
+    if options := entry.get("options"):
+        _drop_ignored_options(options, is_interval=isinstance(entry["schedule"], int | float))
     entry["last_run_at"] = datetime.fromtimestamp(entry.pop("since", time.time()), UTC)
     return entry
+
+
+def _drop_ignored_options(options: dict[str, Any], *, is_interval: bool) -> None:
+    """Early releases stored these, and sent the entry without them. A `Calendar` refuses them."""
+    for name in (*_IGNORED_OPTIONS, "timezone") if is_interval else _IGNORED_OPTIONS:
+        options.pop(name, None)
+    (options.get("headers") or {}).pop("due", None)
 
 
 def _encode_entry(entry: Any) -> str:
@@ -68,16 +80,26 @@ class Entries(MutableMapping[str, dict[str, Any]]):
     def __init__(self, app: Any) -> None:
         self._app, self._db = app, create_client(app)
 
+    def _commit(self, *ops: TxnOp) -> CommitResult:
+        """Raises InvalidRequest if a later release has taken over the schedule."""
+        result = self._db.commit(*ops, when=Key(PREFIX + FORMAT_KEY).missing, retry=True)
+        return refuse_if_later(result, STORED_SCHEDULE)
+
+    def _get(self, name: object) -> Entry | None:
+        return next(iter(self._commit(Get(f"beat/entries/{name}")).found.values()), None)
+
+    def _list_names(self, prefix: str) -> list[str]:
+        return [key.removeprefix(prefix) for key in self._commit(Scan(prefix)).found]
+
     def __setitem__(self, name: str, value: dict[str, Any]) -> None:
         entry = beat.ScheduleEntry(name, app=self._app, **value)
-        self._db.commit(
+        self._commit(
             Put(f"beat/entries/{name}", _encode_entry(entry)),
             Put(f"beat/authors/{name}", get_app_name(self._app)),
-            retry=True,
         )
 
     def __getitem__(self, name: str) -> dict[str, Any]:
-        if (stored := self._db.get(f"beat/entries/{name}")) is None:
+        if (stored := self._get(name)) is None:
             raise KeyError(name)
         try:
             entry = decode_entry(stored.value)
@@ -87,34 +109,34 @@ class Entries(MutableMapping[str, dict[str, Any]]):
         return entry
 
     def __contains__(self, name: object) -> bool:
-        return self._db.get(f"beat/entries/{name}") is not None
+        return self._get(name) is not None
 
     def clear(self) -> None:
         for name in list(self):  # without reading them, because they may be invalid
             del self[name]
 
     def __delitem__(self, name: str) -> None:
-        if not self._db.get(f"beat/entries/{name}"):
+        if name not in self:
             raise KeyError(name)
-        self._db.commit(*(Delete(f"beat/{kind}/{name}") for kind in _KEY_KINDS), retry=True)
+        self._commit(*(Delete(f"beat/{kind}/{name}") for kind in _KEY_KINDS))
 
     def __iter__(self) -> Iterator[str]:
-        return (entry.key for entry in self._db.namespace("beat/entries/").range())
+        return iter(self._list_names("beat/entries/"))
 
     def __len__(self) -> int:
-        return self._db.count(prefix="beat/entries/")
+        return self._commit(Scan("beat/entries/", 1)).counts[0]
 
     def disable(self, name: str) -> None:
         """Stop sending an entry, which may also be one from ``beat_schedule``."""
-        self._db.put(f"beat/disabled/{name}", "", retry=True)
+        self._commit(Put(f"beat/disabled/{name}", ""))
 
     def enable(self, name: str) -> None:
         """Send an entry again, from now on."""
-        self._db.delete(f"beat/disabled/{name}", retry=True)
+        self._commit(Delete(f"beat/disabled/{name}"))
 
     def disabled(self) -> list[str]:
         """Return the names of all disabled entries."""
-        return [entry.key for entry in self._db.namespace("beat/disabled/").range()]
+        return self._list_names("beat/disabled/")
 
     def close(self) -> None:
         self._db.close()

@@ -6,6 +6,7 @@ from itertools import count
 from typing import Any, Final
 
 from kvorum.client import Delete, Mirror, Put
+from kvorum.common.stored_formats import describe_later
 from kvorum.integrations.celery.beat.calendars import DAY_SECONDS, NEVER, Calendar, now_ms
 from kvorum.integrations.celery.beat.entries import decode_entry
 from kvorum.integrations.celery.beat.ownership import (
@@ -87,6 +88,9 @@ class Planner:
         if stored is None and name not in self._scheduler.schedule:
             self._retire(name, view, records, peers)
             return None
+        if any(record and record.version > VERSION for record in records):
+            log.error("beat: Not sending %r: %s", name, describe_later("the record of its runs"))
+            return None
         try:
             calendar = Calendar(self._load_entry(name, stored))
             number = self._choose_record(calendar, stored is not None, records, peers)
@@ -114,8 +118,6 @@ class Planner:
     def _choose_record(
         self, calendar: Calendar, is_stored: bool, records: Records, peers: Peers
     ) -> int | None:
-        if any(record and record.version > VERSION for record in records):
-            raise ValueError("a newer version of Kvorum has recorded its runs: upgrade Kvorum")
         entry = calendar.entry
         knows_task = entry.task in self._app.tasks
         candidate = Candidate(self._app_name, compute_fingerprint(calendar), knows_task)

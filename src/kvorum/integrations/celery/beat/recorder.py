@@ -9,6 +9,7 @@ from typing import NamedTuple, TypeAlias, TypeVar
 
 from kvorum.client import Client, Get, Key, Lock, Put, TxnGuard, TxnOp
 from kvorum.client.errors import AccessDenied, LeaseLost, OutcomeUnknown, Unavailable
+from kvorum.client.format_marker import FORMAT_KEY
 from kvorum.client.internal import get_view
 from kvorum.integrations.celery.beat.calendars import NEVER, Calendar, now_ms
 from kvorum.integrations.celery.beat.records import PREFIX, RunRecord
@@ -83,7 +84,7 @@ class Recorder:
 
     def _list_guards(self, revisions: Revisions, prefix: str = "") -> list[TxnGuard]:
         unchanged = (Key(prefix + key).mod_revision == one for key, one in revisions.items())
-        return [self._lock, *unchanged]
+        return [self._lock, Key(prefix + FORMAT_KEY).missing, *unchanged]
 
     def is_same_store(self, broker_db: Client) -> bool:
         """Return whether the broker's client reaches these keys. A store can have many names, and

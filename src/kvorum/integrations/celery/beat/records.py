@@ -7,6 +7,7 @@
 - ``disabled/NAME``: exists while entries with this name are disabled.
 - ``runs/NAME``: the `RunRecord` of an entry.
 - ``more_runs/NAME/NUMBER``: the same, if applications have different entries with one name.
+- ``format``: see `kvorum.client.format_marker`.
 """
 
 from __future__ import annotations
@@ -17,11 +18,14 @@ from urllib.parse import quote, unquote
 from uuid import uuid4
 
 from kvorum.client.stored_json import parse_json
+from kvorum.common.stored_formats import BEAT
 
 PREFIX: Final = "beat/"
 DISABLED: Final = "disabled"
 """The rule of an entry that is disabled, or was removed."""
-VERSION: Final = 2
+STORED_SCHEDULE: Final = "the stored schedule"
+"""How errors refer to all of the keys."""
+VERSION: Final = BEAT.version
 """Records of version 1 have no version, application or fingerprint."""
 ELECTIONS: Final = "leaders/"
 LEGACY_ELECTION: Final = "leader/"

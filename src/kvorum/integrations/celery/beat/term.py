@@ -9,12 +9,18 @@ from threading import Event
 from typing import Any, Final, NamedTuple
 
 from kvorum.client import Client, Lock, Mirror
+from kvorum.client.format_marker import FORMAT_KEY, LaterFormat
 from kvorum.integrations.celery.beat.calendars import MAX_POLL_MS, NEVER, now_ms
 from kvorum.integrations.celery.beat.dispatch import Dispatcher
 from kvorum.integrations.celery.beat.ownership import Peers
 from kvorum.integrations.celery.beat.planning import Planner
 from kvorum.integrations.celery.beat.recorder import Plan, Recorder
-from kvorum.integrations.celery.beat.records import ELECTIONS, LEGACY_ELECTION, get_entry_name
+from kvorum.integrations.celery.beat.records import (
+    ELECTIONS,
+    LEGACY_ELECTION,
+    STORED_SCHEDULE,
+    get_entry_name,
+)
 from kvorum.integrations.celery.store import log
 
 _MAX_WAIT_MS: Final = 1000
@@ -49,6 +55,8 @@ class Term:
         """Send the due tasks until the leadership is lost or the scheduler is closed."""
         changed_keys = list(self._mirror)
         while self._report_progress():
+            if FORMAT_KEY in self._mirror:
+                raise LaterFormat.of(STORED_SCHEDULE)
             self._plan(self._find_affected_entries(changed_keys) | self._compare_configuration())
             now = now_ms()
             if due := [plan for plan in self._plans.values() if self._is_due(plan, now)]:

@@ -19,7 +19,7 @@ from kvorum.integrations.celery.broker.routing import (
     make_binding_key,
     make_listener_key,
 )
-from kvorum.integrations.celery.store import keep_trying
+from kvorum.integrations.celery.store import check_format, keep_trying
 from kvorum.integrations.celery.time_limits import outlast_time_limits
 from kvorum.recipes.task_queue.purge import purge
 from kvorum.recipes.task_queue.tickets import SPLIT_SUFFIX
@@ -57,6 +57,7 @@ class DeclaringChannel(virtual.Channel):  # type: ignore[misc]
         return virtual.base.queue_declare_ok_t(queue, self._count(queue) if passive else 0, 0)
 
     def _count(self, queue: str) -> int:
+        check_format(self._db)
         names = escape(queue), escape(queue) + SPLIT_SUFFIX
         return sum(self._db.count(prefix=f"queues/{name}/") for name in names)
 
@@ -91,18 +92,22 @@ class DeclaringChannel(virtual.Channel):  # type: ignore[misc]
             bindings[exchange, routing_key] = self._db.revision()
 
     def _record(self, key: str, kind: str) -> None:
+        check_format(self._db)
         if not self._db.get(key):
             self._db.put(key, kind, retry=True)
 
     def queue_unbind(self, queue: str, exchange: str = "", routing_key: str = "", **_: Any) -> None:
+        check_format(self._db)
         self._db.delete(make_binding_key(exchange, queue, routing_key or ""), retry=True)
 
     def queue_purge(self, queue: str, **_: Any) -> int:
+        check_format(self._db)
         return purge(self._db, escape(queue))
 
     def queue_delete(self, queue: str, if_empty: bool = False, **_: Any) -> None:
         if self.connection.temporary.pop(queue, None):
             return
+        check_format(self._db)
         if not (if_empty and self._count(queue)):
             for entry in self._db.range(prefix="bindings/"):
                 if entry.key.split("/")[2] == escape(queue):

@@ -18,7 +18,7 @@ from kvorum.client.errors import Error, InvalidRequest, OutcomeUnknown, QuotaExc
 from kvorum.integrations.celery.accepted_work import get_running_task, is_accepted_work, is_in_task
 from kvorum.integrations.celery.broker.declarations import DeclaringChannel
 from kvorum.integrations.celery.broker.routing import Route, escape, find_route, is_fanout_for_tasks
-from kvorum.integrations.celery.store import is_too_large, keep_trying, log
+from kvorum.integrations.celery.store import check_format, is_too_large, keep_trying, log
 from kvorum.integrations.celery.time_limits import outlast_time_limits
 from kvorum.recipes.large_values import ValueTooLarge
 from kvorum.recipes.space import Level
@@ -187,6 +187,7 @@ class PublishingChannel(DeclaringChannel):
     def _read_route(self, exchange: str, routing_key: str) -> Route:
         if not exchange:
             return Route({routing_key}, has_listeners=False)
+        check_format(self._db)
         reads = (Get(prefix=f"{kind}/{escape(exchange)}/") for kind in ("bindings", "listeners"))
         entries = self._db.commit(*reads).found.values()
         return find_route(entries, lambda kind, pattern: self._matches(kind, pattern, routing_key))
