@@ -89,7 +89,7 @@ INVALID_FILES = {
     "truncated UTF-16": ("a: SECRET".encode("utf-16")[:-1], "not valid UTF-16"),
     "open quote": (b"a: 'SECRET", "invalid YAML"),
     "control code": (b"a: SECRET\x1b", "invalid YAML at offset 9"),
-    "next line": ("a: 'SECRET\x85  b'".encode(), "U+0085"),
+    "next line": ("a: 'SECRET\x85 b'".encode(), "U+0085"),
     "number as key": (b"010: SECRET", "line 1: YAML does not read the key as a string"),
     **{
         f"scalar {text}": (f"a: {text}".encode(), 'does not read the value of "a" as a string')

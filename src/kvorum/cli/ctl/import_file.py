@@ -1,11 +1,15 @@
 """Reads the JSON and YAML files of ``import``, which `kvorum.cli.framework.key_export` writes.
 
 Errors name lines and keys, but never show values, which may be secret.
+
+No release so far writes a version into these files. One that changes their format starts them with
+``kvorum-format`` and a number without quotes, which no valid file has today.
 """
 
 from __future__ import annotations
 
 import json
+import re
 from base64 import b64decode
 from collections.abc import Iterator
 from pathlib import PurePath
@@ -13,6 +17,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from kvorum.cli.framework.errors import EXIT_BAD_INPUT, CommandError
 from kvorum.common.stdio import escape_for_terminal
+from kvorum.common.stored_formats import EXPORT, describe_later
 from kvorum.common.types import KeyValuePair
 
 if TYPE_CHECKING:
@@ -30,6 +35,7 @@ _JSON_MISTAKES: Final = {
 }
 """The cause of an error, by the character at which the parser has stopped."""
 _YAML_TAG_PREFIX: Final = "tag:yaml.org,2002:"
+_VERSION: Final = re.compile(r'[\s{]*"?kvorum-format"?: *([0-9]{1,9})\b')
 
 
 class _Item(NamedTuple):
@@ -45,8 +51,11 @@ class _JsonObject(list[tuple[str, object]]):
 
 def parse_import_file(data: bytes, name: str = "", prefix: bytes = b"") -> list[KeyValuePair]:
     """Return the keys of a file, each with ``prefix``, and their values. Raises `CommandError`."""
+    text = _decode(data)
+    if (version := _VERSION.match(text)) and int(version[1]) > EXPORT.version:
+        raise _make_error(describe_later("the file"))
     pairs: dict[bytes, bytes] = {}
-    for key, value, line in _read_items(_decode(data), PurePath(name).suffix.lower()):
+    for key, value, line in _read_items(text, PurePath(name).suffix.lower()):
         if not prefix + key:
             raise _make_error(
                 "a key is empty. If it was exported with --relative, add --prefix", line
@@ -139,7 +148,7 @@ def _convert_json_value(value: object, subject: str) -> bytes:
 def _read_yaml(text: str, *, allows_braces: bool) -> Iterator[_Item]:
     import yaml
 
-    if (position := text.find("\x85")) >= 0:
+    if (position := text.find("\x85")) >= 0 and not _has_exported_next_lines(text):
         problem = r"YAML reads the character U+0085 as a line break. Write \N in double quotes"
         raise _make_error(problem, text.count("\n", 0, position) + 1)
     try:
@@ -152,6 +161,12 @@ def _read_yaml(text: str, *, allows_braces: bool) -> Iterator[_Item]:
         raise _make_error(problem) from None
 
 
+def _has_exported_next_lines(text: str) -> bool:
+    """Whether each U+0085 is as earlier releases have exported it, which is like a line break with
+    indentation, and nothing in the file can represent U+2028."""
+    return not re.search(r"\x85(?![\x85\n]*  [^ ])|\u2028|\\L|\\(u|U0000)2028", text)
+
+
 class _YamlReader:
     """Reads a flat mapping from the parser's events. Loading the document instead would recurse
     into nested values, expand aliases, and drop duplicate keys."""
@@ -159,6 +174,8 @@ class _YamlReader:
     def __init__(self, text: str) -> None:
         import yaml
 
+        # YAML would turn U+0085 into a space. It treats U+2028 the same way, but preserves it.
+        self._has_next_lines, text = "\x85" in text, text.replace("\x85", "\u2028")
         # The parser in C is much faster, but not every build of PyYAML has it.
         self._parser: Any = getattr(yaml, "CSafeLoader", yaml.SafeLoader)(text)
         self._anchors: dict[str, bytes] = {}
@@ -201,7 +218,8 @@ class _YamlReader:
         if tag == f"{_YAML_TAG_PREFIX}binary":
             data = _decode_base64(event.value, subject, line)
         elif tag == f"{_YAML_TAG_PREFIX}str":
-            data = _encode(event.value, subject, line)
+            text = event.value.replace("\u2028", "\x85") if self._has_next_lines else event.value
+            data = _encode(text, subject, line)
         else:
             # For other programs, `no` means false, and `010` means 8.
             raise _make_error(f"YAML does not read {subject} as a string. Put it in quotes", line)
