@@ -94,7 +94,7 @@ def test_message_is_written_once_if_its_response_is_lost(
     site, commit, failures = make_site(), Client.commit, [OutcomeUnknown("no response")]
 
     def lose_response(db: Client, *ops: Any, **options: Any) -> object:
-        if failures and isinstance(ops[0], Put) and str(ops[0].key).startswith("queues/"):
+        if failures and ops and isinstance(ops[0], Put) and str(ops[0].key).startswith("queues/"):
             if arrives:
                 commit(db, *ops, **options)
             raise failures.pop()
