@@ -14,9 +14,11 @@ from kvorum.autocluster.bootstrap_protocol import KnownMember, PersistentNodeSta
 from kvorum.autocluster.derived_credentials import DerivedCredentials, install_ca
 from kvorum.autocluster.identity import KnownCluster
 from kvorum.autocluster.node_state import state_from_json, state_to_json
+from kvorum.common.directory_format import record_directory_format
 from kvorum.common.fsync import fsync_directory
 from kvorum.common.member_env_file import INSTANCE_STATE_FILE, DirectoryMode
 from kvorum.common.private_files import read_text_or_empty, write_private_file
+from kvorum.common.stored_formats import JOIN_DIRECTORY
 from kvorum.daemon.attached_app_processes import AttachedAppProcesses
 from kvorum.daemon.run_dir_lock import RunDirLock, check_empty, check_not_plain_restore
 from kvorum.embed.app.ipc import JoinOptions
@@ -45,6 +47,7 @@ class NodeDirectory(MemberDir):
 
     def lock(self, apps: AttachedAppProcesses[JoinOptions]) -> None:
         """See `RunDirLock`."""
+        self.check_format()
         if (
             os.path.exists(self.data_dir)
             and self.mode is DirectoryMode.UP
@@ -52,6 +55,7 @@ class NodeDirectory(MemberDir):
         ):
             self.require_mode(DirectoryMode.JOIN)
         self._lock = RunDirLock(self.path, apps, "each instance needs its own data_dir")
+        record_directory_format(self.path, JOIN_DIRECTORY)
 
     def is_deleted(self) -> bool:
         """Whether the directory that this process has locked, or the state in it, is gone."""

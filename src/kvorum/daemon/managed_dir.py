@@ -13,6 +13,7 @@ from kvorum.common.member_env_file import DirectoryMode
 from kvorum.common.thread_pool import poll_in_thread
 from kvorum.config import ServerConfig
 from kvorum.embed import Member
+from kvorum.embed.format_check import check_data_format
 from kvorum.member.backend import DB_FILE_NAME
 from kvorum.member.server.errors import StartError
 from kvorum.member.server.repair import datadir_manifest
@@ -32,6 +33,7 @@ async def prepare_start(config: ServerConfig) -> None:
         return
     from kvorum.provisioning.recovery_files import RecoveryFiles
 
+    check_data_format(config.data_dir)
     files = RecoveryFiles(member_dir)
     while files.is_running():  # noqa: ASYNC110 - another process holds the lock
         await asyncio.sleep(RECOVERY_POLL_SECONDS / 10)

@@ -24,6 +24,7 @@ from kvorum.common.request_error_log import format_truncated_error
 from kvorum.common.supervision import keep_running, start_thread
 from kvorum.config import ServerConfig
 from kvorum.config.absolute_paths import make_path_absolute
+from kvorum.embed.format_check import describe_other_data_format
 from kvorum.member.api.tls import TlsManager
 from kvorum.member.backend import (
     BackendError,
@@ -135,12 +136,14 @@ class MemberExitReporter:
             )
 
     def _lock_report_file(self) -> bool:
-        """Open and lock the file. Return False if the member has no directory yet, or is running
-        in another process."""
+        """Open and lock the file. Return False if the member has no directory yet, is running in
+        another process, or has the data of another release."""
         # A member that joins again gets a new directory, so the open file may be the wrong one.
         if self._fd is not None:
             os.close(self._fd)
             self._fd = None
+        if describe_other_data_format(self._config.data_dir):
+            return False
         try:
             fd = os.open(self._path, os.O_WRONLY | os.O_CREAT, 0o600)
         except OSError as error:

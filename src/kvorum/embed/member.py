@@ -24,6 +24,7 @@ from kvorum.config.logging_setup import configure_logging
 from kvorum.embed import datadir_deletion_detector, peer_locator
 from kvorum.embed.creation_check import check_cluster_creation
 from kvorum.embed.fork_safety import CloseOnForkGuard
+from kvorum.embed.format_check import check_data_format
 from kvorum.embed.interpreter_check import check_interpreter
 from kvorum.http2.server import GrpcMethod, GrpcServer, HttpHandler
 from kvorum.http2.server.http_messages import RequestPredicate, too_large_response
@@ -203,6 +204,7 @@ class Member:
         try:
             check_interpreter()
             configure_logging(self.config)
+            check_data_format(self.config.data_dir)
             if self.config.memory_mlock:
                 lock_memory()
             if self.config.enable_distributed_tracing:

@@ -10,6 +10,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Final
 
+from kvorum.common.directory_format import record_directory_format
 from kvorum.common.fsync import durable_rename
 from kvorum.common.member_env_file import (
     INSTANCE_STATE_FILE,
@@ -19,6 +20,7 @@ from kvorum.common.member_env_file import (
 )
 from kvorum.common.private_files import read_text_or_empty, write_private_file
 from kvorum.common.run_dir import CLIENT_SOCKET, HOLDERS_DIR, RUN_DIR
+from kvorum.common.stored_formats import LOCAL_DIRECTORY
 from kvorum.config import ServerConfig, cluster_settings, make_config
 from kvorum.daemon.attached_app_processes import AttachedAppProcesses, DataLostError
 from kvorum.daemon.run_dir_lock import RunDirLock, check_empty, check_not_plain_restore
@@ -51,6 +53,7 @@ class StoreDirectory(MemberDir):
             " restart the program"
         )
         # Before the lock, which creates files.
+        self.check_format()
         self.id = self.read_local_id()
         self.check_same_store(apps.options)
         self._check_mode()
@@ -65,6 +68,7 @@ class StoreDirectory(MemberDir):
                 if os.stat(path).st_mode & 0o077:
                     os.chmod(path, 0o700)
         os.makedirs(self.holders_dir, mode=0o700, exist_ok=True)
+        record_directory_format(self.path, LOCAL_DIRECTORY)
 
     def is_deleted(self) -> bool:
         return self._lock.is_deleted()

@@ -21,6 +21,7 @@ from kvorum.member.backend import Bucket, CorruptDatabaseError, DatabaseLockedEr
 from kvorum.member.backend.bulk_load import write_database
 from kvorum.member.backend.cross_process_reader import open_readonly_view
 from kvorum.member.backend.database import LOCK_SUFFIX, BucketWrites, Database
+from kvorum.member.backend.format_version import check_database_version
 from kvorum.member.backend.integrity_check import check_file_integrity
 from kvorum.member.backend.raw_file_copy import is_lmdb_file, read_lmdb_file_size
 from kvorum.member.backend.read_view import DatabaseView
@@ -122,11 +123,12 @@ def retry_while_locked(attempt: Callable[[], T], timeout: float) -> T:
 def open_database_readonly(path: Path, timeout: float) -> Iterator[SourceDatabase]:
     """Open a database of etcd or Kvorum for reading, with a lock that prevents writes.
 
-    Raises BoltError, BackendError or OSError if the database is corrupt, cannot be read, or is in
-    use for longer than ``timeout`` seconds.
+    Raises BoltError, BackendError or OSError if the database is corrupt, is from another release,
+    cannot be read, or is in use for longer than ``timeout`` seconds.
     """
     if is_lmdb_file(path):
         with _hold_shared_lock(path, timeout):
+            check_database_version(path)
             report_phase("Checking the database")
             try:
                 check_file_integrity(path, check_records=True)

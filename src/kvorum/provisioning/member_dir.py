@@ -6,6 +6,7 @@ import os
 from collections.abc import Mapping
 from typing import Final
 
+from kvorum.common.directory_format import MARKER_FILE
 from kvorum.common.member_env_file import (
     CLIENT_ENV_FILE,
     DIR_ENV_VAR,
@@ -22,14 +23,14 @@ from kvorum.provisioning.admin_access import (
     read_access_file,
     update_access_file,
 )
-from kvorum.provisioning.errors import ModeError
+from kvorum.provisioning.errors import ModeError, SetupError
 
 SYSTEM_DIR: Final = "/var/lib/kvorum"
 _OWN_NAMES: Final = (
     *("data", "data.new", "data.loaded", "data.removed", "tls", RUN_DIR, CLIENT_ENV_FILE),
     *("kvorum.yaml", "kvorum.yaml.new", "kvorum.log", "kvorum-*.log*", "backup.env", "address"),
     *("join.key", "join.backups", "replaced", "waiting", "recovery.lock", "cluster.json"),
-    *(INSTANCE_STATE_FILE, LOCAL_ID_FILE, NEW_LOCAL_ID_FILE),
+    *(INSTANCE_STATE_FILE, LOCAL_ID_FILE, NEW_LOCAL_ID_FILE, MARKER_FILE),
 )
 """Everything that Kvorum writes into a member's directory."""
 
@@ -85,8 +86,17 @@ class MemberDir:
     def mode(self) -> DirectoryMode | None:
         return find_directory_mode(self.path)
 
+    def check_format(self) -> None:
+        """Raise `SetupError` if an earlier or a later release has written this directory. Call this
+        before anything in it is changed."""
+        from kvorum.embed.format_check import describe_other_data_format  # needs the server
+
+        if problem := describe_other_data_format(self.data_dir):
+            raise SetupError(problem)
+
     def require_mode(self, expected: DirectoryMode) -> None:
-        """Raise `ModeError` if something else has created this directory."""
+        """Raise `ModeError` if something else has created this directory. See `check_format`."""
+        self.check_format()
         if (mode := self.mode) not in (None, expected):
             raise ModeError(
                 f"{self.path} belongs to {mode.value}: start it that way, or choose another"

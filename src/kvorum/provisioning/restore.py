@@ -49,7 +49,7 @@ from kvorum.provisioning.database_io import (
 
 lg = get_logger()
 
-_NEWEST_AUTH_REVISION: Final = (1 << 63) - 1
+NEWEST_AUTH_REVISION: Final = (1 << 63) - 1
 """A request is refused if users or roles have changed after its revision."""
 
 
@@ -184,7 +184,7 @@ def write_initial_wal(
 
 
 def _make_revocation(index: int, lease: int) -> Entry:
-    header = pb.RequestHeader(username=ROOT, auth_revision=_NEWEST_AUTH_REVISION)
+    header = pb.RequestHeader(username=ROOT, auth_revision=NEWEST_AUTH_REVISION)
     revoke = pb.LeaseRevokeRequest(ID=lease)
     request = pb.InternalRaftRequest(header=header, lease_revoke=revoke)
     return Entry(Term(1), Index(index), data=request.SerializeToString())

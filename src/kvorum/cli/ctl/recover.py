@@ -63,6 +63,7 @@ def run_recover(invocation: Invocation) -> int:
 
 
 def _recover(member_dir: MemberDir, *, is_confirmed: bool) -> None:
+    member_dir.check_format()
     files, config = RecoveryFiles(member_dir), load_member_config(member_dir.config_file)
     join = JoinInspection.open(member_dir)
     next_steps = _NEXT_STEPS_FOR_JOIN if join else _NEXT_STEPS_FOR_UP

@@ -19,9 +19,11 @@ from kvorum.cli.up.bootstrap import (
 from kvorum.cli.up.flags import DEFAULT_LISTEN_ADDRESS, get_protection_flags
 from kvorum.cli.up.output import is_stdout_journal, print_line
 from kvorum.cli.up.ports import require_free_port, require_free_ports
+from kvorum.common.directory_format import record_directory_format
 from kvorum.common.member_env_file import DIR_ENV_VAR, DirectoryMode
 from kvorum.common.password_files import read_password_line
 from kvorum.common.private_files import write_private_file
+from kvorum.common.stored_formats import UP_DIRECTORY
 from kvorum.config.resolve_defaults import detect_default_host
 from kvorum.net.urls import WILDCARD_TO_LOOPBACK
 from kvorum.provisioning import backup_setup, change_address, default_settings
@@ -70,6 +72,7 @@ def prepare_member_dir(member_dir: MemberDir, args: argparse.Namespace) -> None:
         )
     else:
         _create_cluster(member_dir, args)
+    record_directory_format(member_dir.path, UP_DIRECTORY)
     change_address.record_advertised_address(
         member_dir,
         load_member_config(member_dir.config_file).advertise_client_urls[0].host,

@@ -18,6 +18,7 @@ from kvorum.common.progress import measure_file, report_phase
 from kvorum.common.stdio import escape_lines_for_terminal
 from kvorum.common.types import MemberID
 from kvorum.member.backend import DB_FILE_NAME, Backend, Bucket, CorruptDatabaseError
+from kvorum.member.backend.format_version import check_database_version
 from kvorum.member.backend.integrity_check import RecordChecksumError, check_file_integrity
 from kvorum.member.backend.lmdb_engine import open_lmdb
 from kvorum.member.backend.record_compression import compress_record, decompress_record
@@ -71,6 +72,8 @@ def _find_database(invocation: Invocation) -> Path:
         raise UsageError('required flag(s) "data-dir" not set')
     path = get_snap_dir(Path(invocation["data-dir"])) / DB_FILE_NAME
     check_exists(path)
+    with translate_file_errors():
+        check_database_version(path)
     return path
 
 
@@ -98,6 +101,7 @@ def _discard_suspect_index(path: Path, health: DataHealth) -> str:
 def _repair_records_from(path: Path, source: Path) -> str:
     """Replace the corrupt records that are intact in ``source``, and return a summary."""
     check_exists(source)
+    check_database_version(source)
     with closing(Backend(path)) as backend:
         report_phase("Finding the damaged records")
         corrupt = list_corrupt_revisions(backend)

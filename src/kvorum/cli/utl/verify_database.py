@@ -17,6 +17,7 @@ from kvorum.common.gocompat.text_format import format_byte_size
 from kvorum.common.progress import report_phase
 from kvorum.common.types import KeyValuePair
 from kvorum.member.backend import BackendError, Bucket, DatabaseLockedError
+from kvorum.member.backend.errors import DatabaseFormatError
 from kvorum.member.backend.raw_file_copy import is_lmdb_file
 from kvorum.member.membership import ClusterMember
 from kvorum.member.mvcc.revision import REV_KEY_LEN, REV_SEPARATOR, main_revision
@@ -43,8 +44,8 @@ class DatabaseVerifier:
     cannot be read."""
 
     def __init__(self, path: Path, timeout: float) -> None:
-        """Check the database. Blocks. Raises BoltLockedError, DatabaseLockedError or OSError if the
-        database is in use or cannot be opened."""
+        """Check the database. Blocks. Raises BoltLockedError, DatabaseOpenError or OSError if the
+        database is in use, is from another release, or cannot be opened."""
         self.findings = VerifyFindings(path)
         self.applied_index: int | None = None
         self._meta: dict[bytes, bytes] = {}
@@ -55,7 +56,7 @@ class DatabaseVerifier:
         check = self._check_lmdb if is_lmdb_file(path) else self._check_bolt
         try:
             self._summarize(check(path, timeout))
-        except (BoltLockedError, DatabaseLockedError):
+        except (BoltLockedError, DatabaseFormatError, DatabaseLockedError):
             # These are subclasses of the next errors, but do not mean corruption.
             raise
         except (BackendError, BoltError) as error:

@@ -15,12 +15,15 @@ from typing import Final
 
 import lmdb
 
+from kvorum.common.stored_formats import DATABASE
 from kvorum.member.backend.bucket import Bucket
 from kvorum.member.backend.errors import CorruptDatabaseError
 from kvorum.member.backend.row_checksums import CHECKSUM_BYTES, append_checksums, checksum_matches
 
 TABLE_NAME: Final = "checksums"
 """The name of the LMDB database that contains the totals."""
+VERSION_KEY: Final = b"version"
+"""The other row of that table: see `format_version`."""
 SMALL_BUCKETS: Final = tuple(sorted(set(Bucket) - {Bucket.KEY}))
 
 _ROW_KEY: Final = b"totals"
@@ -38,7 +41,9 @@ def extract_checksum(stored: bytes | None) -> int:
 def init_bucket_checksums(
     txn: lmdb.Transaction[bytes], table: lmdb._Database, dbs: BucketHandles
 ) -> None:
-    """Write the totals of a new database. Raises CorruptDatabaseError."""
+    """Write the version and the totals of a new database. Raises CorruptDatabaseError."""
+    [(key, stored)] = append_checksums({VERSION_KEY: DATABASE.version.to_bytes(4, "big")})
+    txn.put(key, stored, db=table)
     _write_bucket_checksums(
         txn, table, dbs, [_sum_row_checksums(txn, dbs, bucket) for bucket in SMALL_BUCKETS]
     )
@@ -64,6 +69,8 @@ def verify_bucket_checksums(
     """Raise CorruptDatabaseError unless all buckets match their totals. This reads every row of the
     small buckets, and the last row of ``key``."""
     totals, last_rev = _read_bucket_checksums(txn, table)
+    if not all(checksum_matches(key, stored) for key, stored in txn.cursor(table)):
+        raise CorruptDatabaseError("its version is damaged")
     for bucket, total in totals.items():
         if _sum_row_checksums(txn, dbs, bucket) != total:
             raise CorruptDatabaseError(f"the table {bucket} has missing or outdated rows")

@@ -25,6 +25,10 @@ class DatabaseLockedError(DatabaseOpenError):
     """Raised when another process has the database file open. The caller can retry later."""
 
 
+class DatabaseFormatError(DatabaseOpenError):
+    """Raised when the file is from an earlier or a later release. It must not be repaired."""
+
+
 class CorruptDatabaseError(DatabaseOpenError, FatalCorruptionError):
     """Raised when the file is corrupt or is not a database."""
 

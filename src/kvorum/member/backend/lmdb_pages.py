@@ -253,6 +253,18 @@ class PageReader:
             return None
         return self.get_extent(_unpack_number(page, start), field & 0xFFFFFFFF)
 
+    def iter_items(self, tree: Tree) -> Iterator[tuple[bytes, bytes]]:
+        """Yield the key and the value of each row of a table, as they are stored."""
+        for page, field, key, start in self.iter_nodes(tree.root):
+            size, extent = field & 0xFFFFFFFF, self._find_overflow(page, field, start)
+            if extent is None:
+                value = page[start : start + size]
+            else:
+                value = _read(self._fd, size, extent[0] + PAGE_HEADER.size)
+            if len(value) != size:
+                raise CorruptDatabaseError("a value has an invalid size")
+            yield key, value
+
     def load_overflow_pages(self, root: int) -> None:
         """Read the large values of a tree."""
         for page, field, _, start in self.iter_nodes(root):

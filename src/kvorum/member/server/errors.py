@@ -36,6 +36,10 @@ class BadDataDirectoryError(StartError):
     """Raised when the files in the data directory do not belong together, or cannot be used."""
 
 
+class DataFormatError(StartError):
+    """Raised when the data directory is from an earlier or a later release."""
+
+
 class UnusableDatabaseError(BadDataDirectoryError):
     """Raised at startup when the database is missing, empty, outdated or corrupt."""
 

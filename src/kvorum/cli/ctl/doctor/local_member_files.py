@@ -3,12 +3,14 @@ running, and its exit report. The other members may not know these, or may all b
 
 from __future__ import annotations
 
+import time
 from collections.abc import Mapping, Sequence
 from typing import Final
 
 from kvorum.common.private_files import read_text_or_empty
 from kvorum.member.ipc.exit_report import (
     LastKnownMemberIdentity,
+    MemberExitReport,
     has_run_since_exit,
     is_data_dir_unused,
     read_exit_report_file,
@@ -66,8 +68,8 @@ def add_local_exit_reports(diagnosis: pb.DiagnoseResponse, environ: Mapping[str,
         for member in diagnosis.members:
             if not member.silence or not _matches_identity(member, identity):
                 continue
-            if exit_report is not None and not has_run_since_exit(identity, exit_report):
-                member.last_words.CopyFrom(exit_report_to_proto(exit_report))
+            if report := _explain_exit(data_dir, identity, exit_report):
+                member.last_words.CopyFrom(exit_report_to_proto(report))
                 add_exit_reasons_to_findings(diagnosis.findings, diagnosis.members)
             elif not member.HasField("last_words") and is_data_dir_unused(data_dir, identity):
                 member_dir = find_local_member_dir(environ)
@@ -76,6 +78,18 @@ def add_local_exit_reports(diagnosis: pb.DiagnoseResponse, environ: Mapping[str,
                     member,
                     _describe_lost_address(member_dir) if data_dir == member_dir.data_dir else "",
                 )
+
+
+def _explain_exit(
+    data_dir: str, identity: LastKnownMemberIdentity, stored: MemberExitReport | None
+) -> MemberExitReport | None:
+    """A member stores no report in the files of another release. The stored one may be from a
+    release that has taken them for damaged."""
+    from kvorum.embed.format_check import describe_other_data_format  # needs the server
+
+    if is_data_dir_unused(data_dir, identity) and (text := describe_other_data_format(data_dir)):
+        return MemberExitReport(identity.member, round(time.time() * 1000), "OTHER", text)
+    return None if stored is None or has_run_since_exit(identity, stored) else stored
 
 
 def add_wait_reason(diagnosis: pb.DiagnoseResponse, reason: str) -> None:

@@ -31,6 +31,7 @@ from kvorum.common.metrics.definitions import Gauge
 from kvorum.common.supervision import BackgroundTasks
 from kvorum.common.types import Index
 from kvorum.member.backend import DB_FILE_NAME, Backend, Bucket, CorruptDatabaseError
+from kvorum.member.backend.format_version import has_other_version
 from kvorum.member.backend.integrity_check import check_file_integrity
 from kvorum.member.backend.raw_file_copy import is_lmdb_file, read_value_from_file
 from kvorum.member.raft.types import Snapshot
@@ -206,6 +207,8 @@ def _check_received_database(database: Path, target: Path, index: Index) -> None
     """
     try:
         if is_lmdb_file(database):
+            if has_other_version(database):
+                raise SnapError(target, "the received database is from another release of Kvorum")
             check_file_integrity(database, check_records=True)
         consistent_index = _read_consistent_index(database)
     except (BoltError, CorruptDatabaseError, KeyError) as error:

@@ -29,6 +29,7 @@ from kvorum.member.backend import (
 )
 from kvorum.member.backend.bucket import HISTORY_ID_KEY
 from kvorum.member.backend.database import LOCK_SUFFIX
+from kvorum.member.backend.format_version import has_other_version
 from kvorum.member.backend.integrity_check import RecordChecksumError, check_file_integrity
 from kvorum.member.backend.raw_file_copy import RAW_COPY_FORMAT, read_value_from_file
 from kvorum.member.backend.row_checksums import CHECKSUM_BYTES, checksum_matches
@@ -290,6 +291,8 @@ def write_records(database: Path, records: Mapping[bytes, bytes]) -> None:
 def _convert_and_verify(received: Path, converted: Path) -> Path:
     """Return the path of a received database in Kvorum's format, after checking all of it."""
     usable = convert_if_bolt(received, converted)
+    if has_other_version(usable):
+        raise BadDataDirectoryError("its database is from another release of Kvorum")
     try:
         check_file_integrity(usable, check_records=True)
     except CorruptDatabaseError as error:
