@@ -54,9 +54,7 @@ def list_earlier_uploads(data_dir: Path) -> list[Path]:
     """Return the changes that an earlier release has not uploaded to its archive. The backups would
     take them for temporary files, and delete them."""
     try:
-        paths = [
-            path for path in (data_dir / SPOOL_DIRECTORY).iterdir() if "+changes+" in path.name
-        ]
+        paths = list((data_dir / SPOOL_DIRECTORY).glob("*+changes+*"))
     except OSError:
         return []
     if not paths:

@@ -72,14 +72,14 @@ def _plan(path: Path, locks: ExitStack, report: Callable[[str], None]) -> list[S
         raise UpgradeError(problem)
     # Version 1 of embed.join and embed.local takes this lock, too.
     _lock_directory(path, locks)
-    if (path / "member").is_dir():
-        return plan_data_directory(path, locks, report)
-    if not _is_managed(path):
+    if _is_managed(path):
+        return _plan_managed_directory(path, locks, report)
+    if not (path / "member").is_dir():
         raise UpgradeError(
             f"{path} is not a data directory, or a directory of `kvorum up`, embed.join or"
             " embed.local"
         )
-    return _plan_managed_directory(path, locks, report)
+    return plan_data_directory(path, locks, report)
 
 
 def _plan_managed_directory(
@@ -88,7 +88,7 @@ def _plan_managed_directory(
     if (path / RUN_DIR).is_dir():
         _lock_directory(path / RUN_DIR, locks)
     directory, steps = MemberDir(str(path)), list[Step]()
-    for data_dir in (directory.data_dir, directory.bootstrap_data_dir):
+    for data_dir in (directory.path, directory.data_dir, directory.bootstrap_data_dir):
         steps += plan_data_directory(Path(data_dir), locks, report)
     if not is_earlier_directory(str(path)):
         return steps

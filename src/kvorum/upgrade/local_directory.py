@@ -8,12 +8,12 @@ from __future__ import annotations
 
 import secrets
 import shutil
+from collections.abc import Iterator
 from contextlib import closing, suppress
 from functools import partial
 from pathlib import Path
 from typing import Final
 
-from kvorum.autocluster.bootstrap_protocol import NodeLifecycleStage
 from kvorum.common.directory_format import (
     EARLIER_SECRET_FILE,
     EARLIER_STATE_FILE,
@@ -22,7 +22,7 @@ from kvorum.common.directory_format import (
 from kvorum.common.fsync import durable_rename, fsync_directory
 from kvorum.common.private_files import write_private_file
 from kvorum.common.stored_formats import LOCAL_DIRECTORY
-from kvorum.common.types import Index
+from kvorum.common.types import Index, KeyValuePair
 from kvorum.member.auth.store import ROOT
 from kvorum.member.backend import Bucket
 from kvorum.member.backend.format_version import read_database_version
@@ -56,19 +56,28 @@ def plan_local_directory(path: Path) -> list[Step]:
     """Return the steps that convert the files outside of the database. Raises UpgradeError,
     WALError and OSError, as do the steps."""
     directory = MemberDir(str(path))
+    data_dir = Path(directory.data_dir)
     states = list(filter(Path.exists, (path / EARLIER_STATE_FILE, path / _RETIRED_STATE_FILE)))
     steps: list[Step] = [partial(_retire_state, path)]
-    # In the earlier stages, the member was still creating its users, and accepted no clients.
-    if states and read_earlier_state(states[0]).stage in (
-        NodeLifecycleStage.EMPTY,
-        NodeLifecycleStage.PREPARED,
-        NodeLifecycleStage.BOOTSTRAPPING,
-    ):
-        steps.append(partial(_delete_tree, Path(directory.data_dir)))
-    elif states or Path(directory.data_dir).exists():
-        _check_store(Path(directory.data_dir))
-        steps += [partial(_disable_logins, Path(directory.data_dir)), partial(_add_id, directory)]
+    if states and _has_never_served(states[0], data_dir):
+        steps.append(partial(_delete_tree, data_dir))
+    elif states or data_dir.exists():
+        _check_store(data_dir)
+        steps += [partial(_disable_logins, data_dir), partial(_add_id, directory)]
     return [*steps, partial(_delete_obsolete_files, path)]
+
+
+def _has_never_served(state_file: Path, data_dir: Path) -> bool:
+    """Whether the member was still creating its users. Its log may then be incomplete."""
+    state, database = read_earlier_state(state_file), get_database(data_dir)
+    if state.cluster and not state.proposal:
+        return False
+    with report_damage(database):
+        return not (has_content(database) and any(_read_bucket(database, Bucket.KEY)))
+
+
+def _read_bucket(database: Path, bucket: Bucket) -> Iterator[KeyValuePair]:
+    return iter_rows(database, read_database_version(database), bucket)
 
 
 def _check_store(data_dir: Path) -> None:
@@ -77,9 +86,10 @@ def _check_store(data_dir: Path) -> None:
     if not has_content(database):
         raise UpgradeError(f"the store's data is missing from {data_dir}: put it back")
     with report_damage(database):
-        read = partial(iter_rows, database, read_database_version(database))
-        applied, _ = read_consistent_index(MetaBucketBuffer(dict(read(Bucket.META))))
-        if len(list(read(Bucket.MEMBERS))) > 1:
+        applied, _ = read_consistent_index(
+            MetaBucketBuffer(dict(_read_bucket(database, Bucket.META)))
+        )
+        if len(list(_read_bucket(database, Bucket.MEMBERS))) > 1:
             raise UpgradeError(f"{data_dir} has several members, which embed.local does not allow")
     snapshot = find_latest_snapshot(wal_dir)
     if snapshot.index + len(read_log(wal_dir, snapshot).entries) < applied:
