@@ -107,10 +107,11 @@ def _disable_logins(data_dir: Path) -> None:
     wal, log = open_log(wal_dir, snapshot)
     with closing(wal):
         if not log.entries or log.entries[-1].data != _DISABLE_AUTH:
-            term = max(log.hard_state.term, (log.entries or [snapshot])[-1].term)
+            last_term = log.entries[-1].term if log.entries else snapshot.term
+            term = max(log.hard_state.term, last_term)
             index = Index(snapshot.index + len(log.entries) + 1)
             wal.write(wal.encode(None, [Entry(term, index, data=_DISABLE_AUTH)]))
-    del log
+    del log  # it can be large, and is read again
     give_to_owner_of(wal_dir, wal_dir.iterdir())
     if read_log(wal_dir, snapshot).entries[-1].data != _DISABLE_AUTH:
         raise UpgradeError(f"the log in {wal_dir} has lost its last entry: check the disk")
