@@ -17,6 +17,7 @@ from kvorum.backup.lineage import Ancestor
 from kvorum.backup.origin import load_origin
 from kvorum.cli.ctl.doctor.local_member_files import add_local_exit_reports
 from kvorum.common.stored_formats import DATABASE
+from kvorum.common.types import Index
 from kvorum.member.backend import Bucket, CorruptDatabaseError
 from kvorum.member.backend.database import Database
 from kvorum.member.backend.format_version import has_other_version, read_database_version
@@ -25,6 +26,8 @@ from kvorum.member.ipc.exit_report import read_exit_report_file
 from kvorum.member.mvcc.revision import encode_rev_key
 from kvorum.member.server.errors import DataFormatError
 from kvorum.member.server.repair.startup.file_checks import lock_database
+from kvorum.member.server.snapshots.install import _check_received_database
+from kvorum.member.snap.errors import SnapError
 from kvorum.pb import insightpb, mvccpb
 from kvorum.provisioning.database_io import open_database_readonly
 from kvorum.upgrade import databases
@@ -119,6 +122,12 @@ def test_later_database_is_not_converted(tmp_path: Path) -> None:
     with pytest.raises(UpgradeError, match="later release"):
         upgrade(tmp_path / "data")
     assert fingerprint(tmp_path) == before
+
+
+def test_later_database_of_a_leader_is_rejected(tmp_path: Path) -> None:
+    unpack_later_database(tmp_path)
+    with pytest.raises(SnapError, match="from another release"):
+        _check_received_database(tmp_path / "data" / DATABASE_PATH, tmp_path / "target", Index(1))
 
 
 def test_doctor_names_the_conversion(tmp_path: Path) -> None:
