@@ -130,8 +130,8 @@ class NodeStatusMessage(NamedTuple):
     """Random for each start."""
     reached: Mapping[str, str] = {}
     """The addresses of the serving members that responded in its last exchange, by ``process``."""
-    is_ready: bool = True
-    progress: Sequence[int] = ()
+    is_ready: bool = False
+    progress: Sequence[int] = (0, 0)
     """Until its member serves: the bytes of snapshots and database that it has, and the index of
     the last entry that it has applied."""
     restarts: bool = False

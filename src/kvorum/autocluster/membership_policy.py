@@ -58,9 +58,7 @@ class LearnerProgress(NamedTuple):
     changed_at: float
 
     def update(self, reported: Sequence[int], now: float) -> LearnerProgress:
-        """See `NodeStatusMessage.progress`. An earlier build reports none, and never stalls."""
-        if not reported:
-            return self._replace(changed_at=now)
+        """See `NodeStatusMessage.progress`."""
         highest = max(self.received_bytes, reported[0]), max(self.applied_index, reported[1])
         return self if highest == self[:2] else LearnerProgress(*highest, now)
 

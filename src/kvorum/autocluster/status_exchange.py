@@ -252,12 +252,11 @@ def _encode_status(status: NodeStatusMessage) -> bytes:
 
 
 def _parse_status(line: bytes) -> NodeStatusMessage:
-    """Parse a status message. Fields of later releases are ignored. Raises ValueError."""
+    """Parse a status message. Fields of later releases are ignored. Raises ValueError, also if a
+    field is missing, because a guess could make a node look ready."""
     data = json.loads(line)
     try:
-        status = NodeStatusMessage(
-            **{name: data[name] for name in NodeStatusMessage._fields if name in data}
-        )
+        status = NodeStatusMessage(*(data[name] for name in NodeStatusMessage._fields))
         return status._replace(
             state=state_from_json(data["state"]),
             view=tuple(status.view),

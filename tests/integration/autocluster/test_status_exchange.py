@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import ssl
 import threading
 from collections.abc import Iterator
@@ -88,3 +89,13 @@ def test_lookup_is_only_limited_for_node_that_is_down(
             assert "DNS lookup" not in node.echo("c", "slow.test")
         resolver.respond("node.test")
         assert node.echo("d", "node.test") == "d"
+
+
+@pytest.mark.parametrize("field", NodeStatusMessage._fields)
+def test_status_with_a_missing_field_is_refused(field: str) -> None:
+    status = NodeStatusMessage("a:1", PersistentNodeState("a"))
+    data = json.loads(status_exchange._encode_status(status)) | {"of_a_later_release": 1}
+    assert status_exchange._parse_status(json.dumps(data).encode()).state == status.state
+    del data[field]
+    with pytest.raises(ValueError, match=field):
+        status_exchange._parse_status(json.dumps(data).encode())

@@ -17,7 +17,6 @@ from kvorum.autocluster.membership_policy import LearnerProgress
         pytest.param(lambda now: (now, 0), None, id="it receives a byte per second"),
         pytest.param(lambda now: (0, now), None, id="it applies an entry per second"),
         pytest.param(lambda _: (1 << 30, 0), 532, id="it loads a gigabyte"),
-        pytest.param(lambda _: (), None, id="it does not say"),
     ],
 )
 def test_stall(report: Callable[[int], tuple[int, ...]], stalls_at: int | None) -> None:

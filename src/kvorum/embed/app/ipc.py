@@ -56,9 +56,8 @@ class Options:
         return token.startswith(self.cluster) or self.cluster.startswith(token)
 
     def encode(self) -> str:
-        # Earlier builds require these fields from both kinds.
-        unused = ("instances", "secret", "address", "members", "replace_after", "create")
-        return json.dumps(dict.fromkeys(unused) | vars(self))
+        # The previous release's member may still be running, and reads the kind from ``instances``.
+        return json.dumps({"instances": None} | vars(self))
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -112,7 +112,7 @@ def _fill_status_fields(report: pb.MemberReport, sample: MemberMetricsSample) ->
     status, metrics = sample.status, sample.metrics
     report.version = status.version
     if metrics.is_kvorum:
-        # A Kvorum member that does not support this request runs an earlier, unknown release.
+        # It is in a cluster with etcd, or its sidecar is not responding. Its release is unknown.
         report.release = ""
     report.state = pb.MemberReport.FOLLOWER if status.leader else pb.MemberReport.CANDIDATE
     if status.isLearner:
