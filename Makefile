@@ -132,7 +132,7 @@ lock: $(VENV)/.ready ## Update requirements.lock from the environment
 ##@ Releases
 release: ## Build and test a release in dist/, without publishing it (STEPS=)
 	$(PYTHON) scripts/release.py $(STEPS)
-upgrade: ## Upgrade a cluster from the previous release and back (UPGRADE_FROM=commit)
+upgrade: ## Upgrade clusters and applications from the previous release, and roll back (UPGRADE_FROM=commit)
 	$(PYTHON) scripts/release.py build upgrade
 
 # uv is five times as fast as pip, but does not read pip's settings, such as a private registry.

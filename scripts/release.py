@@ -37,8 +37,8 @@ PURE_WHEEL: Final = DIST_DIR / f"kvorum-{VERSION}-py3-none-any.whl"
 SDIST: Final = DIST_DIR / f"kvorum-{VERSION}.tar.gz"
 ETCD3_WHEEL: Final = DIST_DIR / f"kvorum_etcd3-{VERSION}-py3-none-any.whl"
 
-FALLBACK_UPGRADE_COMMIT: Final = "fe4f4b86"
-"""The commit that the upgrade test uses as the old version if no release has been tagged yet."""
+FALLBACK_UPGRADE_COMMIT: Final = "e0af096e"
+"""The previous release, until one has been tagged."""
 MAX_CLIENT_DEPENDENCIES: Final = 3
 
 EXCLUDED_ENV_VARS: Final = (
@@ -187,7 +187,7 @@ def find_previous_release() -> str:
 
 
 def run_upgrade_test() -> None:
-    """Upgrade a cluster from the previous release (or UPGRADE_FROM), and then roll it back."""
+    """Upgrade clusters and applications from the previous release (or UPGRADE_FROM), and back."""
     previous = find_previous_release()
     print(f"Upgrading from {previous}.")
     directory = make_empty_dir(WORK_DIR / "previous")

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import itertools
 import json
-import shutil
 import subprocess
 import sys
 import threading
@@ -17,14 +16,14 @@ from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import Final
 
 import pytest
 
 from kvorum import AccessDenied, Client, Compacted, Error
+from tests.e2e.upgrade.releases import PASSWORD, InstalledRelease, run_command
 from tests.harness.member_process import MemberFactory, MemberProcess
 from tests.harness.polling import wait_for
-from tests.harness.prerequisites import skip_unless
 from tests.harness.process_cluster import start_cluster
 
 WRITER_THREADS: Final = 4
@@ -35,74 +34,6 @@ SERVER_FLAGS: Final = (
     f"--snapshot-catchup-entries={CATCH_UP_ENTRIES}",
     "--bcrypt-cost=4",
 )
-PASSWORD: Final = "secret"
-
-
-def run_command(*command: str | Path) -> str:
-    result = subprocess.run(command, capture_output=True, text=True, timeout=300, check=False)
-    assert result.returncode == 0, f"{command}:\n{result.stdout}{result.stderr}"
-    return result.stdout
-
-
-class InstalledRelease(NamedTuple):
-    """One version of Kvorum, in its own virtual environment."""
-
-    version: str
-    package_dir: Path
-    """A directory with the wheels and their dependencies, used instead of PyPI."""
-    venv: Path
-
-    @property
-    def server_binary(self) -> Path:
-        return self.venv / "bin" / "kvorum"
-
-    def run_pip(self, *arguments: str) -> None:
-        run_command(sys.executable, "-m", "pip", f"--python={self.venv}", *arguments)
-
-    def install(self, release: InstalledRelease, *options: str) -> None:
-        """Install a release into this environment by package name, as a user would."""
-        source = ("--no-index", f"--find-links={release.package_dir}")
-        self.run_pip("install", *source, *options, f"kvorum[server,backup]=={release.version}")
-
-    def run_ctl(self, member: MemberProcess, *arguments: str | Path) -> str:
-        options = (f"--endpoints={member.endpoint}", f"--user=root:{PASSWORD}")
-        return run_command(self.venv / "bin" / "kvorumctl", *options, *arguments)
-
-    def read_installed_files(self) -> dict[Path, bytes]:
-        """Return the contents of each installed Kvorum file, excluding bytecode files."""
-        [site_packages] = self.venv.glob("lib/*/site-packages")
-        paths = [*site_packages.glob("kvorum/**/*"), *site_packages.glob("kvorum*.so")]
-        files = (path for path in paths if path.is_file() and path.suffix != ".pyc")
-        return {path.relative_to(site_packages): path.read_bytes() for path in files}
-
-
-def install_release(wheels: Path, directory: Path) -> InstalledRelease:
-    [pure] = wheels.glob("kvorum-*-any.whl")
-    release = InstalledRelease(pure.name.split("-")[1], directory / "packages", directory / "venv")
-    server = wheels.glob("kvorum_server-*-any.whl")  # earlier commits have a wheel for the server
-    download = (sys.executable, "-m", "pip", "download", f"--dest={release.package_dir}")
-    run_command(*download, f"{pure}[backup]", *server)
-    for compiled in wheels.glob("kvorum*linux*.whl"):
-        shutil.copy(compiled, release.package_dir)
-    run_command(sys.executable, "-m", "venv", "--without-pip", release.venv)
-    release.install(release)
-    return release
-
-
-@pytest.fixture(scope="module")
-def releases(
-    pytestconfig: pytest.Config, tmp_path_factory: pytest.TempPathFactory
-) -> tuple[InstalledRelease, InstalledRelease]:
-    """The earlier release and the new one."""
-    wheel_dirs = pytestconfig.getoption("upgrade_wheels")
-    skip_unless(wheel_dirs is not None, "the upgrade tests need wheels: make upgrade")
-    old, new = (
-        install_release(Path(path).resolve(), tmp_path_factory.mktemp("v")) for path in wheel_dirs
-    )
-    assert old.read_installed_files() != new.read_installed_files(), (
-        "both directories contain the same code"
-    )
-    return old, new
 
 
 class WriteLoadGenerator:
