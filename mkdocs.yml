@@ -56,7 +56,6 @@ nav:
       - operations/backups.md
       - operations/members.md
       - operations/upgrades.md
-      - operations/migration.md
       - operations/kubernetes.md
       - operations/memory.md
       - operations/autopilot.md

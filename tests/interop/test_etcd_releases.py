@@ -1,4 +1,4 @@
-"""Test mixed clusters and docs/operations/migration.md with each supported etcd release.
+"""Test mixed clusters and docs/operations/upgrades.md with each supported etcd release.
 
 The first run builds the releases, which takes minutes. To test another release instead, set
 KVORUM_OTHER_ETCD to the path of its server.

@@ -34,7 +34,7 @@ TESTED_ELSEWHERE: Final = {
     "monitoring.md": "covered by tests/e2e/docs/test_operating_guide.py",
     "setup.md": "covered by tests/e2e/docs/test_operating_guide.py",
     "troubleshooting.md": "covered by tests/e2e/docs/test_operating_guide.py",
-    "migration.md": "not run; tests/interop/test_etcd_releases.py has its own version of the steps",
+    "upgrades.md": "covered by tests/e2e/upgrade and tests/interop/test_etcd_releases.py",
     "security.md": "covered by test_operating_guide.py, test_join_security.py and test_signing.py",
 }
 
