@@ -137,7 +137,7 @@ def repeat(action):
             return
         try:
             action(rng)
-        except (OutcomeUnknown, Unavailable) as error:
+        except (OutcomeUnknown, Unavailable, WaitTimeout) as error:  # a member was restarting
             record("interrupted", action.__name__, repr(error))
         except Exception:
             record("failed", action.__name__, traceback.format_exc())

@@ -138,7 +138,6 @@ def test_rolling_deployment_and_rollback_lose_and_repeat_nothing(
     deployment.stop(*HOSTS)
 
     print(f"\n{dict(Counter(record.kind for record in deployment.read_journal()))}")
-    print(*deployment.read_journal("interrupted"), sep="\n")
     assert deployment.read_journal("failed") == []
     check_repetitions(deployment)
     check_beat(deployment)
