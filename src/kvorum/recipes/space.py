@@ -1,7 +1,7 @@
 """How full a store is, so that caches and tasks stop short of the quota, and locks keep working.
 
 Before a write, ask `has_room` for the writer's `Level`. All clients that share connections share
-one gauge, which asks the server about once per second, and more often near a limit. The members'
+one gauge, which asks the server every few seconds, and more often near a limit. The members'
 files differ in size, and the first to reach the quota stops all writes, so the fullest one counts.
 
 A server reports its size with a delay, and other processes write too. So a process uses only a
@@ -45,7 +45,7 @@ _ASSUMED_WRITERS: Final = 16
 _FILL_BYTES_PER_SECOND: Final = 100 << 20
 """How fast others may fill the store. A reading is valid until they could have used up the room."""
 _MIN_VALID_SECONDS: Final = 0.02
-_MAX_VALID_SECONDS: Final = 1.0
+_MAX_VALID_SECONDS: Final = 5.0
 _SAFE_SHARE: Final = 0.95
 """Of the quota, which a server compares with the size of its file, not with the size in use."""
 _FRAGMENTED_SHARE: Final = 0.4
@@ -278,7 +278,7 @@ def has_room(db: Client[Any], level: Level, size: int = 0) -> bool:
 
 
 def get_usage(db: Client[Any]) -> Usage:
-    """Return a reading that is at most a second old, and newer if space is short. Raises the
+    """Return a reading that is a few seconds old at most, and newer if space is short. Raises the
     client's errors."""
     return run_plan(db, plan_usage(get_view(db)))
 

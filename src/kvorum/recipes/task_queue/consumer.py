@@ -7,6 +7,7 @@ from collections import deque
 from collections.abc import Callable
 from itertools import islice
 from math import inf
+from time import monotonic
 from typing import Final
 
 from kvorum.client import AsyncClient, Delete, Get, Lease, Put
@@ -76,14 +77,21 @@ class Consumer:
 
     async def _keep_deleting(self) -> None:
         context = RecipeCallContext(self._db, _DESCRIPTION, None)
+        holdings, paused_until = self._holdings, -inf
         while True:
-            await self._holdings.has_deletions.wait()
-            self._holdings.has_deletions.clear()
-            await self._delete_finished(context)
+            await holdings.has_deletions.wait()
+            if (pause := paused_until - monotonic()) > 0:
+                await asyncio.sleep(pause)
+            holdings.has_deletions.clear()
+            await self._delete_batch(context)
+            if len(holdings.to_delete) < MAX_DELETIONS:
+                paused_until = monotonic() + _DELETION_PAUSE_SECONDS
+            if holdings.to_delete:
+                holdings.has_deletions.set()
 
-    async def _delete_finished(self, context: RecipeCallContext) -> None:
+    async def _delete_batch(self, context: RecipeCallContext) -> None:
         holdings = self._holdings
-        while messages := list(islice(holdings.to_delete.values(), MAX_DELETIONS)):
+        if messages := list(islice(holdings.to_delete.values(), MAX_DELETIONS)):
             claims = [message.claim for message in messages]
             await context.commit(*(op for message in messages for op in _delete(message)))
             for message, claim in zip(messages, claims, strict=True):
@@ -91,8 +99,6 @@ class Consumer:
             if not all(claim.lease.held for claim in claims):
                 self._has_finished_late = True
                 holdings.has_changed.set()
-            if len(messages) < MAX_DELETIONS and not self._is_closing:
-                await asyncio.sleep(_DELETION_PAUSE_SECONDS)
 
     # Sessions
 
@@ -181,7 +187,8 @@ class Consumer:
             await session.commit(Put(get_consumer_key(session.name), ""), when=[session.is_alive])
 
     async def _put_back_all(self, session: Session) -> None:
-        await self._delete_finished(session.context)
+        while self._holdings.to_delete:
+            await self._delete_batch(session.context)
         await self._announce_late_finish(session)
         await self._put_back_settled(session)
         # Without the first key, a claim that is still on its way has no effect.
