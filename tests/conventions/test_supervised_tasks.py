@@ -32,6 +32,7 @@ RESULT_IS_READ = {
     "sidecar/insight/handlers/diagnose.py": 1,
     "sidecar/insight/handlers/member_status.py": 1,
     "sidecar/insight/peer_client.py": 2,
+    "upgrade/archives/copying.py": 1,
 }
 """How many tasks or threads each file starts directly, because a caller receives their exceptions.
 `asyncio.wait` alone does not count, because it raises nothing."""

@@ -177,7 +177,7 @@ def test_archive_in_another_format_is_not_empty(storage: ArchiveFixture) -> None
     directory = storage.directory / f"{1:016x}" / generate_timeline_name(START_TIME) / "full"
     directory.mkdir(parents=True)
     (directory / name).write_bytes(bytes(412))
-    with pytest.raises(BackupError, match="it is not empty") as raised:
+    with pytest.raises(BackupError, match="from an earlier release") as raised:
         storage.restore_keys()
     assert not isinstance(raised.value, EmptyArchiveError)
 

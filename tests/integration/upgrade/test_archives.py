@@ -22,7 +22,12 @@ from kvorum.backup.archive import Archive
 from kvorum.backup.catalog import store_lineage
 from kvorum.backup.errors import ArchiveAccessError, BackupError, EmptyArchiveError
 from kvorum.backup.lineage import Lineage
-from kvorum.backup.object_names import BackupObjectKind, generate_timeline_name, parse_object_name
+from kvorum.backup.object_names import (
+    BackupObject,
+    BackupObjectKind,
+    generate_timeline_name,
+    parse_object_name,
+)
 from kvorum.backup.restore_point import RestoreRequest, find_restore_point
 from kvorum.backup.signing import SigningKey
 from kvorum.common.stored_formats import ARCHIVE
@@ -103,7 +108,7 @@ def test_sample_is_restored_whole(tmp_path: Path, name: str) -> None:
     ]
     assert names[Bucket.AUTH_USERS] == {user.encode() for user in expected.get("users", ())}
     assert names[Bucket.LEASE] >= {bytes.fromhex(lease) for lease in expected.get("leases", ())}
-    assert upgrade(url) == ["The archive already has the current format."]
+    assert upgrade(url)[0] == "The archive already has the current format."
 
 
 def test_newest_sample_is_what_the_code_writes(tmp_path: Path) -> None:
@@ -263,7 +268,7 @@ def add_other_cluster(version: int) -> Callable[[Path], None]:
     [
         (change_content, "is damaged or forged"),
         (add_other_cluster(1), "Only if you trust them all, add --unsigned"),
-        (add_other_cluster(3), "Only if these keys are yours, pass --signed-by"),
+        (add_other_cluster(3), "Only if cluster c2 and its key are yours, add [0-9a-f]{64} to"),
     ],
     ids=["changed", "unsigned", "other-key"],
 )
@@ -293,7 +298,7 @@ def add_history(storage: ArchiveFixture, revisions: int, delay: int, cluster: in
 
 
 @pytest.mark.parametrize("cluster", [0xC1, 0xC2], ids=["rollback", "two-clusters"])
-@pytest.mark.parametrize("signer", [OLD_KEY, generate_key()], ids=["chosen", "forged-choice"])
+@pytest.mark.parametrize("signer", [OLD_KEY, generate_key()], ids=["chosen", "other-key"])
 def test_only_a_signed_choice_decides_between_histories(
     tmp_path: Path, cluster: int, signer: SigningKey
 ) -> None:
@@ -303,12 +308,37 @@ def test_only_a_signed_choice_decides_between_histories(
     choices = [[1, cluster, [] if cluster == first.cluster else [first.cluster], 40]]
     timelines = [[cluster, 1, [first.timeline]]] if cluster == first.cluster else []
     add_record(storage.directory, cluster, signer, choices=choices, timeline_choices=timelines)
+    if signer is not OLD_KEY:
+        with pytest.raises(UpgradeError, match=f"add {signer.public_key} to --signed-by"):
+            upgrade(storage.archive.url)
+    upgrade(storage.archive.url, SignatureOptions(NEW_KEY, [OLD_KEY.public_key, signer.public_key]))
+    assert storage.restore_keys() == (10, second.states[-1])
+
+
+def test_rollback_without_a_record_needs_a_choice(tmp_path: Path) -> None:
+    storage, first = make_earlier(tmp_path, 2)
+    add_history(storage, 10, 1000, first.cluster)
+    downgrade(storage.directory, 2, OLD_KEY, random.Random(1))
     upgrade(storage.archive.url)
-    if signer is OLD_KEY:
-        assert storage.restore_keys() == (10, second.states[-1])
-    else:
-        with pytest.raises(BackupError, match="several lines of history"):
-            storage.restore_keys()
+    with pytest.raises(BackupError, match="several lines of history"):
+        storage.restore_keys()
+
+
+def test_tested_revision_that_is_missing_still_stops_a_restore(tmp_path: Path) -> None:
+    storage, history = ArchiveFixture(tmp_path), SyntheticHistory(1, 40)
+    storage.save_history(history)
+    test = BackupObject(history.cluster, history.timeline, BackupObjectKind.TEST, 41, START_TIME)
+    asyncio.run(storage.archive.write_json_marker(test, {}))
+    downgrade(storage.directory, 3, OLD_KEY, random.Random(1))
+    upgrade(storage.archive.url)
+    with pytest.raises(BackupError, match="41 are missing, although they were backed up"):
+        storage.restore_keys()
+
+
+def test_mistyped_secret_signs_nothing(tmp_path: Path) -> None:
+    storage, _ = make_earlier(tmp_path, 3)
+    with pytest.raises(UpgradeError, match="no backup was taken with the secret"):
+        upgrade(storage.archive.url, SIGNED._replace(secret_keys=[NEW_KEY.public_key]))
 
 
 @pytest.mark.parametrize(("replaced", "is_fork"), [(40, False), (39, True)])

@@ -15,6 +15,8 @@ from kvorum.common.stdio import escape_for_terminal
 from kvorum.upgrade.errors import UpgradeError
 
 _ARCHIVE_FLAGS: Final = ("drop-signatures", "secret-file", "signed-by", "signing-key", "unsigned")
+_CLUSTER_PATTERN: Final = "[0-9a-f]" * 16
+"""The directories in an archive."""
 
 
 def run_upgrade(invocation: Invocation) -> int:
@@ -40,11 +42,8 @@ def _report(text: str) -> None:
 def _upgrade_directory(path: Path, invocation: Invocation) -> None:
     from kvorum.upgrade.directories import upgrade_directory
 
-    if flags := [flag for flag in _ARCHIVE_FLAGS if invocation[flag]]:
-        raise CommandError(
-            f"--{flags[0]} is for an archive, which needs a URL such as file:///backups",
-            EXIT_BAD_ARGS,
-        )
+    if any(invocation[flag] for flag in _ARCHIVE_FLAGS) or any(path.glob(_CLUSTER_PATTERN)):
+        raise CommandError(f"for an archive, pass its URL: file://{path.absolute()}", EXIT_BAD_ARGS)
     upgrade_directory(path, _report)
 
 
@@ -61,6 +60,7 @@ def _upgrade_archive(url: str, invocation: Invocation) -> None:
 
     with translate_backup_errors():
         archive, signers = Archive(url), load_secrets(invocation)
+        secret_keys = [one.public_key for one in signers]
         if path := invocation["signing-key"]:
             signers.insert(0, SigningKey.load(Path(path)))
         if url.startswith("file://"):
@@ -68,12 +68,14 @@ def _upgrade_archive(url: str, invocation: Invocation) -> None:
         keys = [*filter(is_public_key, parse_keys(invocation)), *(s.public_key for s in signers)]
         drops_signatures = invocation["drop-signatures"]
         signer = signers[0] if signers and not drops_signatures else None
-        options = SignatureOptions(signer, keys, invocation["unsigned"], drops_signatures)
+        options = SignatureOptions(
+            signer, keys, invocation["unsigned"], drops_signatures, secret_keys
+        )
         asyncio.run(upgrade_archive(archive, options, _report))
 
 
 def _check_owner(directory: Path) -> None:
     """Members could not use the directories that another user adds."""
-    for cluster in directory.glob("[0-9a-f]" * 16):
+    for cluster in directory.glob(_CLUSTER_PATTERN):
         if (owner := cluster.stat().st_uid) != os.geteuid():
             raise CommandError(f"{cluster} belongs to user {owner}: run this command as that user")

@@ -157,7 +157,7 @@ class AsyncQueue(Generic[V]):
     async def _commit(self, context: RecipeCallContext, *ops: TxnOp) -> CommitResult:
         """Raises InvalidRequest if a later release has taken over the queue."""
         result = await context.commit(*ops, when=self._format_key.missing)
-        return refuse_if_later(result, self._description)
+        return refuse_if_later(result, f"the key {self._format_key!r} of {self._description}")
 
     async def put(self, value: V | str, *, timeout: float | None = None) -> str:  # noqa: ASYNC109
         """Add a job exactly once, even if a server fails in the meantime, and return its ID.

@@ -159,7 +159,7 @@ class Queue(Generic[V]):
     def _commit(self, context: RecipeCallContext, *ops: TxnOp) -> CommitResult:
         """Raises InvalidRequest if a later release has taken over the queue."""
         result = context.commit(*ops, when=self._format_key.missing)
-        return refuse_if_later(result, self._description)
+        return refuse_if_later(result, f"the key {self._format_key!r} of {self._description}")
 
     def put(self, value: V | str, *, timeout: float | None = None) -> str:
         """Add a job exactly once, even if a server fails in the meantime, and return its ID.

@@ -145,7 +145,7 @@ class RateLimiter:
             reads = map(Get, (self._period_key, self._next_key, self._copied_key))
             scan = self._scan_period(time())
             state = context.commit(scan, *reads, when=self._format_key.missing)
-            return refuse_if_later(state, self._description)
+            return refuse_if_later(state, f"the key {self._format_key!r} of {self._description}")
 
         state = read()
         last_call, copied = map(state.found.get, (self._next_key, self._copied_key))
@@ -201,7 +201,7 @@ class RateLimiter:
                 Put(self._period_key, repr(self._period), ttl=ttl),
                 when=self._format_key.missing,
             )
-            refuse_if_later(state, self._description)
+            refuse_if_later(state, f"the key {self._format_key!r} of {self._description}")
             allowed = max(min(self._limit - state.counts[0], len(keys)), 0)
         finally:
             callers.served = callers.served[:allowed]

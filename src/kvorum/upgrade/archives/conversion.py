@@ -17,6 +17,7 @@ from kvorum.backup.errors import ArchiveAccessError
 from kvorum.backup.foreign_objects import describe_foreign
 from kvorum.backup.lineage import Lineage, parse_lineage
 from kvorum.backup.listing import KEYS_DIRECTORY, BackupListing, list_backups
+from kvorum.backup.object_names import BackupObjectKind
 from kvorum.backup.signing import encode_digest
 from kvorum.common.progress import report_phase
 from kvorum.common.stored_formats import describe_later
@@ -51,15 +52,19 @@ async def upgrade_archive(
         _Cluster(inventory, listing, plan_copies(inventory.backups, listing.trusted))
         for inventory, listing in zip(inventories, listings, strict=True)
     ]
-    if count := sum(len(one.copies) for one in clusters):
-        await _store_records(archive, clusters)
-        await _copy_backups(archive, clusters)
-        signed = f" They are signed with the key {archive.key}." if archive.key else ""
-        report(f"Converted {count:,} backups, and read them back.{signed}")
-    elif any(listing.example for listing in listings):
-        report("The archive already has the current format.")
-    else:
+    if not any(listing.example for listing in listings):
         raise UpgradeError("there are no backups here")
+    await _store_records(archive, clusters)
+    if count := sum(len(one.copies) for one in clusters):
+        await _copy_backups(archive, clusters)
+        signed = (
+            f" They are now signed with {archive.key}, and no other key." if archive.key else ""
+        )
+        report(f"Converted {count:,} backups, and read them back.{signed}")
+    else:
+        report("The archive already has the current format.")
+        if archive.key and not any(listing.timelines for listing in listings):
+            report("Its backups are not signed with this key, and this command cannot change that.")
     await _delete_originals(archive, inventories, report)
 
 
@@ -82,15 +87,23 @@ async def _store_records(archive: Archive, clusters: Sequence[_Cluster]) -> None
     except (KeyError, TypeError, ValueError) as error:
         raise UpgradeError(f"a record in the archive cannot be read: {error!r}") from None
     for inventory, listing, copies in clusters:
-        if not copies:
-            continue
-        if archive.key and all(one.key != archive.key for one in listing.public_keys):
+        await _store_markers(archive, inventory, copies)
+        if copies and archive.key and all(one.key != archive.key for one in listing.public_keys):
             name = f"{listing.cluster:016x}/{KEYS_DIRECTORY}/{archive.key}-00000000"
             await archive.write_object(name, archive.key.encode())
-        if (lineage := lineages[listing.cluster]) != Lineage():
+        lineage = lineages.get(listing.cluster, Lineage())
+        if (copies or inventory.lineage_records) and lineage != Lineage():
             await store_lineage(archive, listing.cluster, lineage, archive.signer)
-        for marker in plan_damage_markers(inventory.objects, copies):
-            await archive.write_json_marker(marker, {"size": marker.size})
+
+
+async def _store_markers(archive: Archive, inventory: Inventory, copies: Sequence[Copy]) -> None:
+    # A test shows that its revision was backed up, so a restore notices if that is missing.
+    for backup, _, _ in inventory.objects:
+        if backup.kind is BackupObjectKind.TEST:
+            await archive.write_json_marker(backup, {})
+    # These count without a signature, so none was checked.
+    for marker in plan_damage_markers(inventory.objects, copies):
+        await Archive(archive.url).write_json_marker(marker, {"size": marker.size})
 
 
 async def _read_cluster(archive: Archive, cluster: _Cluster) -> EarlierCluster:

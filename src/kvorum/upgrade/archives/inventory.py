@@ -6,7 +6,7 @@ from collections.abc import Collection, Sequence
 from typing import NamedTuple
 
 from kvorum.backup.archive import Archive
-from kvorum.backup.catalog import MAX_NAMED_IN_ERROR
+from kvorum.backup.object_names import BackupObjectKind
 from kvorum.backup.signing import SigningKey, is_signed_by
 from kvorum.upgrade.archives.names import (
     EarlierObject,
@@ -26,6 +26,8 @@ class SignatureOptions(NamedTuple):
     trusted_keys: Collection[str] = ()
     accepts_unsigned: bool = False
     drops_signatures: bool = False
+    secret_keys: Collection[str] = ()
+    """Those of the trusted keys that were derived from a secret, which may have a typo."""
 
 
 class Inventory(NamedTuple):
@@ -60,20 +62,25 @@ async def take_inventory(archive: Archive, cluster: int) -> Inventory:
 
 
 def authenticate(inventories: Sequence[Inventory], options: SignatureOptions) -> list[Inventory]:
-    """Return the inventories without the records that a restore would have ignored. Raises
-    UpgradeError unless every backup is authentic, because its new name would vouch for it."""
+    """Return the inventories without the endorsements and results of tests that a restore would
+    have ignored. Raises UpgradeError unless every backup is authentic, because its new name would
+    vouch for it, and every lineage record, because skipping one could undo a choice."""
     _check_signer(inventories, options)
     authentic = []
     for inventory in inventories:
-        keys = _resolve_keys(inventory, options)
-        for one in inventory.backups:
-            if not _is_accepted(one, keys, options):
-                raise UpgradeError(_describe_refusal(one, keys, inventories, options))
+        keys, objects = _resolve_keys(inventory, options), list[EarlierObject]()
+        for one in inventory.objects:
+            is_damage_marker = one.backup.kind is BackupObjectKind.CORRUPTION_MARKER
+            if is_damage_marker or _is_accepted(one, keys, options):
+                objects.append(one)
+            elif one.backup.has_data:
+                raise UpgradeError(_describe_refusal(one, keys, inventory, options))
         endorsements, records = (
             [one for one in group if one.key in keys and one.is_authentic]
             for group in (inventory.endorsements, inventory.lineage_records)
         )
-        authentic.append(inventory._replace(endorsements=endorsements, lineage_records=records))
+        authentic.append(Inventory(inventory.cluster, objects, endorsements, records))
+    _check_records(inventories, authentic)
     return authentic
 
 
@@ -81,11 +88,27 @@ def _check_signer(inventories: Sequence[Inventory], options: SignatureOptions) -
     is_signed = any(one.backup.signer for inventory in inventories for one in inventory.backups)
     if (is_signed or options.trusted_keys) and not (options.signer or options.drops_signatures):
         raise UpgradeError(
-            "the backups are signed, so their new names need a signature. Pass the key that the"
-            " cluster uses now as --signing-key (for kvorum up, tls/backup.key in its directory),"
-            " or the secret of embed.join as --secret-file. If that is lost, pass a new key. Only"
+            "the backups are signed, so their new names need a signature. Pass the secret of"
+            " embed.join as --secret-file, or the cluster's key as --signing-key. For kvorum up,"
+            " that is tls/backup.key in its directory, once it has started with this release. If"
+            " the cluster is lost, create a key: openssl genpkey -algorithm ed25519 -out FILE. Only"
             " if the cluster does not sign its backups any more, pass --drop-signatures"
         )
+    known = {one.subject for inventory in inventories for one in inventory.endorsements}
+    if is_signed and options.secret_keys and known.isdisjoint(options.secret_keys):
+        raise UpgradeError("no backup was taken with the secret in --secret-file: check that file")
+
+
+def _check_records(inventories: Sequence[Inventory], authentic: Sequence[Inventory]) -> None:
+    """The same record may be there with several keys."""
+    digests = {one.subject for inventory in authentic for one in inventory.lineage_records}
+    for record in (one for inventory in inventories for one in inventory.lineage_records):
+        if record.subject not in digests:
+            raise UpgradeError(
+                f"{record.info.name} may record a restore or a choice, but is not signed with a"
+                f" trusted key. Only if the key is yours, add {record.key} to --signed-by."
+                " Otherwise, move that object out of the archive"
+            )
 
 
 def _resolve_keys(inventory: Inventory, options: SignatureOptions) -> set[str]:
@@ -113,10 +136,7 @@ def _is_accepted(one: EarlierObject, keys: Collection[str], options: SignatureOp
 
 
 def _describe_refusal(
-    one: EarlierObject,
-    keys: Collection[str],
-    inventories: Sequence[Inventory],
-    options: SignatureOptions,
+    one: EarlierObject, keys: Collection[str], inventory: Inventory, options: SignatureOptions
 ) -> str:
     name, signer = one.backup.display_name, one.backup.signer
     if not signer:
@@ -126,9 +146,13 @@ def _describe_refusal(
         )
     if any(key.startswith(signer) for key in keys):
         return f"{name} has a forged signature. Move it out of the archive"
-    problem = f"{name} is not signed with a trusted key"
-    oldest = {inventory.oldest_key for inventory in inventories} - {""}
-    if oldest <= {*keys, *options.trusted_keys}:
-        return f"{problem}. Pass its key in --signed-by or, if it is forged, move it out"
-    named = ",".join(sorted(oldest)[:MAX_NAMED_IN_ERROR])
-    return f"{problem}. Only if these keys are yours, pass --signed-by {named}"
+    # The oldest key has usually endorsed those of all other members.
+    published = (record.subject for record in inventory.endorsements)
+    own = next((key for key in published if key.startswith(signer)), "its key")
+    key = own if inventory.oldest_key in {*keys, ""} else inventory.oldest_key
+    if not (options.signer or options.trusted_keys):
+        key = f"{inventory.oldest_key},{key}"  # it is only trusted as long as none is named
+    return (
+        f"{name} is not signed with a trusted key. Only if cluster {inventory.cluster:x} and its"
+        f" key are yours, add {key} to --signed-by. Otherwise, move its backups out of the archive"
+    )
