@@ -113,12 +113,15 @@ class Catalog:
             if listing.has_later_format:
                 raise BackupError(describe_later(f"the archive {archive.url}"))
 
-    def describe_foreign(self, cluster: int = 0, after: BackupObject | None = None) -> str:
+    def describe_foreign(
+        self, cluster: int = 0, after: BackupObject | None = None, stored_since: float = 0
+    ) -> str:
         """Name a backup of another release, if there is one: only of this cluster, and only one
         that may be newer than ``after``."""
         for archive, listing, *_ in self.get_directories(cluster) if cluster else self.directories:
             for one in sorted(listing.foreign, reverse=True):
-                if after is None or one.time >= after.time or one.last > after.last:
+                is_newer = after is None or one.time >= after.time or one.last > after.last
+                if is_newer and one.stored_at >= stored_since:
                     return describe_foreign(one, archive.url)
         return ""
 

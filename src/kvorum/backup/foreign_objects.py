@@ -37,6 +37,7 @@ class ForeignObject(NamedTuple):
     name: str
     start: str
     is_earlier: bool
+    stored_at: float
 
 
 def parse_foreign_name(name: str, stored_at: float) -> ForeignObject | None:
@@ -47,7 +48,7 @@ def parse_foreign_name(name: str, stored_at: float) -> ForeignObject | None:
     with suppress(ValueError):
         time = datetime.fromisoformat(match[2] or "").timestamp()
     is_earlier = _EARLIER_END_PATTERN.fullmatch(name, match.end()) is not None
-    return ForeignObject(time, int(match[1]), name, match[0], is_earlier)
+    return ForeignObject(time, int(match[1]), name, match[0], is_earlier, stored_at)
 
 
 def is_later_marker(name: str) -> bool:

@@ -141,11 +141,19 @@ async def find_restore_point(
         if foreign := catalog.describe_foreign(request.cluster):
             raise error.with_advice(f"Not all backups were considered, because {foreign}") from None
         raise
-    # A revision names its state. The newest one, or that of a time, may be in what cannot be read.
-    is_named = isinstance(request.at, int)
-    if not is_named and (foreign := catalog.describe_foreign(request.cluster, point.chain.full)):
-        raise BackupError(f"the restore could miss later writes, because {foreign}")
+    if not isinstance(request.at, int):  # a revision names its state
+        _check_nothing_foreign_is_newer(catalog, point, request)
     return point
+
+
+def _check_nothing_foreign_is_newer(
+    catalog: Catalog, point: RestorePoint, request: RestoreRequest
+) -> None:
+    """A cutoff overrules only what was in the archive when the operator chose it."""
+    is_cut_off = request.at is None and not point.is_newest
+    chosen_at = (catalog.choice.number + 1) / 1000 if is_cut_off else 0
+    if foreign := catalog.describe_foreign(request.cluster, point.chain.full, chosen_at):
+        raise BackupError(f"the restore could miss later writes, because {foreign}")
 
 
 async def _find_in_catalog(

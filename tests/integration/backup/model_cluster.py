@@ -236,6 +236,7 @@ class ModelMember:
     async def request(self, function: object, revision: int = 0) -> Any:
         database = self._cluster.database
         if function is to_server.HASHES:
+            revision = revision or database.rev
             if not database.compacted <= revision <= database.rev:
                 raise Compacted
             return [hash_at_revision(database, revision, database.compacted or -1)]

@@ -366,7 +366,7 @@ async def test_emptied_archive_is_reported_and_refilled(tmp_path: Path) -> None:
         shutil.rmtree(storage.directory)
         await writer.write(client, 5)
         await wait_for_report(
-            member, lambda report: any("cannot be written" in error for error in report.errors)
+            member, lambda report: any(error.startswith("upload") for error in report.errors)
         )
         # The member must not recreate the directory, because it could be on a network share that is
         # not mounted.

@@ -11,7 +11,7 @@ from typing import Any, Final
 from celery import beat
 
 from kvorum.client import Lock
-from kvorum.client.format_marker import FORMAT_KEY, refuse_if_later
+from kvorum.client.format_marker import FORMAT_KEY, LaterFormat
 from kvorum.integrations.celery.beat.calendars import Calendar
 from kvorum.integrations.celery.beat.records import (
     PREFIX,
@@ -103,7 +103,8 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
 
     def _lead(self, campaign: Campaign) -> None:
         """Wait for the leadership, and serve one term."""
-        refuse_if_later(self._db.commit(when=FORMAT_KEY.missing), STORED_SCHEDULE)
+        if self._db.get(FORMAT_KEY):
+            raise LaterFormat.of(STORED_SCHEDULE)
         name = get_election(get_app_name(self.app))
         election = self._db.lead(name, value=socket.gethostname(), ttl=self._ttl)
         ahead = election.contenders()
