@@ -309,7 +309,9 @@ def test_triggers_match_apscheduler_memory_store(
     expected = collect_run_times(MemoryJobStore(), noop)
     assert all(expected.values())
     store = KvorumJobStore(url, allow=[__name__])
-    needs_name = ("cron", "calendar", "or", "and") if zone == "unnamed Berlin" else ()
+    # dateutil's zones only know the file that they were read from.
+    is_unnamed = zone == "unnamed Berlin" or isinstance(ZONES[zone], dateutil.tz.tzfile)
+    needs_name = ("cron", "calendar", "or", "and") if is_unnamed else ()
     rejected = dict.fromkeys(("custom", *needs_name))
     assert (
         collect_run_times(store, lambda: store._claims._mirror.wait(timeout=30))
