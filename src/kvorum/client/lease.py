@@ -9,6 +9,11 @@ from kvorum.client.validation import check_seconds
 from kvorum.common.clocks import boottime
 
 
+def make_lease_id() -> int:
+    """Never 0, because etcd would then choose the ID itself."""
+    return 1 + (int.from_bytes(os.urandom(8)) >> 2)
+
+
 class Lease:
     """A lease that this client holds. To have a key deleted when the lease ends, pass the lease as
     ``lease=`` when you write the key."""
@@ -16,8 +21,11 @@ class Lease:
     def __init__(
         self, id: int, ttl: int, expires_at: float, clock: Callable[[], float] = boottime
     ) -> None:
-        self.id = id
-        """The ID of the lease on the server."""
+        self._id = id
+        self._has_shown_id = True
+        """A recipe resets this before it hands the lease to the application."""
+        self._is_reusable = False
+        """Whether that recipe has left no key on the lease that must end with it."""
         self.ttl = ttl
         """The lifetime granted by the server, in seconds. etcd grants a minimum of about two."""
         self._expires_at = expires_at
@@ -28,6 +36,24 @@ class Lease:
         self._has_ended = False
         """Never reset, so that no late renewal can revive the lease, however threads interleave."""
         self._has_reported_loss = False
+
+    @property
+    def id(self) -> int:
+        """The ID of the lease on the server."""
+        self._has_shown_id = True
+        return self._id
+
+    def _give_up_id(self) -> int | None:
+        """Return the ID for another holder, unless the application may know it. This object then
+        names a lease that does not exist, like any other that has ended."""
+        if not self._is_reusable:
+            return None
+        # Before the check, because another thread may be reading the ID.
+        given_up, self._id = self._id, make_lease_id()
+        if not self._has_shown_id:
+            return given_up
+        self._id = given_up
+        return None
 
     @property
     def held(self) -> bool:

@@ -55,7 +55,7 @@ class KeyNamespace:
 
     def to_server_key(self, key: StrOrBytes) -> bytes:
         """Return the server's key for one of the client's. Raises ValueError if it is empty."""
-        raw = key_to_bytes(key)
+        raw = key.encode("utf-8", "surrogateescape") if type(key) is str else key_to_bytes(key)
         if not raw:
             raise ValueError("a key must not be empty")
         return self.prefix + raw
@@ -69,11 +69,11 @@ class KeyNamespace:
     ) -> RequestRange:
         """Return the range that the arguments select: a single key, a ``prefix``, or ``start`` and
         ``end``. Raises TypeError for any other combination."""
-        bounded = start is not None or not isinstance(end, OmittedArgumentType)
-        if (key is not None) + (prefix is not None) + bounded != 1:
-            raise TypeError("pass a key, prefix=, or start= and end=")
-        if key is not None:
+        if key is not None and prefix is None and start is None and end is MISSING:
             return self.to_server_key(key), b""
+        bounded = start is not None or not isinstance(end, OmittedArgumentType)
+        if key is not None or (prefix is not None) == bounded:
+            raise TypeError("pass a key, prefix=, or start= and end=")
         if prefix is not None:
             full_prefix = self.prefix + key_to_bytes(prefix)
             return full_prefix or _MIN_KEY, get_prefix_range_end(full_prefix)

@@ -6,9 +6,9 @@ differ only in how they send and wait.
 
 from __future__ import annotations
 
-from collections.abc import Generator
+from collections.abc import Callable, Generator
 from time import monotonic
-from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Generic, NamedTuple, TypeAlias, TypeVar
 
 from kvorum.client.errors import is_connection_failure
 
@@ -63,6 +63,46 @@ class Endpoint:
         return str(self.url)
 
 
+class PipelinedCall:
+    """A request that is sent together with another one, so that the server syncs both at once. It
+    may apply them in any order."""
+
+    __slots__ = ("message", "path", "response")
+
+    def __init__(self, path: str, message: bytes) -> None:
+        self.path = path
+        self.message = message
+        self.response: bytes | None = None
+        """Stays None after any failure, so the request must be safe to repeat."""
+
+
+class OverlappedWork(Generic[T]):
+    """A short computation that the client does while the server handles a request."""
+
+    def __init__(self, compute: Callable[[], T]) -> None:
+        self._compute = compute
+        self._outcome: tuple[T] | Exception | None = None
+
+    def run(self) -> None:
+        """Do the work unless it is done. An error is kept for `get_result`, because the response
+        must still be received."""
+        if self._outcome is None:
+            try:
+                self._outcome = (self._compute(),)
+            except Exception as error:
+                self._outcome = error
+
+    def get_result(self) -> T:
+        self.run()
+        if isinstance(self._outcome, Exception):
+            raise self._outcome
+        assert self._outcome is not None
+        return self._outcome[0]
+
+
+Companion: TypeAlias = PipelinedCall | OverlappedWork[Any] | None
+
+
 class RpcAttemptStep(NamedTuple):
     """One attempt at a call. The result is the response in bytes, or an RpcError."""
 
@@ -78,6 +118,8 @@ class RpcAttemptStep(NamedTuple):
     half_close: bool = False
     """Whether a streaming call has only this request. Some servers start only when they know
     that."""
+    companion: Companion = None
+    """Only for calls with one response."""
 
     def subtract_time_since(self, started_at: float) -> RpcAttemptStep:
         """Return this step with the time that is left after connecting."""

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Generic, Literal, TypeAlias
 
 # Python's own TypeVar supports defaults only since 3.13, and only type checkers use them.
 if TYPE_CHECKING:
     from typing_extensions import TypeVar
+
+    from kvorum.pb.mvccpb import KeyValue
 
     V = TypeVar("V", default=bytes)
     V_co = TypeVar("V_co", default=bytes, covariant=True)
@@ -64,6 +67,30 @@ class Entry(Generic[V_co]):
         from kvorum.client.stored_json import parse_json
 
         return parse_json(self.raw)
+
+
+class _UnfrozenEntry(Generic[V_co]):
+    """Has the layout of `Entry`, so that an instance can become one."""
+
+    __slots__ = ("create_revision", "key", "lease", "mod_revision", "model", "raw", "version")
+
+
+def decode_entries(pairs: Iterable[KeyValue], prefix_length: int, model: Any) -> list[Entry[Any]]:
+    """Return the entries for a server's keys, without the first bytes of each key. The constructor
+    of a frozen class would take most of the time of a large read."""
+    entries = []
+    for pair in pairs:
+        entry: Any = _UnfrozenEntry()
+        entry.key = pair.key[prefix_length:].decode("utf-8", "surrogateescape")
+        entry.raw = pair.value
+        entry.create_revision = pair.create_revision
+        entry.mod_revision = pair.mod_revision
+        entry.version = pair.version
+        entry.lease = pair.lease
+        entry.model = model
+        entry.__class__ = Entry
+        entries.append(entry)
+    return entries
 
 
 @dataclass(frozen=True, slots=True)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import sys
 from collections.abc import Callable
 from contextlib import suppress
@@ -11,9 +10,16 @@ from time import monotonic
 from typing import TYPE_CHECKING, Any, Final, Generic, NamedTuple, NoReturn, TypeVar
 
 from kvorum.client.errors import INVALID_TOKEN_MESSAGES, InvalidRequest, Unavailable
-from kvorum.client.lease import Lease
+from kvorum.client.lease import Lease, make_lease_id
 from kvorum.client.login import Authenticator, Token
-from kvorum.client.plan import KEEP_STREAM_OPEN, Endpoint, Plan, RpcAttemptStep, SleepStep
+from kvorum.client.plan import (
+    KEEP_STREAM_OPEN,
+    Companion,
+    Endpoint,
+    Plan,
+    RpcAttemptStep,
+    SleepStep,
+)
 from kvorum.client.retries import MIN_ATTEMPT_SECONDS, RetryState
 from kvorum.client.rpc_methods import AUTH_STATUS, KEEP_ALIVE, MEMBER_LIST, WATCH, RpcMethod
 from kvorum.client.settings import CONNECT_TIMEOUT_SECONDS, ClientSettings, parse_endpoint
@@ -97,8 +103,7 @@ class SharedConnectionState:
             with suppress(OSError):  # the lease then ends as in a cluster
                 # The member is on this machine, and does not count its sleep against the lease.
                 return Lease(self._holder.take_lease_id(), ttl, 0.0, monotonic)
-        # Never 0, because etcd would then choose the ID itself.
-        return Lease(1 + (int.from_bytes(os.urandom(8)) >> 2), ttl, 0.0)
+        return Lease(make_lease_id(), ttl, 0.0)
 
     @property
     def has_reached_server(self) -> bool:
@@ -127,6 +132,7 @@ class SharedConnectionState:
         at: Endpoint | None = None,
         leaderless: bool = False,
         deadline: float | None = None,
+        companion: Companion = None,
     ) -> Plan[M]:
         """Return the response to a request, from the first server that gives one, or from the
         endpoint ``at``. With ``leaderless``, a member may respond without a leader. Raises the
@@ -140,7 +146,13 @@ class SharedConnectionState:
         timeline = self.timeline
         known_revision = timeline.revision
         plan = self._send_with_retries(
-            method, message, timeout, at=at, leaderless=leaderless, deadline=deadline
+            method,
+            message,
+            timeout,
+            at=at,
+            leaderless=leaderless,
+            deadline=deadline,
+            companion=companion,
         )
         raw, _, _ = yield from _trace(plan, method.path)
         response: Any = method.response_type.FromString(raw)  # type: ignore[attr-defined]
@@ -189,6 +201,7 @@ class SharedConnectionState:
         response_count: int = 1,
         half_close: bool = False,
         deadline: float | None = None,
+        companion: Companion = None,
     ) -> Plan[tuple[Any, Endpoint, Token]]:
         sent_at = monotonic()
         timeout = _limit_timeout(timeout, deadline, sent_at)
@@ -216,7 +229,14 @@ class SharedConnectionState:
                 metadata += self._holder.metadata
             try:
                 response = yield RpcAttemptStep(
-                    endpoint, method.path, message, timeout, metadata, response_count, half_close
+                    endpoint,
+                    method.path,
+                    message,
+                    timeout,
+                    metadata,
+                    response_count,
+                    half_close,
+                    companion,
                 )
             except RpcError as error:
                 failure = error

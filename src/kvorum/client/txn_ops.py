@@ -45,6 +45,16 @@ class Condition:
         return f"Key({self.key!r}).{self.field} {symbol} {self.value!r}"
 
 
+class IsEmpty(Condition):
+    """For the recipes: there is no key from ``start`` up to ``end``."""
+
+    __slots__ = ("end",)
+
+    def __init__(self, start: str, end: str) -> None:
+        super().__init__(start, "create_revision", EQUAL, 0)
+        self.end = end
+
+
 class KeyField(Generic[T]):
     """A property of a key that the server knows. Compare it with ``==``, ``!=``, ``<`` or ``>`` to
     get a `Condition`.

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from types import AsyncGeneratorType, CoroutineType, GeneratorType
+from types import AsyncGeneratorType, CoroutineType, FunctionType, GeneratorType
 from typing import Final, SupportsIndex
 
 INT64_MIN: Final = -(2**63)
@@ -62,6 +62,10 @@ def check_callback(name: str, value: object) -> None:
         raise TypeError(f"{name} must be a function, not {value!r}")
     import inspect  # slow to import
 
+    # The general check would cost a job a tenth of its time.
+    deferring = inspect.CO_COROUTINE | inspect.CO_ASYNC_GENERATOR | inspect.CO_GENERATOR
+    if isinstance(value, FunctionType) and not (value.__code__.co_flags & deferring or vars(value)):
+        return
     kinds = inspect.iscoroutinefunction, inspect.isasyncgenfunction, inspect.isgeneratorfunction
     if any(is_kind(one) for is_kind in kinds for one in (value, type(value).__call__)):
         raise TypeError(

@@ -105,7 +105,7 @@ def share_one_connection(patch: pytest.MonkeyPatch) -> None:
 
 
 def share_lock_objects(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(LockResource, "_acquire_local_lock", lambda *_: asyncio.sleep(0))
+    patch.setattr(LockResource, "_is_local_turn", lambda _: True)
 
 
 def close_sockets_of_transports(patch: pytest.MonkeyPatch) -> None:

@@ -11,6 +11,7 @@ from unittest.mock import patch
 import pytest
 
 from kvorum import AsyncClient, Client, InvalidRequest, Put, WaitTimeout
+from kvorum.client.rpc_methods import LEASE_GRANT, TXN
 from kvorum.recipes import (
     AsyncReadWriteLock,
     AsyncSemaphore,
@@ -155,13 +156,13 @@ async def test_async_forms_name_the_data(store: MemberProcess, name: str) -> Non
 
 @each_lock
 def test_free_lock_takes_a_lease_and_one_transaction(db: Client, name: str, take: Take) -> None:
-    transports = db._transport, db._transport.background.transport
+    session = db._view.session
     with ExitStack() as stack:
-        spies = [stack.enter_context(patch.object(t, "run", wraps=t.run)) for t in transports]
+        spy = stack.enter_context(patch.object(session, "call", wraps=session.call))
         stack.enter_context(patch("kvorum.client.aio.lock_resource._WATCH_DELAY_SECONDS", 600))
         with take(db, name, 0):
-            # The first of them only chooses the lease's ID.
-            assert sum(spy.call_count for spy in spies) == 3
+            paths = [call.args[0].path for call in spy.call_args_list]
+            assert paths == [LEASE_GRANT.path, TXN.path]
 
 
 def test_barrier_neither_counts_nor_overwrites_other_keys(db: Client, name: str) -> None:

@@ -22,7 +22,8 @@ from kvorum.client.aio.retry_tasks import run_plan_with_retries
 from kvorum.client.aio.watch_stream import WatchStream
 from kvorum.client.errors import InvalidRequest
 from kvorum.client.namespace import RequestRange, key_to_bytes
-from kvorum.client.operations.kv import RangePaginator, shrink_refused_batch
+from kvorum.client.operations.kv import shrink_refused_batch
+from kvorum.client.operations.ranges import RangePaginator
 from kvorum.client.operations.watch import PROGRESS_MARKER
 from kvorum.client.results import Entry, WatchEvent
 from kvorum.client.rpc_methods import IDEMPOTENT_TXN

@@ -7,7 +7,6 @@ applications do not need it.
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
-from copy import copy
 from functools import partial
 from typing import TYPE_CHECKING, Concatenate, Generic, ParamSpec, Self, TypeVar, cast, overload
 
@@ -23,11 +22,13 @@ from kvorum.client.namespace import (
     key_to_bytes,
 )
 from kvorum.client.operations import kv, transactions
-from kvorum.client.operations.kv import BatchPutWriter, RangePaginator, SessionWithOptions
+from kvorum.client.operations.batches import BatchPutWriter
+from kvorum.client.operations.kv import SessionWithOptions
+from kvorum.client.operations.ranges import RangePaginator
 from kvorum.client.operations.shared_leases import resolve_lease_id
 from kvorum.client.operations.transactions import ConflictBackoff, TxnGuard
 from kvorum.client.results import CommitResult, Entry, StrOrBytes, V, WatchEvent
-from kvorum.client.rpc_methods import DELETE, RETRYABLE_DELETE, RETRYABLE_TXN, TXN
+from kvorum.client.rpc_methods import DELETE, RANGE, RETRYABLE_DELETE, RETRYABLE_TXN, TXN
 from kvorum.client.session import SharedConnectionState
 from kvorum.client.settings import DEFAULT_TIMEOUT_SECONDS, StrPath, resolve_settings
 from kvorum.client.txn_ops import Delete, Key, Put, TxnOp
@@ -76,7 +77,7 @@ class AsyncTransaction(Generic[V]):
             return self._view.make_unstored_entry(key, pending_write.value)
         if pending_write is None and raw_key not in self._reads:
             request = pb.RangeRequest(key=raw_key, revision=self._revision)
-            response = await self._transport.run(self._view.continue_read(request))
+            response = await self._transport.run(self._view.continue_read(RANGE, request))
             self._revision = self._revision or response.header.revision
             self._reads[raw_key] = self._view.to_entry(response.kvs[0]) if response.kvs else None
         entry = None if pending_write else self._reads[raw_key]
@@ -225,7 +226,8 @@ class AsyncClient(Generic[V]):
         return cast("AsyncClient[M]", self._derive(model=require_model_library(model)))
 
     def _derive(self, **settings: object) -> Self:
-        client = copy(self)
+        client = object.__new__(type(self))  # `copy` takes five times as long
+        client.__dict__.update(self.__dict__)
         client._view = self._view.replace(**settings)
         client._is_derived = True
         return client
@@ -279,10 +281,7 @@ class AsyncClient(Generic[V]):
         The keys are written in several batches. If the call fails, some of them may have been
         written.
         """
-        writer = BatchPutWriter(self._view, pairs, lease)
-        while await self._transport.run(writer.write_batch()):
-            pass
-        return writer.written
+        return await self._transport.run(BatchPutWriter(self._view, pairs, lease).write_all())
 
     @overload
     async def delete(self, key: StrOrBytes, *, retry: bool = False) -> int: ...

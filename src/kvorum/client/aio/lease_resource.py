@@ -10,13 +10,14 @@ from typing import Any, Final, TypeVar
 
 from kvorum.client.aio.resource_lifecycle import (
     RELEASE_TIMEOUT_SECONDS,
-    Resource,
+    DirectResource,
 )
 from kvorum.client.aio.retry_tasks import (
     cancel_and_wait,
     log,
     start_background_task,
 )
+from kvorum.client.aio.spare_leases import SpareLeases, is_fresh
 from kvorum.client.aio.transport import Transport
 from kvorum.client.errors import (
     Error,
@@ -27,7 +28,7 @@ from kvorum.client.errors import (
 )
 from kvorum.client.lease import Lease
 from kvorum.client.operations.kv import SessionWithOptions
-from kvorum.client.plan import Plan, SleepStep
+from kvorum.client.plan import PipelinedCall, Plan, SleepStep
 from kvorum.client.rpc_methods import KEEP_ALIVE, LEASE_GRANT, LEASE_REVOKE
 from kvorum.client.validation import check_int
 from kvorum.common.futures import shield
@@ -41,21 +42,29 @@ RETRY_INTERVAL_SECONDS: Final = 0.5
 """Seconds before a failed request is retried."""
 
 
-class LeaseBackedResource(Resource[T]):
+class LeaseBackedResource(DirectResource[T]):
     """A resource that depends on a lease. The lease is renewed until it is released or lost."""
 
     def __init__(self, transport: Transport, view: SessionWithOptions, ttl: int) -> None:
         self.lease = Lease(0, check_int("ttl", ttl, 1), 0.0)
         self._transport = transport
         self._view = view
-        self._ttl = ttl
+        self.requested_ttl = ttl
         self._expires_at = 0.0
+        self._is_active = False
+        """Whether the lease is granted, and neither lost nor being released."""
+        self._expects_successor = False
+        self._loop: asyncio.AbstractEventLoop | None = None
         self._tasks: list[asyncio.Task[None]] = []
         self._timers: list[asyncio.TimerHandle] = []
-        """Empty unless the lease is being renewed."""
 
     def __str__(self) -> str:
         return f"lease {self.lease.id:x}"
+
+    @property
+    def age(self) -> float:
+        """The seconds since the lease was last requested or renewed."""
+        return self.lease._clock() - (self._expires_at - self.lease.ttl)
 
     def _start_later(self, delay: float, work: Callable[[], Coroutine[Any, Any, None]]) -> None:
         """Start a task after a delay. A short hold then only pays for a timer."""
@@ -65,7 +74,8 @@ class LeaseBackedResource(Resource[T]):
 
         self._timers.append(asyncio.get_running_loop().call_later(delay, start))
 
-    def _cancel_timers(self) -> None:
+    def _deactivate(self) -> None:
+        self._is_active = False
         self._view.session.on_fatal.discard(self._on_fatal)
         while self._timers:
             self._timers.pop().cancel()
@@ -75,27 +85,38 @@ class LeaseBackedResource(Resource[T]):
         if self.lease._pid == os.getpid():
             self.lease.mark_ended()
             with suppress(RuntimeError):  # the loop is closed
-                self._loop.call_soon_threadsafe(self._lose_unless_released, reason)
+                if self._loop is not None:
+                    self._loop.call_soon_threadsafe(self._lose_unless_released, reason)
 
     def _lose_unless_released(self, reason: str) -> None:
-        if self._timers:
+        if self._is_active:
             self.mark_lost(reason)
 
     async def grant_lease(self) -> Lease:
-        """Create a new lease. The client chooses the lease's ID, so that it can revoke the lease
-        even if the response is lost."""
-        view = self._view
-        self.lease = await self._transport.run(
-            view.session.new_lease(self._ttl, view.timeout, view.deadline)
-        )
-        self._expires_at = self.lease._clock() + self._ttl
+        """Create a new lease, and renew it from now on."""
+        await self._transport.run(self._grant())
+        self._start_renewing()
+        return self.lease
+
+    def _prepare_grant(self) -> Plan[pb.LeaseGrantRequest]:
+        """The client chooses the ID, so that it can revoke the lease even if the response is
+        lost."""
+        view, ttl = self._view, self.requested_ttl
+        self.lease = yield from view.session.new_lease(ttl, view.timeout, view.deadline)
         # The server starts counting when the request arrives. The client counts from here, so the
         # lease expires on this side first, and no client believes that it holds a lock which
         # another one can get.
-        sent_at = self.lease._clock()
-        request = pb.LeaseGrantRequest(ID=self.lease.id, TTL=self._ttl)
+        self._expires_at = self.lease._clock() + ttl
+        return pb.LeaseGrantRequest(ID=self.lease.id, TTL=ttl)
+
+    def _set_granted_ttl(self, ttl: int) -> None:
+        self._expires_at += ttl - self.lease.ttl
+        self.lease.ttl = ttl
+
+    def _grant(self) -> Plan[None]:
+        request = yield from self._prepare_grant()
         try:
-            response = await self._transport.run(self._view.call(LEASE_GRANT, request))
+            self._set_granted_ttl((yield from self._view.call(LEASE_GRANT, request)).TTL)
         except Unavailable:
             self._expires_at = 0.0  # no server can be reached to revoke it, either
             raise
@@ -103,18 +124,54 @@ class LeaseBackedResource(Resource[T]):
             if error.message != "etcdserver: lease already exists":
                 raise
             # An earlier attempt created it, with at least this lifetime.
+        self._activate()
+
+    def _take_spare_or_grant(self, spares: SpareLeases) -> Plan[None]:
+        self._expects_successor = spares.record_demand(self.requested_ttl)
+        if self._view.session.fatal_reason or not (spare := spares.take(self.requested_ttl)):
+            yield from self._grant()
         else:
-            self.lease.ttl = response.TTL
-        self._expires_at = sent_at + self.lease.ttl
+            self.lease, self._expires_at = spare.lease, spare._expires_at
+            self._activate()
+
+    def _activate(self) -> None:
+        session = self._view.session
         self.lease.set_expiry(self._expires_at)
-        self.is_lost = False
+        self.is_lost, self._is_active = False, True
+        session.on_fatal.add(self._on_fatal)
+        if session.fatal_reason:
+            self.lease.mark_ended()
+
+    def _start_renewing(self) -> None:
         self._tasks = []
         self._start_later(self._get_renewal_delay(), self._keep_alive_loop)
         self._loop = asyncio.get_running_loop()
-        view.session.on_fatal.add(self._on_fatal)
-        if view.session.fatal_reason:
-            self._on_fatal(view.session.fatal_reason)
-        return self.lease
+        if reason := self._view.session.fatal_reason:
+            self._on_fatal(reason)
+
+    def maintain(self) -> None:
+        self._start_renewing()
+
+    def try_release(self, spares: SpareLeases) -> Plan[bool]:
+        if self._has_expired():
+            return False  # `close` reports the loss
+        self._deactivate()
+        self.lease.mark_ended()
+        spare = LeaseResource(self._transport, self._view, self.requested_ttl)
+        if is_fresh(self.age) and spares.has_room and (lease_id := self.lease._give_up_id()):
+            spare.lease = Lease(lease_id, self.lease.ttl, 0.0, self.lease._clock)
+            spare._expires_at, self._expires_at = self._expires_at, 0.0
+            spares.add(spare)
+        elif self._expects_successor and spares.has_room:
+            request = yield from spare._prepare_grant()
+            grant = PipelinedCall(LEASE_GRANT.path, request.SerializeToString())
+            yield from self._revoke_once(grant)
+            if grant.response is not None:  # otherwise, a lease without keys may be left to expire
+                spare._set_granted_ttl(pb.LeaseGrantResponse.FromString(grant.response).TTL)
+                spares.add(spare)
+        else:
+            yield from self._revoke_once()
+        return True
 
     async def close(self) -> None:
         """Revoke the lease, which deletes the keys attached to it."""
@@ -122,10 +179,10 @@ class LeaseBackedResource(Resource[T]):
         # time is up.
         if self._view.session.fatal_reason:
             self._lose_unless_released(self._view.session.fatal_reason)
-        elif self._timers and self._has_expired():
+        elif self._is_active and self._has_expired():
             self.mark_lost("it could not be renewed in time")
         # Stop the tasks first. They would mistake what follows for a loss.
-        self._cancel_timers()
+        self._deactivate()
         await cancel_and_wait(self._tasks)
         self.lease.mark_ended()
         if self.lease._clock() >= self._expires_at or self._view.session.fatal_reason:
@@ -138,19 +195,23 @@ class LeaseBackedResource(Resource[T]):
         have stopped its work halfway, so a renewal that arrives later does not count."""
         return self.lease._has_ended or self.lease._clock() >= self._expires_at
 
-    def _revoke(self) -> Plan[None]:
+    def _revoke_once(self, companion: PipelinedCall | None = None) -> Plan[None]:
         request = pb.LeaseRevokeRequest(ID=self.lease.id)
+        with suppress(LeaseLost):
+            yield from self._view.session.call(
+                LEASE_REVOKE, request, RELEASE_TIMEOUT_SECONDS, companion=companion
+            )
+        self._expires_at = 0.0
+
+    def _revoke(self) -> Plan[None]:
         while self.lease._clock() < self._expires_at:
             try:
-                yield from self._view.session.call(LEASE_REVOKE, request, RELEASE_TIMEOUT_SECONDS)
+                yield from self._revoke_once()
             except (Unavailable, OutcomeUnknown):
                 yield SleepStep(RETRY_INTERVAL_SECONDS)
-                continue
-            except LeaseLost:
-                pass
             except Error as error:
                 log.warning("%s could not be released, and is left to expire: %s", self, error)
-            self._expires_at = 0.0
+                self.leave_to_expire()
 
     def leave_to_expire(self) -> None:
         """Keep `close` from revoking the lease."""
@@ -163,7 +224,7 @@ class LeaseBackedResource(Resource[T]):
         log.warning("%s was lost: %s", self, reason)
         self.is_lost = True
         self.lease.mark_ended()
-        self._cancel_timers()
+        self._deactivate()
         for task in self._tasks:
             # A task that notices the loss calls this method itself, and ends afterwards.
             if task is not asyncio.current_task():
@@ -210,8 +271,7 @@ class LeaseBackedResource(Resource[T]):
 
     def _get_renewal_delay(self) -> float:
         """Count from the last request, because a slow response has used up part of the time."""
-        sent_at = self._expires_at - self.lease.ttl
-        return sent_at + self.lease.ttl / _RENEWALS_PER_TTL - self.lease._clock()
+        return self.lease.ttl / _RENEWALS_PER_TTL - self.age
 
 
 class LeaseResource(LeaseBackedResource[Lease]):
@@ -219,3 +279,7 @@ class LeaseResource(LeaseBackedResource[Lease]):
 
     async def acquire(self) -> Lease:
         return await self.grant_lease()
+
+    def try_acquire(self, spares: SpareLeases) -> Plan[Lease | None]:
+        yield from self._take_spare_or_grant(spares)
+        return self.lease

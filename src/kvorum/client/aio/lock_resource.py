@@ -9,10 +9,12 @@ from __future__ import annotations
 import asyncio
 import os
 import socket
-from collections import defaultdict
+from collections import deque
+from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 from time import monotonic
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, TypeAlias
 
 from kvorum.client.aio.lease_resource import LeaseBackedResource
 from kvorum.client.aio.resource_lifecycle import (
@@ -22,6 +24,7 @@ from kvorum.client.aio.retry_tasks import (
     log,
     retry_while_unavailable,
 )
+from kvorum.client.aio.spare_leases import SpareLeases
 from kvorum.client.aio.transport import Transport
 from kvorum.client.aio.watch_stream import WatchStream
 from kvorum.client.backoff import OutageBackoff
@@ -29,14 +32,16 @@ from kvorum.client.errors import (
     Compacted,
     Error,
     LeaseLost,
+    OutcomeUnknown,
     Unavailable,
     WaitTimeout,
+    convert_error,
 )
 from kvorum.client.lease import Lock
 from kvorum.client.lock_keys import check_has_lease, is_contender, warn_about_foreign_key
 from kvorum.client.operations.kv import SessionWithOptions
 from kvorum.client.operations.watch import PROGRESS_MARKER
-from kvorum.client.plan import DeadlineExceeded
+from kvorum.client.plan import DeadlineExceeded, Plan
 from kvorum.client.results import Entry, StrOrBytes
 from kvorum.client.rpc_methods import IDEMPOTENT_TXN, RANGE
 from kvorum.client.txn_ops import Key
@@ -51,6 +56,9 @@ _HELD_LOCKS: Final[dict[tuple[object, bytes], LockResource]] = {}
 """The locks that have yet to be released, by the task or thread that acquired them, and their
 queue."""
 
+LocalQueues: TypeAlias = dict[int, "deque[LockResource]"]
+"""By process ID, those who use the same lock object, in order."""
+
 
 class LockSpec(NamedTuple):
     """A lock or an election, and how to take part in it."""
@@ -62,21 +70,28 @@ class LockSpec(NamedTuple):
     timeout: float | None = None
 
 
+class _Position(NamedTuple):
+    lock: Lock
+    is_new: bool
+    """False if an earlier attempt has written the key. The predecessor is then unknown."""
+    predecessor: Entry | None
+
+
 class LockResource(LeaseBackedResource[Lock]):
     """A position in the queue for a lock or an election, and then the lock itself. Raises
     WaitTimeout if it does not reach the front within ``timeout`` seconds; 0 checks once. Raises
     Unavailable at the timeout, or if the client has never reached a server. Raises InvalidRequest
     if a key without a lease is in the way.
 
-    Resources with the same ``local_locks``, which has one for each process ID, take turns: each
-    joins the queue only after the previous one is closed.
+    Resources with the same ``local_queues`` take turns: each joins the server's queue only after
+    the previous one is closed.
     """
 
     def __init__(
         self,
         transport: Transport,
         spec: LockSpec,
-        local_locks: defaultdict[int, asyncio.Lock] | None = None,
+        local_queues: LocalQueues | None = None,
     ) -> None:
         view, name, value, ttl, timeout = spec
         # The value tells others who holds the lock. It is text, even if the client is typed.
@@ -86,16 +101,56 @@ class LockResource(LeaseBackedResource[Lock]):
         self._value = self._view.encode_value(value)
         self._timeout = None if timeout is None else check_seconds("timeout", timeout)
         self._registry_key = current_task_or_thread(), self._queue_range[0]
-        self._local_locks = local_locks
-        self._held_local_lock: asyncio.Lock | None = None
+        self._local_queues = local_queues
+        self._local_queue: deque[LockResource] | None = None
+        """The one in which this stands."""
+        self._wake: Callable[[], object] | None = None
+        self._deadline = None if self._timeout is None else monotonic() + self._timeout
+        self._position: _Position | None = None
+        """What `try_acquire` got from `_join_queue`."""
+
+    def try_acquire(self, spares: SpareLeases) -> Plan[Lock | None]:
+        if not (self._view.session.expects_server and self._is_local_turn()):
+            return None
+        original_view, deadline = self._view, self._deadline
+        try:
+            if deadline is not None:
+                self._view = original_view.replace(deadline=deadline)
+            yield from self._take_spare_or_grant(spares)
+            lock, is_new, predecessor = self._position = yield from self._join_queue()
+        except (Unavailable, OutcomeUnknown) as error:
+            if deadline is not None and monotonic() >= deadline:
+                raise convert_error(error, Unavailable) from None
+            return None
+        except LeaseLost:
+            self._deactivate()
+            return None
+        finally:
+            self._view = original_view
+        # After a slow response, the lease cannot wait for `maintain`.
+        if predecessor or not is_new or self._get_renewal_delay() <= 0:
+            return None
+        _HELD_LOCKS[self._registry_key] = self
+        return lock
+
+    def maintain(self) -> None:
+        assert isinstance(self.lease, Lock)
+        super().maintain()
+        self._start_later(0, partial(self._watch_lock_key, self.lease))
+
+    def try_release(self, spares: SpareLeases) -> Plan[bool]:
+        if self._has_expired():
+            return False
+        try:
+            return (yield from super().try_release(spares))
+        finally:
+            self._leave_local_queue()
 
     async def acquire(self, *, wait_for_first_server: bool = False) -> Lock:
-        deadline = None if self._timeout is None else monotonic() + self._timeout
         warning = self._schedule_deadlock_warning()
         try:
-            if self._local_locks is not None:
-                await self._acquire_local_lock(self._local_locks[os.getpid()])
-            lock = await self._acquire_on_server(deadline, wait_for_first_server)
+            await self._wait_for_local_turn()
+            lock = await self._acquire_on_server(self._deadline, wait_for_first_server)
         finally:
             if warning is not None:
                 warning.cancel()
@@ -103,17 +158,47 @@ class LockResource(LeaseBackedResource[Lock]):
         _HELD_LOCKS[self._registry_key] = self
         return lock
 
-    async def _acquire_local_lock(self, local_lock: asyncio.Lock) -> None:
+    def _is_local_turn(self) -> bool:
+        """Join the local queue if that has not happened, and return whether this is its first."""
+        if self._local_queues is None:
+            return True
+        if self._local_queue is None:
+            self._local_queue = self._local_queues.setdefault(os.getpid(), deque())
+            self._local_queue.append(self)
+        return self._local_queue[0] is self
+
+    async def _wait_for_local_turn(self) -> None:
+        changed = asyncio.Event()
+        self._wake = partial(asyncio.get_running_loop().call_soon_threadsafe, changed.set)
         try:
             async with asyncio.timeout(self._timeout):
-                await local_lock.acquire()
+                while not self._is_local_turn():
+                    await changed.wait()
+                    changed.clear()
         except TimeoutError:
             raise WaitTimeout(f"this lock object for {self._name!r} is still in use") from None
-        self._held_local_lock = local_lock
+        finally:
+            self._wake = None
+
+    def _leave_local_queue(self) -> None:
+        """Can be repeated after an interrupt."""
+        if _HELD_LOCKS.get(self._registry_key) is self:
+            _HELD_LOCKS.pop(self._registry_key, None)
+        if (queue := self._local_queue) is None:
+            return
+        with suppress(ValueError):
+            queue.remove(self)
+        with suppress(IndexError, RuntimeError):  # nobody waits, or the loop is closed
+            if wake := queue[0]._wake:
+                wake()
+        self._local_queue = None
 
     async def _acquire_on_server(self, deadline: float | None, wait_for_first_server: bool) -> Lock:
         original_view, self._view = self._view, self._view.replace(deadline=deadline)
-        if wait_for_first_server or self._view.session.expects_server:
+        if self._is_active and not self._has_expired():
+            self._start_renewing()
+        elif wait_for_first_server or self._view.session.expects_server:
+            self._position = None
             await retry_while_unavailable(self.grant_lease, self._new_backoff())
         else:
             await self.grant_lease()
@@ -129,14 +214,10 @@ class LockResource(LeaseBackedResource[Lock]):
         return OutageBackoff(f"the lock {self._name!r}", self._view.deadline)
 
     async def close(self) -> None:
-        if _HELD_LOCKS.get(self._registry_key) is self:
-            del _HELD_LOCKS[self._registry_key]
         try:
             await super().close()
         finally:
-            if self._held_local_lock is not None:
-                self._held_local_lock.release()
-                self._held_local_lock = None
+            self._leave_local_queue()
 
     def _build_tail_request(self, last_revision: int = 0) -> pb.RangeRequest:
         """Return a request for the two newest keys in the queue, up to a revision. It is not
@@ -150,26 +231,24 @@ class LockResource(LeaseBackedResource[Lock]):
             limit=2,
         )
 
-    async def _join_queue(self) -> tuple[Lock, Entry | None]:
+    def _join_queue(self) -> Plan[_Position]:
         """Write the key, unless an earlier attempt has already done so. No other client creates a
-        key with this name. Return the lock, and the key before it in the queue."""
+        key with this name."""
         raw_key = self._queue_range[0] + b"%x" % self.lease.id
-        put = pb.PutRequest(key=raw_key, value=self._value, lease=self.lease.id)
-        tail = self._build_tail_request()
-        request = pb.TxnRequest(
-            compare=[pb.Compare(key=raw_key, target=pb.Compare.CREATE, create_revision=0)],
-            success=[pb.RequestOp(request_put=put), pb.RequestOp(request_range=tail)],
-            failure=[pb.RequestOp(request_range=pb.RangeRequest(key=raw_key))],
-        )
+        request = pb.TxnRequest()
+        request.compare.add(key=raw_key, target=pb.Compare.CREATE, create_revision=0)
+        put = request.success.add().request_put
+        put.key, put.value, put.lease = raw_key, self._value, self.lease.id
+        request.success.add().request_range.CopyFrom(self._build_tail_request())
+        request.failure.add().request_range.key = raw_key
         self._timeline = self._view.session.timeline
-        response = await self._transport.run(self._view.call(IDEMPOTENT_TXN, request))
+        response = yield from self._view.call(IDEMPOTENT_TXN, request)
         self._revision, read = response.header.revision, response.responses[-1].response_range
         token = self._revision if response.succeeded else read.kvs[0].create_revision
         key = Key(self._view.namespace.to_client_key(raw_key))
-        lock = self.lease = Lock(self.lease, key=key, raw_key=raw_key, token=token)
-        if not response.succeeded:
-            return lock, await self._find_predecessor(lock)
-        return lock, self._view.to_entry(read.kvs[1]) if len(read.kvs) > 1 else None
+        self.lease = Lock(self.lease, key=key, raw_key=raw_key, token=token)
+        predecessor = self._view.to_entry(read.kvs[1]) if len(read.kvs) > 1 else None
+        return _Position(self.lease, response.succeeded, predecessor)
 
     async def _wait_for_lock(self, deadline: float | None) -> Lock | None:
         """Join the queue, and wait until there is no older key. Return None if the lease is lost
@@ -180,9 +259,14 @@ class LockResource(LeaseBackedResource[Lock]):
             # interrupts whatever the code below is waiting for.
             async with asyncio.timeout(None) as loss_timeout:
                 self.on_lost = lambda: loss_timeout.reschedule(0)
-                lock, predecessor = await retry_while_unavailable(
-                    self._join_queue, self._new_backoff()
-                )
+                position, self._position = self._position, None
+                if position is None:
+                    position = await retry_while_unavailable(
+                        lambda: self._transport.run(self._join_queue()), self._new_backoff()
+                    )
+                lock, is_new, predecessor = position
+                if not is_new:
+                    predecessor = await self._find_predecessor(lock)
                 while predecessor:
                     self._check_before_waiting(predecessor, deadline)
                     # Each client watches only the key before its own, as in etcd's client. If all
@@ -221,8 +305,8 @@ class LockResource(LeaseBackedResource[Lock]):
             return None
 
         def warn() -> None:
-            is_same_object = earlier._local_locks is self._local_locks
-            if earlier.lease.held or (is_same_object and earlier._held_local_lock is not None):
+            is_same_object = earlier._local_queues is self._local_queues
+            if earlier.lease.held or (is_same_object and earlier._local_queue is not None):
                 log.warning(
                     "waiting for the lock %r, which the same thread or task has acquired: unless"
                     " another one releases it, this waits forever, even if the lock was lost",

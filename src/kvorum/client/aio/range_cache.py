@@ -14,7 +14,8 @@ from kvorum.client.aio.watch_stream import WatchStream
 from kvorum.client.backoff import OutageBackoff
 from kvorum.client.errors import Compacted, Unavailable
 from kvorum.client.namespace import RequestRange
-from kvorum.client.operations.kv import RangePaginator, SessionWithOptions
+from kvorum.client.operations.kv import SessionWithOptions
+from kvorum.client.operations.ranges import RangePaginator
 from kvorum.client.operations.watch import PROGRESS_MARKER
 from kvorum.client.plan import DeadlineExceeded, Plan
 from kvorum.client.results import Entry, WatchEvent

@@ -7,15 +7,18 @@ import sys
 import warnings
 from collections.abc import Awaitable, Callable, Coroutine, Iterable
 from contextlib import suppress
+from functools import partial
 from itertools import count
 from time import monotonic
-from typing import Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from kvorum.client.aio.background_runner import BackgroundRunner
 from kvorum.client.plan import (
     KEEP_STREAM_OPEN,
     DetachedStep,
     Endpoint,
+    OverlappedWork,
+    PipelinedCall,
     Plan,
     RpcAttemptStep,
     SleepStep,
@@ -28,6 +31,9 @@ from kvorum.http2.client.calls import StreamCall, UnaryCall
 from kvorum.http2.client.channel import Channel
 from kvorum.http2.core.grpc_headers import RpcError
 from kvorum.net.urls import URL
+
+if TYPE_CHECKING:
+    from kvorum.client.aio.resource_lifecycle import ShortHolds
 
 T = TypeVar("T")
 
@@ -69,7 +75,8 @@ class Transport:
         self._tasks: set[asyncio.Task[None]] = set()
         self._detached: set[asyncio.Task[None]] = set()
         self._pending_txns: set[asyncio.Future[bytes]] = set()
-        self._closing = False
+        self._short_holds: list[ShortHolds] = []
+        self.is_closing = False
         self._channels: dict[tuple[URL, int], Channel] = {}
         self._closed = False
 
@@ -89,6 +96,8 @@ class Transport:
                     try:
                         if step.response_count != 1:
                             response = await self._call_streaming(step)
+                        elif step.companion is not None:
+                            response = await self._call_with_companion(step, channel)
                         else:
                             args = step.path, step.message, step.timeout, step.metadata
                             # The fast path for most calls: no coroutine, and nothing to wait for
@@ -151,6 +160,22 @@ class Transport:
         except RpcError:
             channel = main
         return channel, step.subtract_time_since(started_at)
+
+    async def _call_with_companion(self, step: RpcAttemptStep, channel: Channel) -> bytes:
+        companion, options = step.companion, (step.timeout, step.metadata)
+        pipelined = None
+        if isinstance(companion, PipelinedCall) and companion.response is None:
+            pipelined = channel.try_start_unary(companion.path, companion.message, *options)
+            if pipelined is not None:
+                pipelined.future.add_done_callback(partial(_keep_response, companion))
+        call = await channel.start_unary(step.path, step.message, *options)
+        if isinstance(companion, OverlappedWork):
+            asyncio.get_running_loop().call_soon(companion.run)  # after the request is flushed
+        try:
+            return await self._await_shielded(call.future)
+        finally:
+            if pipelined is not None and call.future.done() and not pipelined.future.done():
+                await asyncio.wait([pipelined.future])
 
     async def _call_streaming(self, step: RpcAttemptStep) -> Any:
         call: StreamCall | None = None
@@ -217,9 +242,24 @@ class Transport:
         """The runner for the tasks of held resources."""
         return BackgroundRunner(self)
 
+    @property
+    def is_connected(self) -> bool:
+        """Whether there is a connection to the current server. Any thread may ask."""
+        channel = self._channels.get((self.session.endpoint.url, _MAIN))
+        return channel is not None and channel.is_connected and not self.is_closing
+
+    @property
+    def short_holds(self) -> ShortHolds:
+        """Threads that ask at the same time get the same object."""
+        if not self._short_holds:
+            from kvorum.client.aio.resource_lifecycle import ShortHolds
+
+            self._short_holds.append(ShortHolds(self))
+        return self._short_holds[0]
+
     def start_task(self, coro: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         """Start a task that runs until it is cancelled or the transport is closed."""
-        if self._closing:
+        if self.is_closing:
             coro.close()  # otherwise, Python warns about a coroutine that was never awaited
             raise RuntimeError("the client is closed")
         task = asyncio.create_task(coro)
@@ -236,7 +276,7 @@ class Transport:
             await self._release_and_disconnect()
 
     async def _release_and_disconnect(self) -> None:
-        self._closing = True
+        self.is_closing = True
         # Releasing resources takes requests, so it must happen before the connections are closed.
         tasks = list(self._tasks)
         for task in tasks:
@@ -267,6 +307,11 @@ class Transport:
         # The garbage collector may call this in any thread.
         with suppress(RuntimeError):  # the loop has ended, and its connections with it
             loop.call_soon_threadsafe(lambda: loop.create_task(_close_channels(channels)))
+
+
+def _keep_response(call: PipelinedCall, future: asyncio.Future[bytes]) -> None:
+    if not future.exception():
+        call.response = future.result()
 
 
 async def _close_channels(channels: dict[tuple[URL, int], Channel]) -> None:

@@ -7,10 +7,11 @@ import select
 import socket
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from time import monotonic
 from typing import TYPE_CHECKING, Any, Final
 
-from kvorum.client.plan import DeadlineExceeded, RpcAttemptStep
+from kvorum.client.plan import DeadlineExceeded, OverlappedWork, PipelinedCall, RpcAttemptStep
 from kvorum.client.settings import CONNECT_TIMEOUT_SECONDS
 from kvorum.common.errors import Code
 from kvorum.http2.client.connection import (
@@ -122,6 +123,9 @@ class Connection:
         deadline = monotonic() + step.timeout
         # Not free until the call has ended: after an interrupt, the server may still send anything.
         self.is_reusable = False
+        companion = step.companion
+        if isinstance(companion, PipelinedCall):
+            self._start_pipelined(companion, step)
         rpc = self._core.start_call(
             self._header_blocks.get(step.path, step.metadata, step.timeout),
             messages.append,
@@ -135,7 +139,13 @@ class Connection:
             if len(step.message) > _RECV_BYTES:  # it may not fit into the socket's buffer
                 self._set_timeout(step.timeout)
             self._flush()
+            if isinstance(companion, OverlappedWork):
+                while rpc.backlog and not status:
+                    self._receive(deadline)
+                companion.run()
             while not status and (step.response_count == 1 or len(messages) < step.response_count):
+                self._receive(deadline)
+            while companion is not None and self._core.streams:
                 self._receive(deadline)
         except DeadlineExceeded:
             raise RpcError(Code.DEADLINE_EXCEEDED, NO_RESPONSE_MESSAGE) from None
@@ -155,6 +165,12 @@ class Connection:
         if code or not messages:
             raise RpcError(code or Code.INTERNAL, text, unprocessed=rpc.unprocessed)
         return messages[-1]
+
+    def _start_pipelined(self, call: PipelinedCall, step: RpcAttemptStep) -> None:
+        if call.response is None and self._core.peer_max_streams > 1:
+            block = self._header_blocks.get(call.path, step.metadata, step.timeout)
+            on_message = partial(setattr, call, "response")
+            self._core.start_call(block, on_message, _noop).send_and_half_close(call.message)
 
     def start_call(
         self,
@@ -284,8 +300,8 @@ def _translate_socket_error(
     )
 
 
-def _noop() -> None:
-    """Do nothing: outgoing data is sent after each step."""
+def _noop(*_: object) -> None:
+    """Do nothing: this class sends and checks the state after each step."""
 
 
 def _make_unreachable_error(url: URL, reason: str) -> RpcError:

@@ -5,19 +5,18 @@
 from __future__ import annotations
 
 import asyncio
-from collections import defaultdict
 from collections.abc import Callable
 from contextlib import AbstractContextManager, suppress
 from functools import partial
 from types import TracebackType
 from typing import Any, Literal, NamedTuple, TypeVar, overload
 
-from kvorum.client.aio.lock_resource import LockResource, LockSpec
+from kvorum.client.aio.lock_resource import LocalQueues, LockResource, LockSpec
 from kvorum.client.aio.resource_lifecycle import Resource, ResourceHandle, current_task_or_thread
 from kvorum.client.aio.retry_tasks import log
 from kvorum.client.blocking.background_runner import BackgroundRunner, LeaseLossScope
 from kvorum.client.blocking.transport import Transport
-from kvorum.client.errors import WaitTimeout
+from kvorum.client.errors import Error, OutcomeUnknown, Unavailable, WaitTimeout
 from kvorum.client.lease import Lock
 from kvorum.client.operations.kv import list_contenders
 from kvorum.client.validation import check_callback, check_has_run, check_seconds
@@ -89,7 +88,14 @@ class ManagedResource(AbstractContextManager[R]):
         handle = ResourceHandle(background.transport, factory(background.transport))
         acquisition = _Acquisition(current_task_or_thread(), handle, background, scope)
         try:
-            value = background.run(lambda: handle.acquire(scope.notify_lost))
+            attempt = handle.try_acquire(scope.notify_lost, background.call_soon)
+            try:
+                value = self._transport.run(attempt)
+            except (Error, asyncio.CancelledError):
+                background.run(handle.release)
+                raise
+            if value is None:
+                value = background.run(lambda: handle.acquire(scope.notify_lost))
             result = self._wrap(value, background)
             self._acquisitions.append(acquisition)
             return result
@@ -134,12 +140,27 @@ class ManagedResource(AbstractContextManager[R]):
             handle.set_on_lost(None)
             if scope.exit(exc_type, error, traceback):
                 exc_type = None
-            background.run(handle.release)
+            self._release_handle(handle, background)
         except BaseException:
             background.call_soon(handle.release_nowait)
             raise
         if exc_type is None:
             handle.raise_if_lost()
+
+    def _release_handle(self, handle: ResourceHandle[Any], background: BackgroundRunner) -> None:
+        is_released = False
+        try:
+            is_released = self._transport.run(handle.try_release())
+        except (Unavailable, OutcomeUnknown):  # the caller has waited long enough
+            background.call_soon(handle.release_nowait)
+            return
+        except (Error, RuntimeError):  # the client may be closing
+            pass
+        except asyncio.CancelledError:
+            background.run(handle.release)
+            raise
+        if not is_released:
+            background.run(handle.release)
 
 
 class Mutex(ManagedResource[Lock]):
@@ -152,11 +173,11 @@ class Mutex(ManagedResource[Lock]):
         self, transport: Transport, spec: LockSpec, on_lost: Callable[[], object] | None
     ) -> None:
         self._spec = spec
-        self._local_locks = defaultdict[int, asyncio.Lock](asyncio.Lock)
+        self._local_queues: LocalQueues = {}
         super().__init__(transport, self._make_factory(spec), identity, on_lost)
 
     def _make_factory(self, spec: LockSpec) -> Callable[[Any], LockResource]:
-        return partial(LockResource, spec=spec, local_locks=self._local_locks)
+        return partial(LockResource, spec=spec, local_queues=self._local_queues)
 
     @overload
     def acquire(self) -> Lock: ...

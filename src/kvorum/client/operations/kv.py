@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from collections import deque
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable
 from contextlib import suppress
 from time import monotonic
 from typing import TYPE_CHECKING, Any, Final, TypeVar
@@ -24,9 +23,9 @@ from kvorum.client.operations.shared_leases import (
     note_reported_loss,
     resolve_lease_id,
 )
-from kvorum.client.plan import Plan
-from kvorum.client.results import Entry, StrOrBytes
-from kvorum.client.rpc_methods import PUT, RANGE, RETRYABLE_PUT, TXN, RpcMethod
+from kvorum.client.plan import Companion, Plan
+from kvorum.client.results import Entry, StrOrBytes, decode_entries
+from kvorum.client.rpc_methods import PUT, RANGE, RETRYABLE_PUT, RpcMethod
 from kvorum.client.session import SharedConnectionState
 from kvorum.client.validation import check_int, check_seconds
 from kvorum.pb import etcdserverpb as pb
@@ -39,24 +38,10 @@ if TYPE_CHECKING:
 
 M = TypeVar("M")
 
-_FIRST_PAGE_KEYS: Final = 64
-_MAX_PAGE_KEYS: Final = 10_000
-_TARGET_PAGE_BYTES: Final = 1 << 20
-"""The target size of a page. It is converted to a number of entries by their size in the previous
-page."""
-_PAGE_GROWTH_FACTOR: Final = 16
-_MAX_BATCH_OPS: Final = 128
-"""Writes per transaction, which is etcd's default for --max-txn-ops."""
 _OVERSIZED_MESSAGES: Final = ("too many operations", "request is too large", "larger than max")
 """Parts of the servers' messages for a request with more operations or bytes than they allow."""
-_MAX_BATCH_BYTES: Final = 1 << 20
-"""etcd accepts requests of up to 1.5 MiB."""
 _FUTURE_REVISION_MESSAGE: Final = "etcdserver: mvcc: required revision is a future revision"
 TTL_AND_LEASE_MESSAGE: Final = "ttl= and lease= cannot be combined: pass only one of them"
-_NON_PAIR_TYPES: Final = (str, dict, set)
-"""Types that Python would also unpack into a key and a value if they contain two items."""
-_PUT_OVERHEAD_BYTES: Final = 32
-"""The maximum size of a write in a request, without its key and value."""
 
 
 class SessionWithOptions:
@@ -102,9 +87,11 @@ class SessionWithOptions:
             raise Unavailable("no response in time", "DEADLINE_EXCEEDED")
         return min(self.timeout, remaining)
 
-    def call(self, method: RpcMethod[M], request: Message) -> Plan[M]:
+    def call(self, method: RpcMethod[M], request: Message, companion: Companion = None) -> Plan[M]:
         timeout = self.get_request_timeout()
-        return self.session.call(method, request, timeout, deadline=self.deadline)
+        return self.session.call(
+            method, request, timeout, deadline=self.deadline, companion=companion
+        )
 
     def fetch_revision(self, key: bytes) -> Plan[int]:
         """Return the store's current revision, as confirmed by a majority. The user must be allowed
@@ -112,10 +99,12 @@ class SessionWithOptions:
         response = yield from self.call(RANGE, pb.RangeRequest(key=key, count_only=True))
         return response.header.revision
 
-    def continue_read(self, request: pb.RangeRequest) -> Plan[pb.RangeResponse]:
-        """Like `read_range`, for a revision that an earlier response has named."""
+    def continue_read(
+        self, method: RpcMethod[M], request: pb.RangeRequest, companion: Companion = None
+    ) -> Plan[M]:
+        """Like `read`, for a revision that an earlier response has named."""
         try:
-            return (yield from self.read_range(request))
+            return (yield from self.read(method, request, companion))
         except InvalidRequest as error:
             if error.message != _FUTURE_REVISION_MESSAGE:
                 raise
@@ -124,6 +113,11 @@ class SessionWithOptions:
             raise Restored(RESTORED_MESSAGE, error.code) from None
 
     def read_range(self, request: pb.RangeRequest) -> Plan[pb.RangeResponse]:
+        return self.read(RANGE, request)
+
+    def read(
+        self, method: RpcMethod[M], request: pb.RangeRequest, companion: Companion = None
+    ) -> Plan[M]:
         """Read a range, from any member if the settings allow it. A Compacted error includes the
         compaction revision."""
         request.serializable = self.serializable
@@ -132,7 +126,12 @@ class SessionWithOptions:
         try:
             return (
                 yield from self.session.call(
-                    RANGE, request, timeout, leaderless=self.serializable, deadline=self.deadline
+                    method,
+                    request,
+                    timeout,
+                    leaderless=self.serializable,
+                    deadline=self.deadline,
+                    companion=companion,
                 )
             )
         except Compacted as error:
@@ -151,15 +150,10 @@ class SessionWithOptions:
         return raw_key
 
     def to_entry(self, pair: mvccpb.KeyValue) -> Entry[Any]:
-        return Entry(
-            self.namespace.to_client_key(pair.key),
-            pair.value,
-            pair.create_revision,
-            pair.mod_revision,
-            pair.version,
-            pair.lease,
-            self.model,
-        )
+        return decode_entries((pair,), len(self.namespace.prefix), self.model)[0]
+
+    def to_entries(self, pairs: Iterable[mvccpb.KeyValue]) -> list[Entry[Any]]:
+        return decode_entries(pairs, len(self.namespace.prefix), self.model)
 
     def make_unstored_entry(self, key: StrOrBytes, value: object) -> Entry[Any]:
         """Return an entry that is not in the store."""
@@ -214,7 +208,7 @@ def list_contenders(view: SessionWithOptions, name: StrOrBytes) -> Plan[list[str
     InvalidRequest if a key there has no lease."""
     key, end = view.namespace.lock_queue_range(name)
     response = yield from view.read_range(pb.RangeRequest(key=key, range_end=end))
-    queue = sorted(map(view.to_entry, response.kvs), key=lambda entry: entry.create_revision)
+    queue = sorted(view.to_entries(response.kvs), key=lambda entry: entry.create_revision)
     for entry in queue:
         check_has_lease(entry, name)
     return [entry.raw.decode(errors="replace") for entry in queue]
@@ -285,58 +279,6 @@ def resolve_delete_range(namespace: KeyNamespace, **selector: Any) -> RequestRan
     return namespace.resolve_range(**selector)
 
 
-class RangePaginator:
-    """A range that is read in pages, all at the same revision."""
-
-    def __init__(
-        self,
-        view: SessionWithOptions,
-        key_range: RequestRange,
-        *,
-        revision: int | None,
-        limit: int | None,
-        reverse: bool,
-    ) -> None:
-        self.revision = 0 if revision is None else check_int("revision", revision)
-        """The revision of all pages. 0 before the first page, unless the caller specified one."""
-        self._view = view
-        self._read = view.read_range
-        self._start, self._end = key_range
-        self._remaining = None if limit is None else check_int("limit", limit)
-        self._reverse = reverse
-        self._page_size = _FIRST_PAGE_KEYS
-        self.is_done = self._remaining == 0
-
-    def fetch_page(self) -> Plan[list[Entry[Any]]]:
-        """Return the next page. After the last one, ``is_done`` is true."""
-        size = self._page_size if self._remaining is None else min(self._page_size, self._remaining)
-        request = pb.RangeRequest(
-            key=self._start, range_end=self._end, limit=size, revision=self.revision
-        )
-        if self._reverse:
-            request.sort_order = pb.RangeRequest.DESCEND
-        response = yield from self._read(request)
-        self._read = self._view.continue_read
-        self.revision = self.revision or response.header.revision
-        pairs = response.kvs
-        if self._remaining is not None:
-            self._remaining -= len(pairs)
-        self.is_done = not response.more or self._remaining == 0
-        if not self.is_done:
-            self._advance(pairs[-1].key, response.ByteSize() // len(pairs))
-        return list(map(self._view.to_entry, pairs))
-
-    def _advance(self, last_key: bytes, entry_bytes: int) -> None:
-        if self._reverse:
-            self._end = last_key
-        else:
-            self._start = last_key + b"\0"  # no key can be between these two
-        target_size = _TARGET_PAGE_BYTES // max(entry_bytes, 1)
-        self._page_size = max(
-            1, min(target_size, self._page_size * _PAGE_GROWTH_FACTOR, _MAX_PAGE_KEYS)
-        )
-
-
 def is_oversized(error: Error) -> bool:
     """Whether a server has refused a request for the number of its operations or bytes."""
     return any(text in error.message for text in _OVERSIZED_MESSAGES)
@@ -348,67 +290,3 @@ def shrink_refused_batch(error: InvalidRequest, count: int) -> int:
     if count == 1 or not is_oversized(error):
         raise error
     return count // 2
-
-
-class BatchPutWriter:
-    """Writes pairs in order, many in each transaction. ``method`` is used to send them."""
-
-    def __init__(
-        self,
-        view: SessionWithOptions,
-        pairs: Mapping[str, Any] | Iterable[tuple[StrOrBytes, Any]],
-        lease: Lease | int | None,
-        *,
-        method: RpcMethod[pb.TxnResponse] = TXN,
-    ) -> None:
-        self.written = 0
-        self._method = method
-        self._view = view
-        self._pairs = iter(pairs.items() if isinstance(pairs, Mapping) else pairs)
-        self._pending: deque[tuple[bytes, bytes]] = deque()
-        """Pairs that were taken from the caller, but are not written yet."""
-        self._lease = lease
-        self._max_ops = _MAX_BATCH_OPS
-
-    def write_batch(self) -> Plan[bool]:
-        """Write the next batch. Return False if there are no pairs left."""
-        batch = self._collect_batch()
-        if not batch:
-            return False
-        lease = resolve_lease_id(self._lease)
-        puts = [
-            pb.RequestOp(request_put=pb.PutRequest(key=key, value=value, lease=lease))
-            for key, value in batch
-        ]
-        try:
-            yield from self._view.call(self._method, pb.TxnRequest(success=puts))
-        except InvalidRequest as error:
-            self._max_ops = shrink_refused_batch(error, len(batch))
-            self._pending.extendleft(reversed(batch))
-            return True
-        self.written += len(batch)
-        return True
-
-    def _collect_batch(self) -> list[tuple[bytes, bytes]]:
-        """Return as many pairs as fit into one transaction, which cannot have the same key
-        twice."""
-        batch: dict[bytes, bytes] = {}
-        size = 0
-        while len(batch) < self._max_ops and (pair := self._next_pair()) is not None:
-            size += len(pair[0]) + len(pair[1]) + _PUT_OVERHEAD_BYTES
-            if batch and (pair[0] in batch or size > _MAX_BATCH_BYTES):
-                self._pending.appendleft(pair)
-                break
-            batch[pair[0]] = pair[1]
-        return list(batch.items())
-
-    def _next_pair(self) -> tuple[bytes, bytes] | None:
-        if self._pending:
-            return self._pending.popleft()
-        for pair in self._pairs:
-            try:
-                key, value = () if isinstance(pair, _NON_PAIR_TYPES) else pair
-            except (TypeError, ValueError):
-                raise TypeError(f"expected a (key, value) pair, not {pair!r}") from None
-            return self._view.encode_writable_key(key), self._view.encode_value(value)
-        return None

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from time import monotonic
 from typing import Any, Final, Protocol, TypeAlias
 
@@ -19,7 +19,7 @@ from kvorum.client.operations.shared_leases import note_reported_loss, resolve_l
 from kvorum.client.plan import Plan, SleepStep
 from kvorum.client.results import CommitResult, Entry
 from kvorum.client.rpc_methods import IDEMPOTENT_TXN, TXN, RpcMethod
-from kvorum.client.txn_ops import EQUAL, Condition, Delete, Get, Put, Scan, Touch, TxnOp
+from kvorum.client.txn_ops import Condition, Delete, Get, IsEmpty, Put, Scan, Touch, TxnOp
 from kvorum.pb import etcdserverpb as pb
 
 
@@ -41,6 +41,8 @@ _COMPARE_TARGETS: Final = {
     "value": pb.Compare.VALUE,
     "lease": pb.Compare.LEASE,
 }
+_DESCEND: Final = pb.RangeRequest.DESCEND
+_BY_CREATION: Final = pb.RangeRequest.CREATE
 
 
 # --- fixed operations -----------------------------------------------------------------------
@@ -54,32 +56,36 @@ def commit(
     *,
     method: RpcMethod[pb.TxnResponse] = TXN,
 ) -> Plan[CommitResult[Any]]:
-    # Anything else is rejected when the request is built.
-    guards: tuple[Any, ...] = tuple(when) if isinstance(when, Iterable) else (when,)
-    failure_ops: tuple[Any, ...] = (
-        tuple(otherwise) if isinstance(otherwise, Iterable) else (otherwise,)
-    )
-    request = pb.TxnRequest()
-    for guard in guards:
+    request, failure_ops = pb.TxnRequest(), _to_sequence(otherwise)
+    for guard in _to_sequence(when):
         _add_compare(view, request, guard)
     for op in ops:
         _fill_request_op(view, request.success.add(), op)
     for op in failure_ops:
         _fill_request_op(view, request.failure.add(), op)
     all_ops = (*ops, *failure_ops)
-    if all(isinstance(op, Get) for op in all_ops):
-        method = IDEMPOTENT_TXN
-    has_ttl = any(isinstance(op, Put) and op.ttl is not None for op in all_ops)
+    is_read_only, has_ttl = True, False
+    for op in all_ops:
+        if not isinstance(op, Get):
+            is_read_only = False
+            has_ttl = has_ttl or (isinstance(op, Put) and op.ttl is not None)
     try:
         if has_ttl:
             puts = _find_puts_with_ttl(request, all_ops)
             txn_response = yield from call_with_shared_leases(view, method, request, puts)
         else:
-            txn_response = yield from view.call(method, request)
+            txn_response = yield from view.call(IDEMPOTENT_TXN if is_read_only else method, request)
     except LeaseLost:
         note_reported_loss(*(op.lease for op in all_ops if isinstance(op, Put)))
         raise
-    return _build_commit_result(view, txn_response)
+    return _build_commit_result(view, txn_response, ops if txn_response.succeeded else failure_ops)
+
+
+def _to_sequence(items: Any) -> Sequence[Any]:
+    """An item of the wrong type is rejected when the request is built."""
+    if isinstance(items, (tuple, list)):
+        return items
+    return tuple(items) if hasattr(items, "__iter__") else (items,)
 
 
 def _find_puts_with_ttl(
@@ -99,25 +105,26 @@ def _find_puts_with_ttl(
 
 
 def _add_compare(view: SessionWithOptions, request: pb.TxnRequest, guard: TxnGuard) -> None:
-    if isinstance(guard, Lock):
+    compare = request.compare.add()
+    if isinstance(guard, Condition):
+        compare.key, value = view.namespace.to_server_key(guard.key), guard.value
+        compare.target = _COMPARE_TARGETS[guard.field]
+        compare.result = guard.operator  # type: ignore[assignment]
+        setattr(compare, guard.field, value.encode() if isinstance(value, str) else value)
+        if isinstance(guard, IsEmpty):
+            compare.range_end = view.namespace.to_server_key(guard.end)
+    elif isinstance(guard, Lock):
         if not guard.held:
             raise LeaseLost(f"the lock {guard.key} is no longer held")
-        request.compare.add(
-            key=guard.raw_key, target=pb.Compare.CREATE, create_revision=guard.token
-        )
-        return
-    guard = getattr(guard, "entry", guard)
-    if isinstance(guard, Entry):
+        compare.key, compare.create_revision = guard.raw_key, guard.token
+        compare.target = _COMPARE_TARGETS["create_revision"]
+    elif isinstance(entry := getattr(guard, "entry", guard), Entry):
         # An entry that represents a missing key has revision 0, like missing keys in etcd. So this
         # also checks that the key is still missing.
-        guard = Condition(guard.key, "mod_revision", EQUAL, guard.mod_revision)
-    if not isinstance(guard, Condition):
-        raise TypeError(f"when= accepts conditions, entries, locks and claims, not {guard!r}")
-    compare, value = request.compare.add(), guard.value
-    compare.key = view.namespace.to_server_key(guard.key)
-    compare.target = _COMPARE_TARGETS[guard.field]
-    compare.result = guard.operator  # type: ignore[assignment]
-    setattr(compare, guard.field, value.encode() if isinstance(value, str) else value)
+        compare.key = view.namespace.to_server_key(entry.key)
+        compare.target, compare.mod_revision = _COMPARE_TARGETS["mod_revision"], entry.mod_revision
+    else:
+        raise TypeError(f"when= accepts conditions, entries, locks and claims, not {entry!r}")
 
 
 def _fill_request_op(view: SessionWithOptions, request_op: pb.RequestOp, op: TxnOp[Any]) -> None:
@@ -135,9 +142,9 @@ def _fill_request_op(view: SessionWithOptions, request_op: pb.RequestOp, op: Txn
             read.keys_only = not op.with_values
             read.limit, read.max_create_revision = op.limit, op.created_by
             if op.reverse:
-                read.sort_order = read.DESCEND
+                read.sort_order = _DESCEND
             if op.by_creation:
-                read.sort_target = read.CREATE
+                read.sort_target = _BY_CREATION
     elif isinstance(op, Delete):
         delete = request_op.request_delete_range
         delete.key, delete.range_end = resolve_delete_range(
@@ -148,20 +155,18 @@ def _fill_request_op(view: SessionWithOptions, request_op: pb.RequestOp, op: Txn
 
 
 def _build_commit_result(
-    view: SessionWithOptions, txn_response: pb.TxnResponse
+    view: SessionWithOptions, txn_response: pb.TxnResponse, ops: Sequence[TxnOp[Any]]
 ) -> CommitResult[Any]:
     entries = {}
     deleted, counts = 0, []
-    for response in txn_response.responses:
-        kind = response.WhichOneof("response")
-        if kind == "response_range":
-            read = response.response_range
+    for index, op in enumerate(ops):
+        if isinstance(op, Get):
+            read = txn_response.responses[index].response_range
             counts.append(read.count)
-            for pair in read.kvs:
-                entry = view.to_entry(pair)
+            for entry in view.to_entries(read.kvs):
                 entries[entry.key] = entry
-        elif kind == "response_delete_range":
-            deleted += response.response_delete_range.deleted
+        elif isinstance(op, Delete):
+            deleted += txn_response.responses[index].response_delete_range.deleted
     revision = txn_response.header.revision
     return CommitResult(txn_response.succeeded, revision, entries, deleted, tuple(counts))
 

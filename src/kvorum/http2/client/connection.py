@@ -40,6 +40,7 @@ Metadata = tuple[tuple[str, str], ...]
 NO_RESPONSE_MESSAGE: Final = "no response in time"
 
 _MAX_CACHED_BLOCKS: Final = 256
+_TIMEOUT_STEP_SECONDS: Final = 1 / 64
 
 _RESPONSE_PSEUDO_HEADERS: Final = frozenset((b":status",))
 
@@ -521,6 +522,10 @@ class RequestHeaderCache:
     def get(self, path: str, metadata: Metadata, timeout: float | None) -> bytes:
         """Return the encoded headers of a call. If ``timeout`` is None, the call has no time
         limit."""
+        # What is left of a time limit differs in each call, which would defeat both caches. The
+        # caller enforces the exact time, so the server may get a little more.
+        if timeout is not None:
+            timeout = -(-timeout // _TIMEOUT_STEP_SECONDS) * _TIMEOUT_STEP_SECONDS
         key = (path, metadata, timeout)
         block = self._blocks.get(key)
         if block is None:

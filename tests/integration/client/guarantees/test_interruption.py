@@ -88,9 +88,16 @@ def trace_lines(
         thread_id = None
 
 
+def count_uses(kind: str) -> int:
+    """The second use takes no task, the third prepares a spare lease, and the fourth takes it."""
+    return 4 if kind in ("lease", "lock") else 1
+
+
 def use_resource_blocking(member: Member, kind: str) -> None:
-    with Client(member.endpoint) as db, RESOURCE_FACTORIES[kind](db, TTL_SECONDS):
-        pass
+    with Client(member.endpoint) as db:
+        for _ in range(count_uses(kind)):
+            with RESOURCE_FACTORIES[kind](db, TTL_SECONDS):
+                pass
 
 
 def use_resource_in_new_loop(member: Member, kind: str) -> None:
@@ -98,8 +105,10 @@ def use_resource_in_new_loop(member: Member, kind: str) -> None:
 
 
 async def use_resource_async(member: Member, kind: str) -> None:
-    async with AsyncClient(member.endpoint) as db, RESOURCE_FACTORIES[kind](db, TTL_SECONDS):
-        pass
+    async with AsyncClient(member.endpoint) as db:
+        for _ in range(count_uses(kind)):
+            async with RESOURCE_FACTORIES[kind](db, TTL_SECONDS):
+                pass
 
 
 Scenario = Callable[[Member, str], None]
@@ -325,9 +334,10 @@ def test_async_client_survives_fork_at_any_line(member: Member) -> None:
                     os._exit(1)
 
             with trace_lines(fork):
-                async with RESOURCE_FACTORIES[kind](db, 10 * TIMEOUT_SECONDS) as resource:
-                    await db.put("parent", "")
-                    assert getattr(resource, "held", True)
+                for _ in range(count_uses(kind)):
+                    async with RESOURCE_FACTORIES[kind](db, 10 * TIMEOUT_SECONDS) as resource:
+                        await db.put("parent", "")
+                        assert getattr(resource, "held", True)
 
     with freeze_gc(), assert_no_leaks(member):
         for kind in RESOURCE_FACTORIES:
@@ -375,9 +385,10 @@ def _fork_at_line(
     try:
         with (
             trace_lines(call_once_at_line(point, fork), point[0]),
-            RESOURCE_FACTORIES[kind](db, TIMEOUT_SECONDS) as resource,
         ):
-            assert getattr(resource, "held", True)
+            for _ in range(count_uses(kind)):
+                with RESOURCE_FACTORIES[kind](db, TIMEOUT_SECONDS) as resource:
+                    assert getattr(resource, "held", True)
     except SystemExit:
         os._exit(0)
     finally:

@@ -1,0 +1,145 @@
+"""Locks and leases that the caller takes without a task are as safe as the others."""
+
+from __future__ import annotations
+
+import gc
+import random
+from collections import Counter
+from unittest.mock import patch
+
+import pytest
+
+from kvorum import Client, LeaseLost
+from kvorum.client.aio import resource_lifecycle, spare_leases
+from kvorum.client.internal import send
+from kvorum.client.rpc_methods import LEASE_REVOKE, LEASES, TXN
+from kvorum.pb import etcdserverpb as pb
+from tests.harness.client_forms import ClientRunner, enter, resolve
+from tests.harness.polling import HANG_SECONDS, wait_for
+
+pytestmark = pytest.mark.realtime
+
+
+@pytest.fixture
+def observer(member):
+    with Client(member.endpoint, timeout=HANG_SECONDS) as db:
+        yield db
+
+
+@pytest.fixture
+def client(member, form):
+    with ClientRunner(form, member.endpoint, timeout=HANG_SECONDS) as client:
+        take_locks(client, 1)  # connects the background
+        yield client
+
+
+@pytest.fixture
+def fast_machine(monkeypatch):
+    monkeypatch.setattr(spare_leases, "_MAX_AGE_SECONDS", 600)
+    monkeypatch.setattr(resource_lifecycle, "_SHORT_HOLD_SECONDS", 600)
+
+
+def list_leases(db):
+    return {lease.ID for lease in send(db, LEASES, pb.LeaseLeasesRequest()).leases}
+
+
+def take_locks(client, count):
+    async def take():
+        for _ in range(count):
+            async with enter(client.db.lock("lock", ttl=600)):
+                pass
+
+    client.start(take()).result(HANG_SECONDS)
+
+
+def test_random_holders_exclude_each_other_and_leave_nothing(client, observer, seed):
+    shared, holders, history = client.db.lock("a", ttl=600), Counter(), []
+
+    async def work(rng):
+        for _ in range(40):
+            name = rng.choice("abcd")
+            mutex = shared if name == "a" and rng.random() < 0.7 else client.db.lock(name, ttl=600)
+            async with enter(mutex) as lock:
+                holders[name] += 1
+                history.append((name, lock.token, lock.id))
+                if rng.random() < 0.3:
+                    await resolve(client.db.put(f"owned/{lock.id}", "", lease=lock))
+                if rng.random() < 0.05:  # around the time at which it gets its own task
+                    await client.sleep(rng.uniform(0.04, 0.11))
+                assert (holders[name], lock.held) == (1, True)
+                holders[name] -= 1
+            assert not lock.held
+            assert observer.get(lock.key) is observer.get(f"owned/{lock.id}") is None
+
+    for worker in [client.start(work(random.Random(seed + n))) for n in range(3)]:
+        worker.result(HANG_SECONDS)
+    assert len({lease for _, _, lease in history}) == len(history)
+    for name in "abcd":
+        tokens = [token for other, token, _ in history if other == name]
+        assert tokens == sorted(set(tokens))
+    wait_for(lambda: not list_leases(observer), "the end of the spare leases")
+
+
+@pytest.mark.usefixtures("fast_machine")
+def test_frequent_lock_waits_for_two_responses(client, observer):
+    take_locks(client, 2)
+    session = client.db._view.session
+    with patch.object(session, "call", wraps=session.call) as spy:
+        take_locks(client, 3)
+    assert [call.args[0].path for call in spy.call_args_list] == [TXN.path, LEASE_REVOKE.path] * 3
+    assert len(list_leases(observer)) == 1
+    client.call(client.db.close)
+    assert not list_leases(observer)
+
+
+@pytest.mark.usefixtures("fast_machine")
+def test_revoked_spare_lease_is_replaced(client, observer):
+    take_locks(client, 2)
+    (spare,) = list_leases(observer)
+    send(observer, LEASE_REVOKE, pb.LeaseRevokeRequest(ID=spare))
+    lock = client.call(client.db.lock("lock", ttl=600, timeout=0).acquire)
+    assert observer.get(lock.key).lease == lock.id != spare
+
+
+@pytest.mark.usefixtures("fast_machine")
+def test_spare_lease_serves_only_its_own_lifetime(client):
+    take_locks(client, 2)
+    assert client.call(client.db.lease(ttl=30).acquire).ttl == 30
+
+
+@pytest.mark.usefixtures("fast_machine")
+def test_closing_releases_a_short_hold(client, observer):
+    lock = client.call(client.db.lock("lock", ttl=600).acquire)
+    client.call(client.db.close)
+    assert not lock.held
+    assert not list_leases(observer)
+
+
+def test_long_hold_is_renewed_and_watched(client, observer):
+    losses = []
+    mutex = client.db.lock("lock", ttl=6, on_lost=lambda: losses.append(None))
+    lock = client.call(mutex.acquire)
+    first_expiry = lock._expires_at
+    wait_for(lambda: lock._expires_at > first_expiry, "a renewal")
+    observer.delete(lock.key)
+    wait_for(lambda: bool(losses), "the loss")
+    assert not lock.held
+    with pytest.raises(LeaseLost):
+        client.call(mutex.release)
+
+
+@pytest.mark.usefixtures("fast_machine")
+def test_expiry_during_a_short_hold_is_reported(client):
+    mutex = client.db.lock("lock", ttl=1)
+    lock = client.call(mutex.acquire)
+    wait_for(lambda: not lock.held, "the expiry")
+    with pytest.raises(LeaseLost):
+        client.call(mutex.release)
+
+
+def test_forgotten_short_hold_is_released(observer):
+    with observer.lease():
+        pass
+    observer.lock("lock", ttl=600).__enter__()
+    gc.collect()
+    wait_for(lambda: not list_leases(observer), "the release")
