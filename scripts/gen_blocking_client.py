@@ -30,6 +30,7 @@ GENERATED_MODULES: Final = {
         "rate_limiter",
         "shared_locks",
         "partitions",
+        "queue_hints",
         "queues",
         "call_context",
         "waiting_line",

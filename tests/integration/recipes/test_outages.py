@@ -123,7 +123,8 @@ def test_only_calls_that_wait_for_others_outlast_an_outage(member: Member, form:
     with ClientRunner(form, member.endpoint, timeout=0.5) as client:
         db, recipe = client.db, client.get_recipe
         counter, queue = recipe("Counter")(db, "counter"), recipe("Queue")(db, "queue")
-        client.call(queue.put, "job", timeout=HANG_SECONDS)
+        # Another object, because the next job of this one would be sent without a read before it.
+        client.call(recipe("Queue")(db, "queue").put, "job", timeout=HANG_SECONDS)
         member.pause()
         managers = db.lock("lock"), queue.take(), recipe("Semaphore")(db, "permits", 1).take()
         waiting = [client.start(hold(manager)) for manager in managers]

@@ -17,13 +17,13 @@ The keys below a queue's name are:
 from __future__ import annotations
 
 import logging
-from collections.abc import AsyncIterator, Iterable, Iterator
+from collections.abc import AsyncIterator, Iterable, Iterator, Sequence
 from contextlib import asynccontextmanager, suppress
-from functools import lru_cache, partial
+from functools import partial
 from math import inf
-from secrets import token_hex
+from os import urandom
 from time import monotonic
-from typing import Final, Generic, NamedTuple
+from typing import Final, Generic
 
 from kvorum.client import (
     AsyncClient,
@@ -48,14 +48,14 @@ from kvorum.client.backoff import MAX_RETRY_DELAY_SECONDS, get_retry_delay
 from kvorum.client.format_marker import FORMAT_KEY, refuse_if_later
 from kvorum.client.operations.kv import shrink_refused_batch
 from kvorum.client.results import V
-from kvorum.client.txn_ops import Scan, Touch
+from kvorum.client.txn_ops import IsEmpty, Scan, Touch
 from kvorum.client.validation import check_int, check_nonempty_str
-from kvorum.recipes.aio.call_context import RecipeCallContext, check_client_type
-from kvorum.recipes.aio.waiting_line import POLL_SECONDS, Place, WaitingLine
+from kvorum.recipes.aio.call_context import Fence, RecipeCallContext, check_client_type
+from kvorum.recipes.aio.queue_hints import CANDIDATE_JOBS, State, get_hints
+from kvorum.recipes.aio.waiting_line import Place, WaitingLine
 from kvorum.recipes.claim_types import Job, Position
+from kvorum.recipes.recent_state import RecentState
 
-_CANDIDATE_JOBS: Final = 4
-"""How many jobs a worker reads, besides one for each other worker."""
 _DUE_JOBS: Final = 8
 """How many jobs with the same delay a worker checks at once."""
 _MAX_BATCH_OPS: Final = 128
@@ -69,38 +69,6 @@ _DUE_CHECK_SECONDS: Final = 1.0
 """How often a worker that has free jobs also looks for delayed ones."""
 
 log: Final = logging.getLogger("kvorum.client")
-
-
-class _State(NamedTuple):
-    """What a worker has read."""
-
-    free: list[Entry]
-    """The first free jobs in order, without their values."""
-    place: Place
-
-
-class _Hints:
-    """What this process has last seen of a queue. It only saves requests, and may be wrong."""
-
-    revision = 0
-    scan_limit = _CANDIDATE_JOBS
-    contended_until = 0.0
-    """Until then, another worker would probably be quicker to take the first job."""
-    _first_job = ""
-
-    def choose_job(self, state: _State) -> int:
-        """Return the index of the free job for the worker that has joined last."""
-        previous, self._first_job = self._first_job, state.free[0].key if state.free else ""
-        # If a job is still the first, the worker that should have taken it may be dead.
-        if self._first_job in (previous, "") or state.place.workers <= 1:
-            return 0
-        self.contended_until = monotonic() + POLL_SECONDS
-        return state.place.workers - 1
-
-
-@lru_cache(maxsize=100)
-def _get_hints(name: str) -> _Hints:
-    return _Hints()
 
 
 class AsyncQueue(Generic[V]):
@@ -129,8 +97,8 @@ class AsyncQueue(Generic[V]):
 
     With a `typed` client, jobs are objects of that type.
 
-    Taking a job needs about five requests, however many workers there are. The queue is therefore
-    made for jobs that take longer than that, not for thousands of messages per second. Do not
+    Taking and finishing a job needs two to five requests, however many workers there are. The
+    queue is therefore not made for thousands of messages per second. Do not
     create other keys that start with ``name + "/"``.
     """
 
@@ -150,7 +118,8 @@ class AsyncQueue(Generic[V]):
         )
         self._retry_delay = check_int("retry_delay", retry_delay, maximum=MAX_RETRY_DELAY_SECONDS)
         self._next_due_check = 0.0
-        self._hints = _get_hints(name)
+        self._hints = get_hints(name)
+        self._recent_fence = RecentState[Fence]()
         self._line = WaitingLine(f"{name}/waiting/", watched=2)
         self._format_key = Key(f"{name}/{FORMAT_KEY}")
 
@@ -190,27 +159,33 @@ class AsyncQueue(Generic[V]):
 
     async def _add_batch(self, batch: list[bytes], context: RecipeCallContext) -> str:
         """Return the ID of the last job."""
-        fence = f"{self._name}/fence"
         while True:
-            state = await self._commit(context, Get(fence))
+            fence = (recent := self._recent_fence.take()) or await self._read_fence(context)
             # The keys start with the store's current revision, so they sort in the order in which
             # the jobs were added, without synchronized clocks.
-            prefix = f"{self._name}/jobs/{state.revision:016x}-{token_hex(8)}"
+            prefix = f"{self._name}/jobs/{fence.revision:016x}-{urandom(8).hex()}"
             puts = [Put(f"{prefix}-{number:08x}", value) for number, value in enumerate(batch)]
             when: list[TxnGuard] = [self._format_key.missing]
+            if recent:  # another process may have added a job with a later revision
+                when.append(IsEmpty(prefix, f"{self._name}/jobs0"))
             # A job that only just fits into this request could never be taken. These conditions are
             # always true, and as long as the keys that later requests need.
             if len(batch[0]) > _MAX_BATCH_BYTES:
                 when += [Key(prefix + "-" * 64).missing] * 9
             try:
-                if await context.write_at_most_once(
-                    puts, state=state, fence=fence, prefix=f"{self._name}/", when=when
-                ):
+                if revision := await context.write_at_most_once(puts, fence=fence, when=when):
+                    self._recent_fence.keep(Fence(*fence[:3], revision))
+                    self._hints.record_added(str(puts[0].key), revision)
                     return _parse_position(str(puts[-1].key))
+                self._recent_fence.record_conflict()
             except InvalidRequest as error:
                 half = shrink_refused_batch(error, len(batch))
                 await self._add_batch(batch[:half], context)
                 batch = batch[half:]
+
+    async def _read_fence(self, context: RecipeCallContext) -> Fence:
+        key = f"{self._name}/fence"
+        return Fence.read_from(await self._commit(context, Get(key)), key, f"{self._name}/")
 
     async def count(self, *, timeout: float | None = None) -> int:  # noqa: ASYNC109
         """Return the number of unfinished jobs, including those that workers are doing, and those
@@ -263,14 +238,15 @@ class AsyncQueue(Generic[V]):
         succeeded, is_finished = None, False
         try:
             async with context.take_turn():
-                state = None
-                if monotonic() >= self._hints.contended_until:
+                state = self._hints.guess_state()
+                if state is None and monotonic() >= self._hints.contended_until:
                     state = await self._read_state(context)
                     if not state.free:
                         context.check_deadline()
                 claim = partial(self._claim_next_job, state, context)
                 async with context.hold_lease(claim, ttl) as job:
                     cancellations = _count_cancellations()
+                    job.lease._has_shown_id = False
                     try:
                         yield job
                     except Exception as error:
@@ -282,7 +258,7 @@ class AsyncQueue(Generic[V]):
                         raise LeaseLost(f"the claim on the job was lost: {job.entry.key}")
                     succeeded = job
                     await self._finish_job(job)
-                    is_finished = True
+                    is_finished = job.lease._is_reusable = True
         except LeaseLost:
             if succeeded is None:
                 raise
@@ -290,10 +266,19 @@ class AsyncQueue(Generic[V]):
                 await self._finish_job(succeeded, is_late=True)
 
     async def _claim_next_job(
-        self, state: _State | None, context: RecipeCallContext, lease: Lease
+        self, state: State | None, context: RecipeCallContext, lease: Lease
     ) -> Job[V]:
         """Try the first free job. Who loses it joins the waiting workers, and each of those tries
         another one."""
+        if state is not None and state.is_guess:
+            # No job may be ahead of it, and none may be delayed, because it could be due.
+            is_first = IsEmpty(f"{self._name}/jobs-delayed/", state.free[0].key)
+            if claimed := await self._try_claim(state.free[0], lease, context, when=[is_first]):
+                return claimed
+            self._hints.upcoming.record_conflict()
+            state = await self._read_state(context)
+        if state is not None and state.is_alone:
+            self._hints.upcoming.keep([job for job in state.free[1:] if job.version == 1])
         own, index = self._line.make_key(self._hints.revision, lease), 0
         if state is not None and not state.free:
             state = await self._read_state(context, own, Put(own, "", lease=lease))
@@ -304,37 +289,54 @@ class AsyncQueue(Generic[V]):
             if not state.free:
                 state, index = await self._wait_for_job(state, own, context), 0
                 continue
-            job, entry, state = state.free[index % len(state.free)], None, None
+            job, state = state.free[index % len(state.free)], None
             if self._is_due_for_delay(job):
                 await self._delay_interrupted(job, context)
-                continue
-            try:
-                entry = await self._claim(job, lease, context, own)
-                if entry is not None and not lease.held:
-                    raise LeaseLost(f"the claim on the job was lost: {job.key}")
-            except BaseException:
-                await self._give_back(job, entry, lease, own)
-                raise
-            if entry is not None:
-                return Job(lease, context.to_typed_entry(entry))
+            elif claimed := await self._try_claim(job, lease, context, leave=[Delete(own)]):
+                return claimed
+
+    async def _try_claim(
+        self,
+        job: Entry,
+        lease: Lease,
+        context: RecipeCallContext,
+        *,
+        when: Sequence[TxnGuard] = (),
+        leave: Sequence[Delete] = (),
+    ) -> Job[V] | None:
+        """``leave`` takes the worker out of ``waiting/``."""
+        entry = None
+        try:
+            entry = await self._claim(job, lease, context, when=when, leave=leave)
+            if entry is not None and not lease.held:
+                raise LeaseLost(f"the claim on the job was lost: {job.key}")
+        except BaseException:
+            await self._give_back(job, entry, lease)
+            raise
+        return None if entry is None else Job(lease, context.to_typed_entry(entry))
 
     async def _claim(
-        self, job: Entry, lease: Lease, context: RecipeCallContext, own: str
+        self,
+        job: Entry,
+        lease: Lease,
+        context: RecipeCallContext,
+        *,
+        when: Sequence[TxnGuard] = (),
+        leave: Sequence[Delete] = (),
     ) -> Entry | None:
         """Return the job's new entry if this worker has it. Writing the key again counts the
         attempt, and lets a previous worker that resumes late detect that it has lost the job."""
-        marker = self._make_marker_key(job)
-        reads = Get(marker), Get(job.key)
+        marker, read = self._make_marker_key(job), Get(job.key)
         result = await context.commit(
-            Put(marker, "", lease=lease.id),
+            Put(marker, b"", lease=lease.id),
             Touch(job.key),
-            Delete(own),
-            *reads,
-            when=[job, self._format_key.missing],
-            otherwise=reads,
+            *leave,
+            read,
+            when=[job, self._format_key.missing, *when],
+            otherwise=(Get(marker), read),
         )
         # The lease also identifies an earlier request whose response was lost.
-        is_own = marker in result.found and result.found[marker].lease == lease.id
+        is_own = result or (marker in result.found and result.found[marker].lease == lease.id)
         return result.found.get(job.key) if is_own else None
 
     def _make_marker_key(self, job: Entry[object]) -> str:
@@ -349,7 +351,7 @@ class AsyncQueue(Generic[V]):
         ]
         return [*scans, *self._line.scan(own)] if own else scans
 
-    async def _read_state(self, context: RecipeCallContext, own: str = "", *join: Put) -> _State:
+    async def _read_state(self, context: RecipeCallContext, own: str = "", *join: Put) -> State:
         """``own`` is the worker's key in ``waiting/``, which ``join`` writes first."""
         while True:
             result = await self._commit(context, *join, *self._scan(own))
@@ -359,7 +361,7 @@ class AsyncQueue(Generic[V]):
             free = [job for job in jobs if self._make_marker_key(job) not in found]
             place = self._line.locate(result, own) if own else Place(revision)
             self._hints.revision = revision
-            self._hints.scan_limit = taken + place.workers + _CANDIDATE_JOBS
+            self._hints.scan_limit = taken + place.workers + CANDIDATE_JOBS
             has_more = total > len(jobs)
             if delayed and (not (free or has_more) or monotonic() >= self._next_due_check):
                 has_due_jobs = await context.retry_while_unavailable(
@@ -368,7 +370,7 @@ class AsyncQueue(Generic[V]):
                 self._next_due_check = 0 if has_due_jobs else monotonic() + _DUE_CHECK_SECONDS
                 has_more |= has_due_jobs
             if free or not has_more:
-                return _State(free, place)
+                return State(free, place, is_alone=not (taken or delayed))
 
     async def _return_due_jobs(self, context: RecipeCallContext) -> bool:
         """Move the first delayed jobs whose timers have expired. Return whether there were any."""
@@ -389,7 +391,7 @@ class AsyncQueue(Generic[V]):
             start = _get_prefix_end(last.removesuffix(_parse_position(last)))
         return has_due_jobs
 
-    async def _wait_for_job(self, state: _State, own: str, context: RecipeCallContext) -> _State:
+    async def _wait_for_job(self, state: State, own: str, context: RecipeCallContext) -> State:
         """Wait until there may be a job, or this worker may have advanced."""
 
         async def watch() -> None:
@@ -397,7 +399,7 @@ class AsyncQueue(Generic[V]):
             async with context.db.watch(prefix=f"{self._name}/", after=after) as changes:
                 await self._wait_for_free_job(changes, context)
 
-        async def poll() -> _State | None:
+        async def poll() -> State | None:
             polled = await self._read_state(context, own)
             return polled if polled.free or polled.place.position < state.place.position else None
 
@@ -474,12 +476,12 @@ class AsyncQueue(Generic[V]):
                 message, self._description, position.id, position.attempts, cause, exc_info=error
             )
 
-    async def _give_back(self, job: Entry, claimed: Entry | None, lease: Lease, own: str) -> None:
+    async def _give_back(self, job: Entry, claimed: Entry | None, lease: Lease) -> None:
         """Undo a claim whose block has not started, so that the attempt does not count."""
         context = RecipeCallContext.without_waiting(self._db, self._description, _CLEANUP_SECONDS)
         with suppress(Error, RuntimeError):  # the client may be closed
             # The first request may still be on its way. After a second, it can have no effect.
-            if claimed := claimed or await self._claim(job, lease, context, own):
+            if claimed := claimed or await self._claim(job, lease, context):
                 # A version cannot be taken back, so the job gets a new key in the same place.
                 position = Position.parse(job)
                 position = position._replace(
@@ -492,21 +494,24 @@ class AsyncQueue(Generic[V]):
 
     async def _finish_job(self, job: Job[V], *, is_late: bool = False) -> None:
         """Delete the job. If the response is lost, a receipt shows the next attempt that this
-        worker has deleted it, and not another one. The receipt is deleted with the lease."""
+        worker has deleted it, and not another one. The receipt is deleted with the lease, which may
+        serve further jobs first."""
         key, lease = job.entry.key, job.lease
-        description, receipt = f"the job {key!r}", f"{self._name}/done/{lease.id:x}"
+        description, receipt = f"the job {key!r}", f"{self._name}/done/{lease._id:x}"
+        token = b"%d" % job.token
         if is_late:
             context = RecipeCallContext.without_waiting(self._db, description, None)
-            put = Put(receipt, "", ttl=_RECEIPT_SECONDS)
+            put = Put(receipt, token, ttl=_RECEIPT_SECONDS)
         else:
             context = RecipeCallContext(self._db, description, None, lease)
-            put = Put(receipt, "", lease=lease)
+            context.check_lease()
+            put = Put(receipt, token, lease=lease._id)
         try:
             deletes = Delete(key), Delete(self._make_marker_key(job.entry))
             finished = await context.commit(*deletes, put, when=job, otherwise=Get(receipt))
         except Unavailable as error:
             raise LeaseLost(f"the claim on {description} was lost: {error}") from None
-        if not (finished or finished.found):
+        if not (finished or any(entry.raw == token for entry in finished.found.values())):
             raise LeaseLost(f"another worker has taken over the job: {key}")
 
 

@@ -12,7 +12,7 @@ from dataclasses import replace
 from functools import partial
 from math import inf
 from time import monotonic, sleep
-from typing import Any, Final, Self, TypeVar
+from typing import Any, Final, NamedTuple, Self, TypeVar
 from weakref import WeakValueDictionary
 
 from kvorum.client import (
@@ -36,7 +36,9 @@ from kvorum.client.backoff import OutageBackoff, make_conflict_backoff
 from kvorum.client.blocking.stream_primitives import Flag, wait_for_flag
 from kvorum.client.errors import convert_error
 from kvorum.client.internal import derive, get_view
+from kvorum.client.txn_ops import EQUAL, Condition
 from kvorum.client.validation import check_callback, check_seconds
+from kvorum.common.backoff import Backoff
 
 T = TypeVar("T")
 
@@ -50,14 +52,72 @@ _RETRY_SHARE: Final = 0.8
 short, and have an unknown outcome although the servers are healthy."""
 
 
-class Callers(deque[Flag]):
+class Callers(deque["_Turn"]):
     """The threads or tasks of one client that want the same thing, in order."""
 
-    served: Sequence[Flag] = ()
+    served: Sequence[_Turn] = ()
     """Those whose work the first caller is doing, or has done, together with its own."""
 
 
 _callers: Final[WeakValueDictionary[object, Callers]] = WeakValueDictionary()
+
+
+class _Turn:
+    """One caller's place among the `Callers`."""
+
+    def __init__(self, callers: Callers, ends_at: float) -> None:
+        self._callers = callers
+        self._ends_at = ends_at
+        self._flag: Flag | None = None
+        """Most callers never wait, and need none."""
+
+    def __enter__(self) -> Callers | None:
+        try:
+            self._callers.append(self)
+            if self._callers[0] is self or self._wait():
+                return self._callers
+        except BaseException:
+            self.end()
+            raise
+        self.end()
+        return None
+
+    def __exit__(self, *_: object) -> None:
+        self.end()
+
+    def _wait(self) -> bool:
+        """Return False if the time is up first."""
+        self._flag = Flag()
+        while self._callers[0] is not self:
+            # Who is being served must stay, or its permit would count without being used.
+            if (left := self._ends_at - monotonic()) <= 0 and self not in self._callers.served:
+                return False
+            wait_for_flag(
+                self._flag, min(left, _LEASE_CHECK_SECONDS) if left > 0 else _SERVED_CHECK_SECONDS
+            )
+        return True
+
+    def end(self) -> None:
+        callers = self._callers
+        with suppress(ValueError, IndexError):  # it has ended before, or the others have left
+            callers.remove(self)
+            if callers and (flag := callers[0]._flag):
+                flag.set()
+
+
+class Fence(NamedTuple):
+    """A key that a write depends on, as it was at ``revision``. ``prefix`` is that of this key and
+    the written ones."""
+
+    key: str
+    prefix: str
+    mod_revision: int
+    revision: int
+
+    @classmethod
+    def read_from(cls, state: CommitResult, key: str, prefix: str) -> Fence:
+        entry = state.found.get(key)
+        return cls(key, prefix, entry.mod_revision if entry else 0, state.revision)
 
 
 def check_client_type(db: Client[T]) -> Client[T]:
@@ -85,10 +145,10 @@ class RecipeCallContext:
         self._deadline = None if timeout is None else now + check_seconds("timeout", timeout)
         self._retry_until = max(self._deadline or inf, now + _MIN_CONFLICT_RETRY_SECONDS)
         """When to stop starting over after a conflict, or after the loss of the lease."""
-        self._outage_backoff = OutageBackoff(description, self._deadline)
-        self._conflict_backoff = make_conflict_backoff()
+        self._outage_backoff: OutageBackoff | None = None
+        self._conflict_backoff: Backoff | None = None
         self._caller = get_view(db)
-        self._turn: tuple[Callers, Flag] | None = None
+        self._turn: _Turn | None = None
         self.db: Client = derive(db, model=bytes, serializable=False, deadline=self._deadline)
         """The client for this call. It is untyped, and its reads are never out of date."""
 
@@ -109,41 +169,20 @@ class RecipeCallContext:
 
     def to_typed_entry(self, entry: Entry) -> Entry[Any]:
         """Return an entry as the caller's client would have read it."""
-        return replace(entry, model=self._caller.model)
+        model = self._caller.model
+        return entry if model is entry.model else replace(entry, model=model)
 
     # --- waiting for other processes ------------------------------------------------------------
 
-    @contextmanager
-    def take_turn(self, *key: object) -> Iterator[Callers | None]:
+    def take_turn(self, *key: object) -> _Turn:
         """Wait for the earlier callers with this client, description and key, so that only one of
         them asks the server. Provide the callers, or None if the time is up first. The block then
         runs anyway, because only the server can refuse. `hold_lease` ends the turn early."""
-        view, flag = self._caller, Flag()
+        view = self._caller
         key = os.getpid(), view.session, view.namespace.prefix, self._description, *key
-        callers = _callers.setdefault(key, Callers())
-        self._turn = callers, flag
-        try:
-            callers.append(flag)
-            ends_at = min(self._deadline or inf, self._retry_until)
-            while not (is_first := callers[0] is flag):
-                # Who is being served must stay, or its permit would count without being used.
-                if (left := ends_at - monotonic()) <= 0 and flag not in callers.served:
-                    break
-                wait_for_flag(
-                    flag, min(left, _LEASE_CHECK_SECONDS) if left > 0 else _SERVED_CHECK_SECONDS
-                )
-            if not is_first:
-                self._end_turn()
-            yield callers if is_first else None
-        finally:
-            self._end_turn()
-
-    def _end_turn(self) -> None:
-        if self._turn is not None:
-            callers, flag = self._turn
-            with suppress(ValueError, IndexError):  # it has ended before, or nobody else waits
-                callers.remove(flag)
-                callers[0].set()
+        ends_at = min(self._deadline or inf, self._retry_until)
+        self._turn = _Turn(_callers.setdefault(key, Callers()), ends_at)
+        return self._turn
 
     def get_remaining_seconds(self) -> float:
         return inf if self._deadline is None else max(self._deadline - monotonic(), 0)
@@ -170,7 +209,8 @@ class RecipeCallContext:
 
     def back_off(self) -> None:
         """Wait after a conflict with another process. Raises WaitTimeout if the time is up."""
-        self._check_lease()
+        self.check_lease()
+        self._conflict_backoff = self._conflict_backoff or make_conflict_backoff()
         delay = self._conflict_backoff.next_delay()
         if monotonic() + delay > self._retry_until:
             raise WaitTimeout(f"gave up waiting for {self._description}")
@@ -181,7 +221,7 @@ class RecipeCallContext:
         self._clamp_to_deadline(0)
 
     def _clamp_to_deadline(self, duration: float) -> float:
-        self._check_lease()
+        self.check_lease()
         if self._deadline is None:
             return duration
         remaining = self._deadline - monotonic()
@@ -189,7 +229,7 @@ class RecipeCallContext:
             raise WaitTimeout(f"gave up waiting for {self._description}")
         return min(remaining, duration)
 
-    def _check_lease(self) -> None:
+    def check_lease(self) -> None:
         if self.lease is not None and not self.lease.held:
             raise LeaseLost(f"the lease for {self._description} was lost")
 
@@ -201,7 +241,9 @@ class RecipeCallContext:
         wrong."""
         if not self._caller.session.expects_server:
             raise convert_error(error, Unavailable) from None
-        self._check_lease()
+        self.check_lease()
+        if self._outage_backoff is None:
+            self._outage_backoff = OutageBackoff(self._description, self._deadline)
         sleep(self._outage_backoff.next_delay(error))
         if monotonic() >= (self._deadline or inf):
             raise convert_error(error, Unavailable) from None
@@ -214,7 +256,8 @@ class RecipeCallContext:
             except (Unavailable, OutcomeUnknown) as error:
                 self.wait_before_retry(error)
             else:
-                self._outage_backoff.reset()
+                if self._outage_backoff is not None:
+                    self._outage_backoff.reset()
                 return result
 
     def commit(
@@ -234,33 +277,40 @@ class RecipeCallContext:
         self.commit(Put(key, value, lease=lease), when=Key(key).missing)
 
     def write_at_most_once(
-        self, puts: list[Put], *, state: CommitResult, fence: str, prefix: str, when: list[TxnGuard]
-    ) -> bool:
-        """Write ``puts`` at most once, and return whether they were written. That requires ``when``
-        to be true, and the key ``fence`` to be unchanged since ``state`` was read.
+        self,
+        puts: list[Put],
+        *,
+        fence: Fence,
+        when: list[TxnGuard],
+        otherwise: tuple[TxnOp, ...] = (),
+    ) -> int:
+        """Write ``puts`` at most once, if ``when`` is true and the fence is unchanged. Return 0 if
+        they were not written. Otherwise, return their revision, or after a lost response that of
+        ``fence``.
 
         If the response is lost, this overwrites the fence so that the request cannot succeed later,
-        and searches the history of ``prefix`` for the first put. No other process may write that
-        key with that value. Raises OutcomeUnknown if the time is up before that, or the history has
-        been compacted.
+        and searches the history for the first put. No other process may write that key with that
+        value. Raises OutcomeUnknown if the time is up before that, or the history has been
+        compacted.
         """
-        unchanged = state.found.get(fence) or Key(fence).missing
+        unchanged = Condition(fence.key, "mod_revision", EQUAL, fence.mod_revision)
         try:
             # If the server hangs, half of the time is left to find out what has happened.
             db = derive(self.db, ends_at=self.get_halfway_time())
-            return bool(db.commit(*puts, when=[unchanged, *when]))
+            result = db.commit(*puts, when=[unchanged, *when], otherwise=otherwise)
+            return result.revision if result else 0
         except Unavailable as error:
             self.wait_before_retry(error)
-            return False
+            return 0
         except OutcomeUnknown as error:
             unknown = error
         try:
             written = self.fence_and_read_history(
-                puts[0].key, Put(fence, ""), prefix, state.revision
+                puts[0].key, Put(fence.key, ""), fence.prefix, fence.revision
             )
         except Error:
             raise unknown from None
-        return get_view(self.db).encode_value(puts[0].value) in written
+        return fence.revision if get_view(self.db).encode_value(puts[0].value) in written else 0
 
     def get_halfway_time(self) -> float | None:
         """Return when half of the remaining time has passed, on the monotonic clock."""
@@ -313,7 +363,8 @@ class RecipeCallContext:
                     # `notify_lost`.
                     entered.append(lease)
                     if lease.held:
-                        self._end_turn()
+                        if self._turn is not None:
+                            self._turn.end()
                         yield acquired
                         return
                     entered.clear()

@@ -16,9 +16,9 @@ from __future__ import annotations
 
 from contextlib import suppress
 from math import ceil, inf
-from secrets import token_hex
+from os import urandom
 from time import time
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from kvorum.client import (
     Client,
@@ -37,9 +37,10 @@ from kvorum.client import (
 )
 from kvorum.client.format_marker import FORMAT_KEY, refuse_if_later
 from kvorum.client.operations.kv import shrink_refused_batch
-from kvorum.client.txn_ops import Scan
+from kvorum.client.txn_ops import EQUAL, Condition, Scan
 from kvorum.client.validation import check_int, check_nonempty_str, check_seconds
 from kvorum.recipes.blocking.call_context import Callers, RecipeCallContext, check_client_type
+from kvorum.recipes.recent_state import RecentState
 
 _MAX_BATCH: Final = 32
 """How many permits a caller takes at once, for itself and for those behind it."""
@@ -48,6 +49,15 @@ _PAGE: Final = 1000
 _WAITER_TTL_SECONDS: Final = 5
 """How long a waiting process that dies can delay the others."""
 _MICROSECONDS: Final = 1_000_000
+_MAX_SCANNED_CALLS: Final = 100
+"""How many calls are read to find out when the next is allowed. Beyond that, they are counted."""
+_SEARCH_PRECISION_SECONDS: Final = 0.001
+
+
+class _Counted(NamedTuple):
+    calls: int
+    numbered_at: int
+    """The revision of the last call in version 1 of the format, or 0."""
 
 
 class RateLimiter:
@@ -66,8 +76,8 @@ class RateLimiter:
 
     Each process applies its own `limit` to the calls of all processes, so you can change it at any
     time. The hosts' clocks must agree, because a clock that is a second off can shorten the period
-    by a second. Each call needs two requests and leaves a key for `per` seconds, so the limiter is
-    made for up to a few hundred calls per second. Do not create other keys that start with
+    by a second. Each call leaves a key for `per` seconds. It needs two requests, or one if this
+    object has allowed a call within the last second. Do not create other keys that start with
     ``name + "/"``.
     """
 
@@ -81,6 +91,7 @@ class RateLimiter:
         self._next_key, self._copied_key = f"{name}/next", f"{name}/copied"
         self._format_key = Key(f"{name}/{FORMAT_KEY}")
         self._max_batch = _MAX_BATCH
+        self._recent = RecentState[_Counted]()
 
     def wait(self, *, timeout: float | None = None) -> None:
         """Wait until the limit allows one more call, even through outages, and count that call.
@@ -118,17 +129,19 @@ class RateLimiter:
     def _take_permits(self, context: RecipeCallContext, callers: Callers | None) -> float:
         """Return 0 if this call is allowed, or else the seconds until the next one is."""
         while True:
-            state = self._read_state(context)
-            if (period := state.found.get(self._period_key)) and float(period.raw) != self._period:
-                raise ValueError(
-                    f"the rate limit {self._name!r} is in use with per={period.text}, not"
-                    f" {self._period}: use another name"
-                )
-            if state.counts[0] >= self._limit:
-                return self._get_delay(state, context)
-            room = min(self._limit - state.counts[0], self._max_batch)
+            if (recent := self._recent.take()) is None:
+                state = self._read_state(context)
+                self._check_period(state)
+                if state.counts[0] >= self._limit:
+                    return self._get_delay(state, context)
+                last_call = state.found.get(self._next_key)
+                counted = _Counted(state.counts[0], last_call.mod_revision if last_call else 0)
+            else:
+                counted = recent
+            room = min(self._limit - counted.calls, self._max_batch)
+            when = [] if recent is None else self._list_checks(recent)
             try:
-                taken, state = self._add_calls(room, context, callers or Callers())
+                taken, state = self._add_calls(room, context, callers or Callers(), when)
             except LeaseLost:
                 continue  # the request took so long that the keys' lease has expired
             except (Unavailable, OutcomeUnknown) as error:
@@ -136,7 +149,27 @@ class RateLimiter:
             except InvalidRequest as error:
                 self._max_batch = shrink_refused_batch(error, room)
             else:
-                return 0 if taken else self._get_expiry(state)
+                if taken:
+                    if (calls := state.counts[0] + taken) < self._limit:
+                        self._recent.keep(_Counted(calls, counted.numbered_at))
+                    return 0
+                self._recent.record_conflict()
+                if recent is None:
+                    return self._get_expiry(state)
+
+    def _check_period(self, state: CommitResult) -> None:
+        if (period := state.found.get(self._period_key)) and float(period.raw) != self._period:
+            raise ValueError(
+                f"the rate limit {self._name!r} is in use with per={period.text}, not"
+                f" {self._period}: use another name"
+            )
+
+    def _list_checks(self, recent: _Counted) -> list[Condition]:
+        """Return what stands in for `_read_state` and `_check_period`."""
+        return [
+            Condition(self._next_key, "mod_revision", EQUAL, recent.numbered_at),
+            Condition(self._period_key, "value", EQUAL, repr(self._period)),
+        ]
 
     def _read_state(self, context: RecipeCallContext) -> CommitResult:
         """Return the period's calls, including those that an earlier release has counted."""
@@ -187,11 +220,12 @@ class RateLimiter:
                 del puts[: len(batch)]
 
     def _add_calls(
-        self, room: int, context: RecipeCallContext, callers: Callers
+        self, room: int, context: RecipeCallContext, callers: Callers, when: list[Condition]
     ) -> tuple[int, CommitResult]:
-        """Add calls for the first callers. Return how many are within the limit, and the scan."""
+        """Add calls for the first callers. Return how many are within the limit, and the scan. If
+        ``when`` is false, there are none."""
         now, ttl = time(), ceil(self._period)
-        prefix = f"{self._make_key(now)}-{token_hex(8)}"
+        prefix = f"{self._make_key(now)}-{urandom(8).hex()}"
         callers.served, allowed = list(callers)[:room], 0
         keys = [f"{prefix}-{number}" for number in range(len(callers.served) or 1)]
         try:
@@ -199,8 +233,10 @@ class RateLimiter:
                 self._scan_period(now),
                 *(Put(key, "", ttl=ttl) for key in keys),
                 Put(self._period_key, repr(self._period), ttl=ttl),
-                when=self._format_key.missing,
+                when=[self._format_key.missing, *when],
             )
+            if when and not state:
+                return 0, state
             refuse_if_later(state, f"the key {self._format_key!r} of {self._description}")
             allowed = max(min(self._limit - state.counts[0], len(keys)), 0)
         finally:
@@ -211,15 +247,42 @@ class RateLimiter:
         return allowed, state
 
     def _get_delay(self, state: CommitResult, context: RecipeCallContext) -> float:
-        if excess := state.counts[0] - self._limit:  # as after the limit was lowered
+        """Return the seconds until fewer calls count than the limit."""
+        excess = state.counts[0] - self._limit
+        if excess >= _MAX_SCANNED_CALLS:  # as after the limit was lowered
+            return self._get_seconds_left(self._search_oldest_within_limit(context))
+        if excess:
             state = context.commit(self._scan_period(time(), excess + 1))
         return self._get_expiry(state)
 
+    def _search_oldest_within_limit(self, context: RecipeCallContext) -> float:
+        """Return the time of the call that has ``limit - 1`` newer ones."""
+        now = time()
+        if self._limit <= _MAX_SCANNED_CALLS:
+            newest = self._scan_period(now, self._limit)
+            newest.reverse = True
+            return min(self._list_times(context.commit(newest)), default=0)
+        earliest, latest = now - self._period, now + self._period
+        while latest - earliest > _SEARCH_PRECISION_SECONDS:
+            middle = (earliest + latest) / 2
+            newer = context.commit(self._scan_period(middle + self._period))
+            if newer.counts[0] >= self._limit:
+                earliest = middle
+            else:
+                latest = middle
+        return latest
+
     def _get_expiry(self, state: CommitResult) -> float:
-        """Return the seconds until the last call in a scan stops counting. They are above 0."""
+        """Return the seconds until the last call in a scan stops counting."""
+        return self._get_seconds_left(max(self._list_times(state), default=0))
+
+    def _list_times(self, state: CommitResult) -> list[float]:
         prefix = self._calls_prefix
         names = [key.removeprefix(prefix) for key in state.found if key.startswith(prefix)]
-        called_at = int(max(names, default="0").partition("-")[0], 16) / _MICROSECONDS
+        return [int(name.partition("-")[0], 16) / _MICROSECONDS for name in names]
+
+    def _get_seconds_left(self, called_at: float) -> float:
+        """Return how long a call still counts, which is above 0."""
         # If the caller's clock was far ahead, its key expires before that time.
         return min(max(called_at + self._period - time(), 1 / _MICROSECONDS), self._period)
 

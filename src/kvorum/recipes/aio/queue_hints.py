@@ -1,0 +1,63 @@
+"""What a process remembers about a queue, to choose the job that it tries to take."""
+
+from __future__ import annotations
+
+from functools import lru_cache
+from time import monotonic
+from typing import Final, NamedTuple
+
+from kvorum.client import Entry
+from kvorum.recipes.aio.waiting_line import POLL_SECONDS, Place
+from kvorum.recipes.recent_state import RecentState
+
+CANDIDATE_JOBS: Final = 4
+"""How many jobs a worker reads, besides one for each other worker."""
+
+
+class State(NamedTuple):
+    """What a worker has read."""
+
+    free: list[Entry]
+    """The first free jobs in order, without their values."""
+    place: Place
+    is_alone: bool = False
+    """Whether no job is taken or delayed."""
+    is_guess: bool = False
+    """Whether it comes from `Hints` instead, so that the claim must check it."""
+
+
+class Hints:
+    """What this process has last seen of a queue. It only saves requests, and may be wrong."""
+
+    revision = 0
+    scan_limit = CANDIDATE_JOBS
+    contended_until = 0.0
+    """Until then, another worker would probably be quicker to take the first job."""
+    _first_job = ""
+
+    def __init__(self) -> None:
+        self.upcoming = RecentState[list[Entry]]()
+        """The next jobs, while there seems to be no other worker."""
+
+    def guess_state(self) -> State | None:
+        if not (jobs := self.upcoming.take()):
+            return None
+        self.upcoming.keep(jobs[1:])
+        return State(jobs[:1], Place(self.revision), is_guess=True)
+
+    def record_added(self, key: str, revision: int) -> None:
+        self.upcoming.keep(self.upcoming.take() or [Entry(key, b"", revision, revision, 1, 0)])
+
+    def choose_job(self, state: State) -> int:
+        """Return the index of the free job for the worker that has joined last."""
+        previous, self._first_job = self._first_job, state.free[0].key if state.free else ""
+        # If a job is still the first, the worker that should have taken it may be dead.
+        if self._first_job in (previous, "") or state.place.workers <= 1:
+            return 0
+        self.contended_until = monotonic() + POLL_SECONDS
+        return state.place.workers - 1
+
+
+@lru_cache(maxsize=100)
+def get_hints(name: str) -> Hints:
+    return Hints()

@@ -1,0 +1,33 @@
+"""Lets a recipe write without reading first, as long as no other process gets in its way."""
+
+from __future__ import annotations
+
+from time import monotonic
+from typing import Final, Generic, TypeVar
+
+T = TypeVar("T")
+
+_MAX_AGE_SECONDS: Final = 1.0
+"""After a lost response, the history since the state is needed, and may have been compacted."""
+_CONFLICT_PAUSE_SECONDS: Final = 10.0
+"""How long to read first after a conflict, because a write that fails costs more than a read."""
+
+
+class RecentState(Generic[T]):
+    """What the last call has left behind. It may be out of date, so a write that relies on it needs
+    a condition."""
+
+    def __init__(self) -> None:
+        self._kept: tuple[T, float] | None = None
+        self._paused_until = 0.0
+
+    def take(self) -> T | None:
+        kept, self._kept = self._kept, None
+        return kept[0] if kept is not None and monotonic() < kept[1] else None
+
+    def keep(self, state: T) -> None:
+        if (now := monotonic()) >= self._paused_until:
+            self._kept = state, now + _MAX_AGE_SECONDS
+
+    def record_conflict(self) -> None:
+        self._paused_until = monotonic() + _CONFLICT_PAUSE_SECONDS
