@@ -1,0 +1,91 @@
+"""An application that uses one store: ``python -m bench.api.worker KIND LOCATION``.
+
+It reads a feature from each line of its input, and says when it is prepared. The next line has the
+seconds for which to repeat the call, and the response is the number of calls.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import sys
+from collections.abc import Awaitable, Callable
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import AsyncExitStack, ExitStack
+from functools import partial
+from time import monotonic
+from typing import Any
+
+from bench.api import kvorum_calls, redis_calls
+from bench.api.features import Feature
+from bench.api.workload import Call, Workload
+
+
+def _repeat(call: Call, ends_at: float) -> int:
+    calls = 0
+    while not calls or monotonic() < ends_at:
+        call()
+        calls += 1
+    return calls
+
+
+async def _repeat_async(call: Callable[[], Awaitable[object]], ends_at: float) -> int:
+    calls = 0
+    while not calls or monotonic() < ends_at:
+        await call()
+        calls += 1
+    return calls
+
+
+def _run_threads(call: Call, threads: int, pool: ThreadPoolExecutor, ends_at: float) -> int:
+    if threads == 1:
+        return _repeat(call, ends_at)
+    return sum(pool.map(_repeat, [call] * threads, [ends_at] * threads))
+
+
+def _run_tasks(call: Any, tasks: int, runner: asyncio.Runner, ends_at: float) -> int:
+    async def gather() -> int:
+        return sum(await asyncio.gather(*(_repeat_async(call, ends_at) for _ in range(tasks))))
+
+    return runner.run(gather())
+
+
+def _connect(kind: str, location: str) -> tuple[Any, Any]:
+    """Return a blocking client, and the context manager of an async one."""
+    if kind == "redis":
+        import redis.asyncio
+
+        return redis.Redis(unix_socket_path=location), redis.asyncio.Redis(
+            unix_socket_path=location
+        )
+    from kvorum import AsyncClient, Client, embed
+
+    if kind == "local":
+        return embed.local(location), embed.local_async(location)
+    return Client(location), AsyncClient(location)
+
+
+def main(kind: str, location: str) -> None:
+    module = redis_calls if kind == "redis" else kvorum_calls
+    db, async_context = _connect(kind, location)
+    with db, asyncio.Runner() as runner, ThreadPoolExecutor(8) as pool:
+        async_stack = AsyncExitStack()
+        async_db = runner.run(async_stack.enter_async_context(async_context))
+        for line in sys.stdin:
+            feature = Feature(*json.loads(line))
+            workload = Workload.of(feature)
+            with ExitStack() as stack:
+                call = getattr(module.Calls(db, workload, stack), feature.call)()
+                run = partial(_run_threads, call, feature.threads, pool)
+                if feature.tasks:
+                    call = getattr(module.AsyncCalls(async_db, workload), feature.call)
+                    run = partial(_run_tasks, call, feature.tasks, runner)
+                run(0.0)
+                print(flush=True)
+                seconds = float(sys.stdin.readline())
+                print(run(monotonic() + seconds), flush=True)
+        runner.run(async_stack.aclose())
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])
