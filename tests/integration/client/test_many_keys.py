@@ -7,7 +7,7 @@ from itertools import count
 
 import pytest
 
-from kvorum import Client, OutcomeUnknown
+from kvorum import AccessDenied, Client, OutcomeUnknown
 from kvorum.client.rpc_methods import TXN
 from kvorum.common.errors import Code
 from kvorum.http2.core.grpc_headers import RpcError
@@ -82,3 +82,21 @@ def test_server_with_a_low_limit_gets_everything(members, kvorum):
     member = members(kvorum, flags=["--max-txn-ops=100"]).start()
     with Client(member.endpoint, timeout=HANG_SECONDS) as db:
         assert db.put_many({str(number): "" for number in range(2000)}) == db.count() == 2000
+
+
+def test_permissions_apply_to_every_batch(members, etcd35):
+    """etcd 3.5 does not check those of nested transactions."""
+    member = members(etcd35.etcd).start()
+    with Client(member.endpoint, timeout=HANG_SECONDS) as db:
+        db.auth.add_role("writer")
+        db.auth.grant_permission("writer", prefix="own/", access="write")
+        for user, role in ("root", "root"), ("ada", "writer"):
+            db.auth.add_user(user, password="secret")
+            db.auth.grant_role(user, role)
+        db.auth.enable()
+    keys = [f"{'own' if number < 600 else 'other'}/{number}" for number in range(2000)]
+    with (
+        Client(member.endpoint, user="ada", password="secret", timeout=HANG_SECONDS) as db,
+        pytest.raises(AccessDenied),
+    ):
+        db.put_many(dict.fromkeys(keys, ""))

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import copy
+import os
 import random
 from collections import deque
 from contextlib import contextmanager, suppress
@@ -15,6 +17,7 @@ from kvorum.client.aio import resource_lifecycle, spare_leases
 from kvorum.client.rpc_methods import TXN
 from kvorum.recipes import Counter, Queue, RateLimiter, recent_state
 from kvorum.recipes.blocking.queue_hints import Hints
+from tests.harness.hide_nonportable_apis import posix_only
 from tests.harness.polling import HANG_SECONDS
 from tests.integration.recipes.test_outages import ResponseDropper
 
@@ -70,17 +73,18 @@ def test_random_calls_match_a_model(db, other_db, name, seed, monkeypatch):
         if action == "set":
             db.put(f"{name}/n/value", str(total := rng.randrange(100)))
             continue
+        if action == "take" and not jobs:
+            with pytest.raises(WaitTimeout), queue.take(timeout=0):
+                pass
+            continue
         with lose_a_response(client, rng):
             if action == "add":
                 assert counter.add(3) == (total := total + 3)
             elif action == "put":
                 jobs.append((queue.put(str(step)), str(step), 1))
-            elif jobs:
+            else:
                 with queue.take(timeout=HANG_SECONDS) as job:
                     assert (job.id, job.text, job.attempt) == jobs.popleft()
-            else:
-                with pytest.raises(WaitTimeout), queue.take(timeout=0):
-                    pass
     assert (counter.get(), queue.count()) == (total, len(jobs))
 
 
@@ -203,3 +207,48 @@ def test_guess_does_not_pass_over_a_delayed_job(db, name):
         with queue.take() as job:
             texts.append(job.text)
     assert texts == ["new", "delayed"]
+
+
+def fork_and_exit(_):
+    if not (child := os.fork()):
+        os._exit(0)
+    os.waitpid(child, 0)
+
+
+@posix_only("fork")
+@pytest.mark.parametrize("work", [copy.deepcopy, fork_and_exit, repr])
+def test_lease_that_was_copied_is_not_reused(db, name, work):
+    queue = Queue(db, name)
+    take_marker_lease(db, queue, name, id)
+    _, first = take_marker_lease(db, queue, name, work)
+    assert take_marker_lease(db, queue, name, id)[1] != first
+
+
+def test_late_request_for_a_guessed_job_has_no_effect(db, other_db, name):
+    queue = Queue(db, name)
+    take_marker_lease(db, queue, name, id)
+    other = Queue(other_db, name)
+    other._hints = Hints()
+    other.put("first")
+    queue.put("guessed")
+    dropper = ResponseDropper(db, 0, delay_request=True)
+    with queue.take() as job:
+        assert job.text == "first"
+    dropper.deliver_delayed_request()
+    with other.take(timeout=0) as job:
+        assert (job.text, job.attempt) == ("guessed", 1)
+
+
+def test_producer_need_not_read_the_jobs(members, kvorum):
+    member = members(kvorum).start()
+    with Client(member.endpoint, timeout=HANG_SECONDS) as db:
+        db.auth.add_role("producer")
+        db.auth.grant_permission("producer", prefix="mails/jobs/", access="write")
+        db.auth.grant_permission("producer", prefix="mails/f", access="readwrite")
+        for user, role in ("root", "root"), ("ada", "producer"):
+            db.auth.add_user(user, password="secret")
+            db.auth.grant_role(user, role)
+        db.auth.enable()
+    with Client(member.endpoint, user="ada", password="secret", timeout=HANG_SECONDS) as db:
+        queue = Queue(db, "mails")
+        assert len({queue.put("") for _ in range(3)}) == 3

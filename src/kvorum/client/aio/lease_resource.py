@@ -40,6 +40,7 @@ _RENEWALS_PER_TTL: Final = 3
 """A lease is renewed after a third of its lifetime, as in etcd's client."""
 RETRY_INTERVAL_SECONDS: Final = 0.5
 """Seconds before a failed request is retried."""
+_SPARE_RELEASE_SECONDS: Final = 0.5
 
 
 class LeaseBackedResource(DirectResource[T]):
@@ -157,18 +158,20 @@ class LeaseBackedResource(DirectResource[T]):
             return False  # `close` reports the loss
         self._deactivate()
         self.lease.mark_ended()
-        spare = LeaseResource(self._transport, self._view, self.requested_ttl)
+        spare = SpareLease(self._transport, self._view, self.requested_ttl)
         if is_fresh(self.age) and spares.has_room and (lease_id := self.lease._give_up_id()):
             spare.lease = Lease(lease_id, self.lease.ttl, 0.0, self.lease._clock)
             spare._expires_at, self._expires_at = self._expires_at, 0.0
+            spare.is_granted = True
             spares.add(spare)
-        elif self._expects_successor and spares.has_room:
+        elif self._expects_successor and spares.has_room and not self._view.session.get_wait_reason:
             request = yield from spare._prepare_grant()
             grant = PipelinedCall(LEASE_GRANT.path, request.SerializeToString())
+            spares.add(spare)  # first, so that it is revoked even if this is interrupted
             yield from self._revoke_once(grant)
-            if grant.response is not None:  # otherwise, a lease without keys may be left to expire
+            if grant.response is not None:
                 spare._set_granted_ttl(pb.LeaseGrantResponse.FromString(grant.response).TTL)
-                spares.add(spare)
+                spare.is_granted = True
         else:
             yield from self._revoke_once()
         return True
@@ -283,3 +286,18 @@ class LeaseResource(LeaseBackedResource[Lease]):
     def try_acquire(self, spares: SpareLeases) -> Plan[Lease | None]:
         yield from self._take_spare_or_grant(spares)
         return self.lease
+
+
+class SpareLease(LeaseResource):
+    """A lease that waits for a holder. Nothing depends on its end."""
+
+    is_granted = False
+
+    async def close(self) -> None:
+        """Try once, without a warning, and without delaying the application's exit for long."""
+
+        def revoke() -> Plan[None]:
+            with suppress(Error):
+                yield from self._revoke_once()
+
+        await asyncio.wait([self._transport.detach(revoke())], timeout=_SPARE_RELEASE_SECONDS)

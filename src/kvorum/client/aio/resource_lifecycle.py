@@ -19,6 +19,7 @@ import threading
 import weakref
 from collections.abc import Callable
 from contextlib import suppress
+from contextvars import Context, copy_context
 from time import monotonic
 from typing import Any, Final, Generic, TypeAlias, TypeVar
 
@@ -60,7 +61,7 @@ class Resource(Generic[T]):
 
 class DirectResource(Resource[T]):
     """A resource that the caller's thread can often acquire and release. Its plans do not touch the
-    event loop. Wherever one of them stops, `close` can release what is left."""
+    event loop. Wherever one of them stops, `close` releases what is left."""
 
     def try_acquire(self, spares: SpareLeases) -> Plan[T | None]:
         """Like `acquire`, without waiting for other clients or through an outage. After None,
@@ -101,7 +102,7 @@ class ResourceHandle(Generic[T]):
         if value is not None:
             resource.on_lost = on_lost
             holds.mark_held(resource)
-            if self._transport.is_closing:  # it may have been released halfway
+            if self._transport.is_closing or resource not in holds:  # released in the meantime
                 raise RuntimeError("the client was closed in the meantime")
         return value
 
@@ -166,7 +167,8 @@ class ShortHolds:
     def __init__(self, transport: Transport) -> None:
         self.spares = SpareLeases()
         self._transport = weakref.proxy(transport)
-        self._owners: dict[Resource[Any], _Owner] = {}
+        self._owners: dict[Resource[Any], tuple[_Owner, Context]] = {}
+        """The context is the caller's, in which ``on_lost`` must run."""
         self._held_since: dict[Resource[Any], float] = {}
         """Those that no thread is working on. Removing one from here is the right to do so."""
         self._is_running = False
@@ -180,9 +182,12 @@ class ShortHolds:
         handle: ResourceHandle[T],
         call_soon: Callable[[Callable[[], object]], None],
     ) -> None:
-        self._owners[resource] = weakref.ref(handle)
+        self._owners[resource] = weakref.ref(handle), copy_context()
         if not self._is_running:
             call_soon(self._start)
+
+    def __contains__(self, resource: Resource[Any]) -> bool:
+        return resource in self._owners
 
     def mark_held(self, resource: Resource[Any]) -> None:
         self._held_since[resource] = monotonic()
@@ -198,8 +203,13 @@ class ShortHolds:
 
     def _start(self) -> None:
         if not (self._is_running or self._transport.is_closing):
-            self._transport.start_task(self._run())
+            self._transport.start_task(self._run()).add_done_callback(self._on_stopped)
             self._is_running = True
+
+    def _on_stopped(self, task: asyncio.Task[None]) -> None:
+        if task.cancelled():  # before its first line
+            self._is_running = False
+            self._start()
 
     async def _run(self) -> None:
         try:
@@ -208,7 +218,7 @@ class ShortHolds:
                 self._check_holds()
         except asyncio.CancelledError:
             self._is_running = False
-            await self._release_all()
+            await self.release_all()
 
     def _is_needed(self) -> bool:
         self._is_running = False  # first, because `add` writes and reads in the opposite order
@@ -218,10 +228,10 @@ class ShortHolds:
     def _check_holds(self) -> None:
         now = monotonic()
         for spare in self.spares.remove_unusable(is_closing=False):
-            self._owners[spare] = _get_no_owner
-        for resource, owner in self._owners.copy().items():
+            self._owners[spare] = _get_no_owner, Context()
+        for resource, (owner, context) in self._owners.copy().items():
             if owner() is None or now - self._held_since.get(resource, now) > _SHORT_HOLD_SECONDS:
-                self._transport.start_task(self._adopt(resource, owner))
+                context.run(self._transport.start_task, self._adopt(resource, owner))
 
     async def _adopt(self, resource: Resource[Any], owner: _Owner) -> None:
         """Become the resource's task. That must not happen before this runs, because a task can be
@@ -264,11 +274,12 @@ class ShortHolds:
         if resource not in self._owners or self._transport.is_closing:
             return None
         self.claim(resource)
-        self._owners[resource] = _get_no_owner  # in case the task is cancelled before it starts
+        # In case the task is cancelled before it starts.
+        self._owners[resource] = _get_no_owner, Context()
         task: asyncio.Task[None] = self._transport.start_task(self._adopt(resource, _get_no_owner))
         return task
 
-    async def _release_all(self) -> None:
+    async def release_all(self) -> None:
         held = filter(self.discard, self._owners.copy())
         resources = *held, *self.spares.remove_unusable(is_closing=True)
         with suppress(asyncio.CancelledError):

@@ -9,7 +9,7 @@ from time import monotonic
 from typing import TYPE_CHECKING, Final
 
 if TYPE_CHECKING:
-    from kvorum.client.aio.lease_resource import LeaseResource
+    from kvorum.client.aio.lease_resource import SpareLease
 
 _MAX_AGE_SECONDS: Final = 0.1
 """How much of its lifetime a lease may have used up when its holder gets it."""
@@ -20,7 +20,7 @@ class SpareLeases:
     """Any thread may use this. Whoever removes a lease from it owns that lease."""
 
     def __init__(self) -> None:
-        self._spares: deque[LeaseResource] = deque()
+        self._spares: deque[SpareLease] = deque()
         self._last_demand = 0, 0.0
         """The lifetime that was last asked for, and when."""
 
@@ -37,18 +37,18 @@ class SpareLeases:
         (last_ttl, last_at), self._last_demand = self._last_demand, (ttl, now)
         return ttl == last_ttl and now - last_at < _MAX_AGE_SECONDS
 
-    def add(self, spare: LeaseResource) -> None:
+    def add(self, spare: SpareLease) -> None:
         self._spares.append(spare)
 
-    def take(self, ttl: int) -> LeaseResource | None:
+    def take(self, ttl: int) -> SpareLease | None:
         for spare in self._spares.copy():
-            if spare.requested_ttl == ttl and is_fresh(spare.age):
+            if spare.is_granted and spare.requested_ttl == ttl and is_fresh(spare.age):
                 with suppress(ValueError):  # another thread took it first
                     self._spares.remove(spare)
                     return spare
         return None
 
-    def remove_unusable(self, *, is_closing: bool) -> Iterator[LeaseResource]:
+    def remove_unusable(self, *, is_closing: bool) -> Iterator[SpareLease]:
         for spare in self._spares.copy():
             if is_closing or not is_fresh(spare.age):
                 with suppress(ValueError):

@@ -283,6 +283,8 @@ class Transport:
             task.cancel()
         try:
             await wait_deferring_cancellation(tasks)
+            if self._short_holds:  # their task may have been cancelled before it has started
+                await self.short_holds.release_all()
             if self._pending_txns:
                 await asyncio.wait(self._pending_txns, timeout=_TXN_DRAIN_TIMEOUT_SECONDS)
         finally:

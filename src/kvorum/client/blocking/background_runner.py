@@ -62,7 +62,8 @@ class BackgroundRunner:
     @property
     def is_in_original_process(self) -> bool:
         """Whether the thread is running. In a fork it is not, because it belongs to the parent."""
-        return self._pid == os.getpid() and self._thread.is_alive()
+        # Not `Thread.is_alive`, which stays false after an interrupt in it.
+        return self._pid == os.getpid() and not self._loop.is_closed()
 
     @property
     def can_wait(self) -> bool:

@@ -4,15 +4,16 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Iterable, Iterator, Mapping
+from contextlib import suppress
 from itertools import islice
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from kvorum.client.errors import InvalidRequest
+from kvorum.client.errors import Error, InvalidRequest
 from kvorum.client.operations.kv import SessionWithOptions, shrink_refused_batch
 from kvorum.client.operations.shared_leases import resolve_lease_id
 from kvorum.client.plan import OverlappedWork, Plan
 from kvorum.client.results import StrOrBytes
-from kvorum.client.rpc_methods import TXN
+from kvorum.client.rpc_methods import STATUS, TXN
 from kvorum.pb import etcdserverpb as pb
 
 if TYPE_CHECKING:
@@ -24,6 +25,7 @@ one that is nested in it."""
 _MAX_NESTED_TXNS: Final = 8
 """More would save few syncs, and make other clients wait longer."""
 _MAX_NESTED_OPS: Final = _MAX_TXN_OPS - _MAX_NESTED_TXNS
+_FIRST_NESTING_VERSION: Final = (3, 7)
 _MAX_BATCH_BYTES: Final = 1 << 20
 """etcd accepts requests of up to 1.5 MiB."""
 _PUT_OVERHEAD_BYTES: Final = 32
@@ -53,7 +55,7 @@ class BatchPutWriter:
         self._pending: deque[tuple[bytes, bytes]] = deque()
         """Pairs that were taken from the caller, but are in no batch."""
         self._lease = lease
-        self._max_keys = _MAX_NESTED_TXNS * _MAX_NESTED_OPS
+        self._max_keys = _MAX_TXN_OPS
 
     def write_all(self) -> Plan[int]:
         """Return how many pairs were written."""
@@ -71,9 +73,18 @@ class BatchPutWriter:
                 self._pending.extendleft(reversed(batch.pairs.items()))
                 batch = self._build_batch()
             else:
+                if not written and len(batch.pairs) == _MAX_TXN_OPS:
+                    yield from self._enable_nesting()
                 written += len(batch.pairs)
                 batch = following.get_result()
         return written
+
+    def _enable_nesting(self) -> Plan[None]:
+        """Older versions of etcd check neither permissions nor alarms in nested transactions."""
+        with suppress(Error, ValueError):  # the status may be reserved for administrators
+            status = yield from self._view.call(STATUS, pb.StatusRequest())
+            if tuple(map(int, status.version.split(".")[:2])) >= _FIRST_NESTING_VERSION:
+                self._max_keys = _MAX_NESTED_TXNS * _MAX_NESTED_OPS
 
     def _build_batch(self) -> _Batch:
         pairs, request = self._collect_pairs(), pb.TxnRequest()

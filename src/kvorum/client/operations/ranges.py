@@ -72,7 +72,7 @@ class RangePaginator:
 
     def fetch_page(self) -> Plan[list[Entry[Any]]]:
         """Return the next page."""
-        pairs = self._prefetched or (yield from self._fetch(None))
+        pairs = self._prefetched = self._prefetched or (yield from self._fetch(None))
         # Many callers stop within the first page, so the second is only read when it is needed.
         if not self._has_more or len(pairs) <= _FIRST_PAGE_KEYS:
             self._prefetched = ()

@@ -51,57 +51,19 @@ _RETRY_SHARE: Final = 0.8
 short, and have an unknown outcome although the servers are healthy."""
 
 
-class Callers(deque["_Turn"]):
+class _Caller:
+    flag: Flag | None = None
+    """Most callers never wait, and need none."""
+
+
+class Callers(deque[_Caller]):
     """The threads or tasks of one client that want the same thing, in order."""
 
-    served: Sequence[_Turn] = ()
+    served: Sequence[_Caller] = ()
     """Those whose work the first caller is doing, or has done, together with its own."""
 
 
 _callers: Final[WeakValueDictionary[object, Callers]] = WeakValueDictionary()
-
-
-class _Turn:
-    """One caller's place among the `Callers`."""
-
-    def __init__(self, callers: Callers, ends_at: float) -> None:
-        self._callers = callers
-        self._ends_at = ends_at
-        self._flag: Flag | None = None
-        """Most callers never wait, and need none."""
-
-    async def __aenter__(self) -> Callers | None:
-        try:
-            self._callers.append(self)
-            if self._callers[0] is self or await self._wait():
-                return self._callers
-        except BaseException:
-            self.end()
-            raise
-        self.end()
-        return None
-
-    async def __aexit__(self, *_: object) -> None:
-        self.end()
-
-    async def _wait(self) -> bool:
-        """Return False if the time is up first."""
-        self._flag = Flag()
-        while self._callers[0] is not self:
-            # Who is being served must stay, or its permit would count without being used.
-            if (left := self._ends_at - monotonic()) <= 0 and self not in self._callers.served:
-                return False
-            await wait_for_flag(
-                self._flag, min(left, _LEASE_CHECK_SECONDS) if left > 0 else _SERVED_CHECK_SECONDS
-            )
-        return True
-
-    def end(self) -> None:
-        callers = self._callers
-        with suppress(ValueError, IndexError):  # it has ended before, or the others have left
-            callers.remove(self)
-            if callers and (flag := callers[0]._flag):
-                flag.set()
 
 
 class Fence(NamedTuple):
@@ -147,7 +109,7 @@ class RecipeCallContext:
         self._outage_backoff: OutageBackoff | None = None
         self._conflict_backoff: Backoff | None = None
         self._caller = get_view(db)
-        self._turn: _Turn | None = None
+        self._turn: tuple[Callers, _Caller] | None = None
         self.db: AsyncClient = derive(db, model=bytes, serializable=False, deadline=self._deadline)
         """The client for this call. It is untyped, and its reads are never out of date."""
 
@@ -173,15 +135,43 @@ class RecipeCallContext:
 
     # --- waiting for other processes ------------------------------------------------------------
 
-    def take_turn(self, *key: object) -> _Turn:
+    @asynccontextmanager
+    async def take_turn(self, *key: object) -> AsyncIterator[Callers | None]:
         """Wait for the earlier callers with this client, description and key, so that only one of
         them asks the server. Provide the callers, or None if the time is up first. The block then
         runs anyway, because only the server can refuse. `hold_lease` ends the turn early."""
         view = self._caller
         key = os.getpid(), view.session, view.namespace.prefix, self._description, *key
+        callers, caller = self._turn = _callers.setdefault(key, Callers()), _Caller()
+        try:
+            callers.append(caller)
+            is_first = callers[0] is caller or await self._wait_for_turn(callers, caller)
+            if not is_first:
+                self._end_turn()
+            yield callers if is_first else None
+        finally:
+            self._end_turn()
+
+    async def _wait_for_turn(self, callers: Callers, caller: _Caller) -> bool:
+        """Return False if the time is up first."""
+        flag = caller.flag = Flag()
         ends_at = min(self._deadline or inf, self._retry_until)
-        self._turn = _Turn(_callers.setdefault(key, Callers()), ends_at)
-        return self._turn
+        while callers[0] is not caller:
+            # Who is being served must stay, or its permit would count without being used.
+            if (left := ends_at - monotonic()) <= 0 and caller not in callers.served:
+                return False
+            await wait_for_flag(
+                flag, min(left, _LEASE_CHECK_SECONDS) if left > 0 else _SERVED_CHECK_SECONDS
+            )
+        return True
+
+    def _end_turn(self) -> None:
+        if self._turn is not None:
+            callers, caller = self._turn
+            with suppress(ValueError, IndexError):  # it has ended before, or the others have left
+                callers.remove(caller)
+                if callers and (flag := callers[0].flag):
+                    flag.set()
 
     def get_remaining_seconds(self) -> float:
         return inf if self._deadline is None else max(self._deadline - monotonic(), 0)
@@ -364,8 +354,7 @@ class RecipeCallContext:
                     # `notify_lost`.
                     entered.append(lease)
                     if lease.held:
-                        if self._turn is not None:
-                            self._turn.end()
+                        self._end_turn()
                         yield acquired
                         return
                     entered.clear()

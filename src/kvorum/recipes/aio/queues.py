@@ -17,7 +17,7 @@ The keys below a queue's name are:
 from __future__ import annotations
 
 import logging
-from collections.abc import AsyncIterator, Iterable, Iterator, Sequence
+from collections.abc import AsyncIterator, Iterable, Iterator
 from contextlib import asynccontextmanager, suppress
 from functools import partial
 from math import inf
@@ -26,6 +26,7 @@ from time import monotonic
 from typing import Final, Generic
 
 from kvorum.client import (
+    AccessDenied,
     AsyncClient,
     AsyncWatch,
     CommitResult,
@@ -37,6 +38,7 @@ from kvorum.client import (
     Key,
     Lease,
     LeaseLost,
+    OutcomeUnknown,
     Put,
     TxnGuard,
     TxnOp,
@@ -45,6 +47,7 @@ from kvorum.client import (
 )
 from kvorum.client.aio.resource_lifecycle import current_task_or_thread
 from kvorum.client.backoff import MAX_RETRY_DELAY_SECONDS, get_retry_delay
+from kvorum.client.errors import convert_error
 from kvorum.client.format_marker import FORMAT_KEY, refuse_if_later
 from kvorum.client.operations.kv import shrink_refused_batch
 from kvorum.client.results import V
@@ -175,9 +178,13 @@ class AsyncQueue(Generic[V]):
             try:
                 if revision := await context.write_at_most_once(puts, fence=fence, when=when):
                     self._recent_fence.keep(Fence(*fence[:3], revision))
-                    self._hints.record_added(str(puts[0].key), revision)
+                    self._hints.record_added(str(puts[0].key), revision, is_last=len(puts) == 1)
                     return _parse_position(str(puts[-1].key))
                 self._recent_fence.record_conflict()
+            except AccessDenied:
+                if not recent:
+                    raise
+                self._recent_fence.record_conflict()  # a producer need not be allowed to read jobs
             except InvalidRequest as error:
                 half = shrink_refused_batch(error, len(batch))
                 await self._add_batch(batch[:half], context)
@@ -196,8 +203,9 @@ class AsyncQueue(Generic[V]):
         return sum((await self._commit(context, *scans)).counts)
 
     async def failed(self) -> dict[str, Entry[V]]:
-        """Return the jobs that have no attempts left, by their IDs, oldest first. To discard one,
-        delete its entry's key. Raises Unavailable."""
+        """Return the jobs that have no attempts left, by their IDs, oldest first. Jobs that were
+        added within a second of each other may be swapped. To discard one, delete its entry's key.
+        Raises Unavailable."""
         await self._commit(RecipeCallContext.without_waiting(self._db, self._description, None))
         jobs = self._db.range(prefix=f"{self._name}/failed/")
         return {_parse_position(entry.key): entry async for entry in jobs}
@@ -243,10 +251,10 @@ class AsyncQueue(Generic[V]):
                     state = await self._read_state(context)
                     if not state.free:
                         context.check_deadline()
-                claim = partial(self._claim_next_job, state, context)
+                claim = partial(self._claim_next_job, iter([state]), context)
                 async with context.hold_lease(claim, ttl) as job:
                     cancellations = _count_cancellations()
-                    job.lease._has_shown_id = False
+                    job.lease._hide_id()
                     try:
                         yield job
                     except Exception as error:
@@ -266,19 +274,18 @@ class AsyncQueue(Generic[V]):
                 await self._finish_job(succeeded, is_late=True)
 
     async def _claim_next_job(
-        self, state: State | None, context: RecipeCallContext, lease: Lease
+        self, states: Iterator[State | None], context: RecipeCallContext, lease: Lease
     ) -> Job[V]:
         """Try the first free job. Who loses it joins the waiting workers, and each of those tries
         another one."""
+        state = next(states, None)  # with a second lease, it is out of date
         if state is not None and state.is_guess:
-            # No job may be ahead of it, and none may be delayed, because it could be due.
-            is_first = IsEmpty(f"{self._name}/jobs-delayed/", state.free[0].key)
-            if claimed := await self._try_claim(state.free[0], lease, context, when=[is_first]):
+            if claimed := await self._try_claim(state.free[0], lease, context, own=None):
                 return claimed
             self._hints.upcoming.record_conflict()
             state = await self._read_state(context)
-        if state is not None and state.is_alone:
-            self._hints.upcoming.keep([job for job in state.free[1:] if job.version == 1])
+        if state is not None:
+            self._hints.record_read(state)
         own, index = self._line.make_key(self._hints.revision, lease), 0
         if state is not None and not state.free:
             state = await self._read_state(context, own, Put(own, "", lease=lease))
@@ -292,22 +299,19 @@ class AsyncQueue(Generic[V]):
             job, state = state.free[index % len(state.free)], None
             if self._is_due_for_delay(job):
                 await self._delay_interrupted(job, context)
-            elif claimed := await self._try_claim(job, lease, context, leave=[Delete(own)]):
+            elif claimed := await self._try_claim(job, lease, context, own):
                 return claimed
 
     async def _try_claim(
-        self,
-        job: Entry,
-        lease: Lease,
-        context: RecipeCallContext,
-        *,
-        when: Sequence[TxnGuard] = (),
-        leave: Sequence[Delete] = (),
+        self, job: Entry, lease: Lease, context: RecipeCallContext, own: str | None
     ) -> Job[V] | None:
-        """``leave`` takes the worker out of ``waiting/``."""
+        """``own`` is the worker's key in ``waiting/``, or None if the job is a guess."""
         entry = None
         try:
-            entry = await self._claim(job, lease, context, when=when, leave=leave)
+            if own is None:
+                entry = await self._claim_if_first(job, lease, context)
+            else:
+                entry = await self._claim(job, lease, context, Delete(own))
             if entry is not None and not lease.held:
                 raise LeaseLost(f"the claim on the job was lost: {job.key}")
         except BaseException:
@@ -315,29 +319,46 @@ class AsyncQueue(Generic[V]):
             raise
         return None if entry is None else Job(lease, context.to_typed_entry(entry))
 
+    def _list_claim_ops(self, job: Entry, lease: Lease) -> tuple[TxnOp, ...]:
+        """Writing the job's key again counts the attempt, and lets a previous worker that resumes
+        late detect that it has lost the job."""
+        return Put(self._make_marker_key(job), b"", lease=lease.id), Touch(job.key), Get(job.key)
+
     async def _claim(
-        self,
-        job: Entry,
-        lease: Lease,
-        context: RecipeCallContext,
-        *,
-        when: Sequence[TxnGuard] = (),
-        leave: Sequence[Delete] = (),
+        self, job: Entry, lease: Lease, context: RecipeCallContext, *leave: Delete
     ) -> Entry | None:
-        """Return the job's new entry if this worker has it. Writing the key again counts the
-        attempt, and lets a previous worker that resumes late detect that it has lost the job."""
-        marker, read = self._make_marker_key(job), Get(job.key)
+        """Return the job's new entry if this worker has it."""
+        marker = self._make_marker_key(job)
         result = await context.commit(
-            Put(marker, b"", lease=lease.id),
-            Touch(job.key),
+            *self._list_claim_ops(job, lease),
             *leave,
-            read,
-            when=[job, self._format_key.missing, *when],
-            otherwise=(Get(marker), read),
+            when=[job, self._format_key.missing],
+            otherwise=(Get(marker), Get(job.key)),
         )
         # The lease also identifies an earlier request whose response was lost.
         is_own = result or (marker in result.found and result.found[marker].lease == lease.id)
         return result.found.get(job.key) if is_own else None
+
+    async def _claim_if_first(
+        self, job: Entry, lease: Lease, context: RecipeCallContext
+    ) -> Entry | None:
+        """Like `_claim`, unless a job is ahead of this one, or is delayed and could be due.
+
+        These conditions can become true later, so a second request would not stop the first. After
+        a lost response, this raises Unavailable, and the worker starts over with another lease.
+        """
+        delayed = f"{self._name}/jobs-delayed/"
+        is_first = (
+            IsEmpty(f"{self._name}/jobs/", job.key),
+            IsEmpty(delayed, _get_prefix_end(delayed)),
+        )
+        try:
+            result = await context.db.commit(
+                *self._list_claim_ops(job, lease), when=[job, self._format_key.missing, *is_first]
+            )
+        except OutcomeUnknown as error:
+            raise convert_error(error, Unavailable) from None
+        return result.found.get(job.key)
 
     def _make_marker_key(self, job: Entry[object]) -> str:
         return f"{self._name}/taken/{_parse_position(job.key)}"
@@ -370,7 +391,7 @@ class AsyncQueue(Generic[V]):
                 self._next_due_check = 0 if has_due_jobs else monotonic() + _DUE_CHECK_SECONDS
                 has_more |= has_due_jobs
             if free or not has_more:
-                return State(free, place, is_alone=not (taken or delayed))
+                return State(free, place, is_alone=not (taken or delayed), is_complete=not has_more)
 
     async def _return_due_jobs(self, context: RecipeCallContext) -> bool:
         """Move the first delayed jobs whose timers have expired. Return whether there were any."""

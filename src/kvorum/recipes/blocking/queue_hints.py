@@ -24,8 +24,17 @@ class State(NamedTuple):
     place: Place
     is_alone: bool = False
     """Whether no job is taken or delayed."""
+    is_complete: bool = False
+    """Whether there are no further jobs."""
     is_guess: bool = False
     """Whether it comes from `Hints` instead, so that the claim must check it."""
+
+
+class _Upcoming(NamedTuple):
+    """The next jobs, while there seems to be no other worker."""
+
+    jobs: list[Entry]
+    is_complete: bool
 
 
 class Hints:
@@ -38,17 +47,27 @@ class Hints:
     _first_job = ""
 
     def __init__(self) -> None:
-        self.upcoming = RecentState[list[Entry]]()
-        """The next jobs, while there seems to be no other worker."""
+        self.upcoming = RecentState[_Upcoming]()
 
     def guess_state(self) -> State | None:
-        if not (jobs := self.upcoming.take()):
+        if (upcoming := self.upcoming.take()) is None or not upcoming.jobs:
             return None
-        self.upcoming.keep(jobs[1:])
-        return State(jobs[:1], Place(self.revision), is_guess=True)
+        self.upcoming.keep(_Upcoming(upcoming.jobs[1:], upcoming.is_complete))
+        return State(upcoming.jobs[:1], Place(self.revision), is_guess=True)
 
-    def record_added(self, key: str, revision: int) -> None:
-        self.upcoming.keep(self.upcoming.take() or [Entry(key, b"", revision, revision, 1, 0)])
+    def record_read(self, state: State) -> None:
+        """Call this before the worker takes the first free job."""
+        if state.is_alone and state.free and all(job.version == 1 for job in state.free):
+            self.upcoming.keep(_Upcoming(state.free[1:], state.is_complete))
+
+    def record_added(self, key: str, revision: int, *, is_last: bool) -> None:
+        """Only guess a job with none ahead of it, because etcd would read all of those."""
+        if (upcoming := self.upcoming.take()) is None:
+            return
+        if upcoming.is_complete and not upcoming.jobs:
+            self.upcoming.keep(_Upcoming([Entry(key, b"", revision, revision, 1, 0)], is_last))
+        else:
+            self.upcoming.keep(_Upcoming(upcoming.jobs, is_complete=False))
 
     def choose_job(self, state: State) -> int:
         """Return the index of the free job for the worker that has joined last."""

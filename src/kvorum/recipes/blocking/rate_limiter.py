@@ -17,7 +17,7 @@ from __future__ import annotations
 from contextlib import suppress
 from math import ceil, inf
 from os import urandom
-from time import time
+from time import monotonic, time
 from typing import Any, Final, NamedTuple
 
 from kvorum.client import (
@@ -52,6 +52,8 @@ _MICROSECONDS: Final = 1_000_000
 _MAX_SCANNED_CALLS: Final = 100
 """How many calls are read to find out when the next is allowed. Beyond that, they are counted."""
 _SEARCH_PRECISION_SECONDS: Final = 0.001
+_MAX_DELAY_SHARE: Final = 0.1
+"""The part of the period after which a response is too late."""
 
 
 class _Counted(NamedTuple):
@@ -140,6 +142,7 @@ class RateLimiter:
                 counted = recent
             room = min(self._limit - counted.calls, self._max_batch)
             when = [] if recent is None else self._list_checks(recent)
+            late_at = monotonic() + self._period * _MAX_DELAY_SHARE
             try:
                 taken, state = self._add_calls(room, context, callers or Callers(), when)
             except LeaseLost:
@@ -149,7 +152,9 @@ class RateLimiter:
             except InvalidRequest as error:
                 self._max_batch = shrink_refused_batch(error, room)
             else:
-                if taken:
+                # A call counts from its request on. With a read before it, that would have waited
+                # for a server that has stalled.
+                if taken and (recent is None or monotonic() < late_at):
                     if (calls := state.counts[0] + taken) < self._limit:
                         self._recent.keep(_Counted(calls, counted.numbered_at))
                     return 0

@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+import asyncio
 import gc
 import random
 from collections import Counter
+from contextlib import suppress
+from contextvars import ContextVar
 from unittest.mock import patch
 
 import pytest
 
-from kvorum import Client, LeaseLost
+from kvorum import AsyncClient, Client, LeaseLost
 from kvorum.client.aio import resource_lifecycle, spare_leases
 from kvorum.client.internal import send
 from kvorum.client.rpc_methods import LEASE_REVOKE, LEASES, TXN
@@ -143,3 +146,42 @@ def test_forgotten_short_hold_is_released(observer):
     observer.lock("lock", ttl=600).__enter__()
     gc.collect()
     wait_for(lambda: not list_leases(observer), "the release")
+
+
+async def cancel_other_tasks():
+    for task in asyncio.all_tasks() - {asyncio.current_task()}:
+        task.cancel()
+    await asyncio.sleep(0)
+
+
+def test_holds_are_watched_after_all_tasks_were_cancelled(member, observer):
+    caller, losses = ContextVar("caller"), []
+
+    async def main():
+        async with AsyncClient(member.endpoint, timeout=HANG_SECONDS) as db:
+            await db.revision()
+            caller.set("ada")
+            first = asyncio.create_task(db.lease().acquire())
+            await asyncio.sleep(0)  # it has just created the task that watches over it
+            await cancel_other_tasks()
+            await asyncio.wait([first])
+            caller.set("bob")
+            lock = await db.lock("lock", on_lost=lambda: losses.append(caller.get())).acquire()
+            observer.delete(lock.key)
+            await asyncio.to_thread(wait_for, lambda: losses == ["bob"], "the loss")
+
+    asyncio.run(main())
+
+
+def test_cancellations_leave_no_lease(member, observer, seed):
+    rng = random.Random(seed)
+
+    async def main():
+        async with AsyncClient(member.endpoint, timeout=HANG_SECONDS) as db:
+            for _ in range(200):
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(rng.uniform(0, 0.005)), db.lock("lock", ttl=600):
+                        pass
+            await asyncio.to_thread(wait_for, lambda: not list_leases(observer), "no leases")
+
+    asyncio.run(main())
