@@ -67,6 +67,7 @@ METRICS: Final = {
     "seconds": MetricSpec("seconds", 2, "lower"),
     "cpu_seconds": MetricSpec("server CPU, s", 1, "lower"),
     "cpu_ms": MetricSpec("server CPU, ms", 0, "lower"),
+    "wall_ms": MetricSpec("wall time, ms", 1, "lower"),
     "start_seconds": MetricSpec("start to first get, s", 2, "lower"),
     "keys": MetricSpec("keys", 0, ""),
     "first_put_seconds": MetricSpec("seconds to first put", 3, "lower"),
