@@ -6,7 +6,7 @@ import errno
 import os
 from typing import Final
 
-from kvorum.common.errors import Code, MemoryBudgetExhausted
+from kvorum.common.status_codes import MEMORY_BUDGET_EXHAUSTED_MESSAGE, Code
 from kvorum.http2.core.grpc_headers import RpcError
 
 
@@ -174,7 +174,7 @@ def is_transient(error: RpcError) -> bool:
     return (
         error.code in _TRANSIENT_CODES
         or error.message in _CONTEXT_ERROR_MESSAGES
-        or error.message == MemoryBudgetExhausted.message
+        or error.message == MEMORY_BUDGET_EXHAUSTED_MESSAGE
         or was_not_applied(error)
     )
 

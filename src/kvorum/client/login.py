@@ -15,7 +15,7 @@ from kvorum.client.plan import DetachedStep, Endpoint, Metadata, Plan, RpcAttemp
 from kvorum.client.rpc_methods import AUTHENTICATE
 from kvorum.client.settings import DEFAULT_TIMEOUT_SECONDS, ClientSettings
 from kvorum.common.backoff import Backoff
-from kvorum.common.errors import Code
+from kvorum.common.status_codes import Code
 from kvorum.http2.core.grpc_headers import RpcError
 from kvorum.pb import etcdserverpb as pb
 

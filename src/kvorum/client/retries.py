@@ -22,7 +22,7 @@ from kvorum.client.errors import (
 from kvorum.client.plan import Endpoint, Plan, SleepStep
 from kvorum.client.rpc_methods import KEEP_ALIVE
 from kvorum.common.backoff import Backoff
-from kvorum.common.errors import Code
+from kvorum.common.status_codes import Code
 from kvorum.http2.core.grpc_headers import RpcError
 from kvorum.net.lookup import is_resolving
 

@@ -24,7 +24,7 @@ from kvorum.client.retries import MIN_ATTEMPT_SECONDS, RetryState
 from kvorum.client.rpc_methods import AUTH_STATUS, KEEP_ALIVE, MEMBER_LIST, WATCH, RpcMethod
 from kvorum.client.settings import CONNECT_TIMEOUT_SECONDS, ClientSettings, parse_endpoint
 from kvorum.client.timeline import Timeline, is_linearizable
-from kvorum.common.errors import Code
+from kvorum.common.status_codes import Code
 from kvorum.http2.core.grpc_headers import RpcError
 from kvorum.http2.core.limits import Limits
 from kvorum.pb import etcdserverpb as pb

@@ -8,8 +8,10 @@ Any part of Kvorum can raise these errors, and the API layer sends the code and 
 from __future__ import annotations
 
 from collections.abc import Callable
-from enum import IntEnum
 from typing import ClassVar
+
+from kvorum.common.status_codes import MEMORY_BUDGET_EXHAUSTED_MESSAGE
+from kvorum.common.status_codes import Code as Code
 
 ErrorReporter = Callable[[str, BaseException], None]
 """Called when an internal error occurs while serving a client.
@@ -17,28 +19,6 @@ ErrorReporter = Callable[[str, BaseException], None]
 It receives what was being served, such as ``POST /v3/kv/put`` or the path of a method, and the
 exception. Invalid requests do not count as internal errors: the client receives an error response.
 """
-
-
-class Code(IntEnum):
-    """gRPC status codes, with their numbers in the protocol."""
-
-    OK = 0
-    CANCELLED = 1
-    UNKNOWN = 2
-    INVALID_ARGUMENT = 3
-    DEADLINE_EXCEEDED = 4
-    NOT_FOUND = 5
-    ALREADY_EXISTS = 6
-    PERMISSION_DENIED = 7
-    RESOURCE_EXHAUSTED = 8
-    FAILED_PRECONDITION = 9
-    ABORTED = 10
-    OUT_OF_RANGE = 11
-    UNIMPLEMENTED = 12
-    INTERNAL = 13
-    UNAVAILABLE = 14
-    DATA_LOSS = 15
-    UNAUTHENTICATED = 16
 
 
 class EtcdError(Exception):
@@ -305,10 +285,7 @@ class Corrupt(EtcdError, code=Code.DATA_LOSS, message="etcdserver: corrupt clust
 
 
 class MemoryBudgetExhausted(
-    EtcdError,
-    code=Code.RESOURCE_EXHAUSTED,
-    message="kvorum: the server's memory for requests is used up; try again later, or raise"
-    " --memory-budget-bytes",
+    EtcdError, code=Code.RESOURCE_EXHAUSTED, message=MEMORY_BUDGET_EXHAUSTED_MESSAGE
 ): ...
 
 

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from kvorum.client.plan import DeadlineExceeded, OverlappedWork, PipelinedCall, RpcAttemptStep
 from kvorum.client.settings import CONNECT_TIMEOUT_SECONDS
-from kvorum.common.errors import Code
+from kvorum.common.status_codes import Code
 from kvorum.http2.client.connection import (
     NO_RESPONSE_MESSAGE,
     ClientCall,

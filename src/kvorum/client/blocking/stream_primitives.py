@@ -8,7 +8,7 @@ from typing import Final
 
 from kvorum.client.blocking.connection import Connection, ConnectionClosedError
 from kvorum.client.plan import DeadlineExceeded, RpcAttemptStep
-from kvorum.common.errors import Code
+from kvorum.common.status_codes import Code
 from kvorum.http2.core.grpc_headers import RpcError
 
 __all__ = [

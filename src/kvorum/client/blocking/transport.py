@@ -24,7 +24,7 @@ from kvorum.client.plan import (
     SleepStep,
 )
 from kvorum.client.session import SharedConnectionState, format_unclosed_warning
-from kvorum.common.errors import Code
+from kvorum.common.status_codes import Code
 from kvorum.http2.core.grpc_headers import RpcError
 from kvorum.net.lookup import keep_for_retry
 from kvorum.net.urls import URL

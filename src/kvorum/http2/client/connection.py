@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any, Final, Protocol
 
-from kvorum.common.errors import Code
+from kvorum.common.status_codes import Code
 from kvorum.http2.core import frames
 from kvorum.http2.core.endpoint import BaseHttp2Connection
 from kvorum.http2.core.frames import (

@@ -8,8 +8,8 @@ import binascii
 import re
 from typing import Final
 
-from kvorum.common.errors import Code
 from kvorum.common.gocompat.text_format import quote
+from kvorum.common.status_codes import Code
 
 TIME_UNITS: Final = {b"H": 3600.0, b"M": 60.0, b"S": 1.0, b"m": 1e-3, b"u": 1e-6, b"n": 1e-9}
 
