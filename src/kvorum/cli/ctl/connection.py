@@ -70,9 +70,12 @@ class Connection:
             method, request, self.timeout, at=endpoint, leaderless=allow_no_leader
         )
         response = self._transport.run(operation)
+        # A negative limit means no limit, and no message can exceed the default. Finding the size
+        # takes longer than parsing the response.
+        if not 0 <= self._max_response_bytes < _MAX_RESPONSE_BYTES:
+            return response
         size = response.ByteSize()  # type: ignore[attr-defined]
-        # A negative limit means no limit.
-        if size > self._max_response_bytes >= 0:
+        if size > self._max_response_bytes:
             text = f"grpc: received message larger than max ({size} vs. {self._max_response_bytes})"
             is_write = method.writes or not method.retryable
             raise _make_too_large_error(f"{text}. The request was executed" if is_write else text)

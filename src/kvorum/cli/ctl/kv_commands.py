@@ -6,7 +6,12 @@ import sys
 from typing import TYPE_CHECKING, Any, Final
 
 from kvorum.cli.ctl.connection import Connection, encode_arg, require_args
-from kvorum.cli.ctl.printer import check_output_format, format_key_values, print_response
+from kvorum.cli.ctl.printer import (
+    check_output_format,
+    format_key_values,
+    iter_key_value_lines,
+    print_response,
+)
 from kvorum.cli.framework.argparser import INT, Invocation
 from kvorum.cli.framework.errors import EXIT_BAD_ARGS, EXIT_UNSUPPORTED, CommandError
 from kvorum.client.errors import Error
@@ -45,7 +50,7 @@ def run_get(invocation: Invocation) -> int:
     return print_response(
         invocation,
         response,
-        lambda: format_key_values(response.kvs, is_hex=invocation["hex"], with_keys=with_keys),
+        lambda: iter_key_value_lines(response.kvs, is_hex=invocation["hex"], with_keys=with_keys),
     )
 
 

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import os
 import sys
-from collections.abc import Callable, Iterable, Sequence
+from binascii import b2a_base64, hexlify
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
 from kvorum.cli.framework.argparser import Invocation
@@ -21,6 +22,12 @@ DEFAULT_FORMATS: Final = frozenset({"fields", "json", "protobuf", "simple"})
 BASIC_FORMATS: Final = frozenset({"json", "protobuf", "simple"})
 TEXT_FORMATS: Final = frozenset({"fields", "json", "simple", "table"})
 
+_WRITE_BYTES: Final = 64 * 1024
+"""Long output is written in parts of about this size. Filling new memory with all of it would take
+longer than formatting it."""
+_KEY_VALUE_LISTS: Final = frozenset({"kvs", "prev_kvs"})
+"""The fields of responses that can contain all keys of a store."""
+
 
 def check_output_format(invocation: Invocation, supported: frozenset[str] = DEFAULT_FORMATS) -> str:
     """Return the output format. Raises `CommandError` if this command does not support it. Call
@@ -34,15 +41,15 @@ def check_output_format(invocation: Invocation, supported: frozenset[str] = DEFA
 
 
 def print_response(
-    invocation: Invocation, response: Message, simple: Callable[[], bytes | str]
+    invocation: Invocation, response: Message, simple: Callable[[], bytes | str | Iterator[bytes]]
 ) -> int:
-    """Print a response. ``simple`` returns the output in the simple format. Return the exit code
-    0."""
+    """Print a response. ``simple`` returns the output in the simple format, whole or in parts.
+    Return the exit code 0."""
     output_format = invocation["write-out"]
     if output_format == "simple":
         write_stdout(simple())
     elif output_format == "json":
-        print_json(to_go_json_dict(response))
+        write_stdout(_iter_json_parts(response))
     elif output_format == "protobuf":
         write_stdout(response.SerializeToString())
     else:
@@ -52,10 +59,15 @@ def print_response(
     return 0
 
 
-def write_stdout(data: bytes | str) -> None:
+def write_stdout(data: bytes | str | Iterator[bytes]) -> None:
     """Print output exactly like etcdctl, but without control codes if it goes to a terminal. Line
-    breaks stay, so names and keys must pass through `format_name` or `format_key` first."""
-    if sys.stdout.isatty():
+    breaks stay, so names and keys must pass through `format_name` or `format_key` first.
+
+    If the output is in parts, each must end with a complete character."""
+    if not isinstance(data, bytes | str):
+        for batch in _join_small_parts(data):
+            write_stdout(batch)
+    elif sys.stdout.isatty():
         text = data if isinstance(data, str) else data.decode("utf-8", "surrogateescape")
         sys.stdout.write(escape_lines_for_terminal(text))
     elif isinstance(data, str):
@@ -64,6 +76,18 @@ def write_stdout(data: bytes | str) -> None:
         # Text that was written before is still in a separate buffer.
         sys.stdout.flush()
         sys.stdout.buffer.write(data)
+
+
+def _join_small_parts(parts: Iterator[bytes]) -> Iterator[bytes]:
+    batch: list[bytes] = []
+    size = 0
+    for part in parts:
+        batch.append(part)
+        size += len(part)
+        if size >= _WRITE_BYTES:
+            yield b"".join(batch)
+            batch, size = [], 0
+    yield b"".join(batch)
 
 
 def format_name(name: str) -> str:
@@ -95,17 +119,54 @@ def to_go_json_dict(message: Message) -> dict[str, Any]:
     transaction's response are below ``Response``."""
     result: dict[str, Any] = {}
     for field, value in message.ListFields():
-        if hasattr(value, "ListFields"):
-            value = to_go_json_dict(value)
-        elif not isinstance(value, str | bytes | int | float):
-            value = [
-                to_go_json_dict(item) if hasattr(item, "ListFields") else item for item in value
-            ]
-        if field.containing_oneof is None:
-            result[field.name] = value
-        else:
-            result["Response"] = {field.name: value}
+        result |= _convert_field(field, value)
     return result
+
+
+def _convert_field(field: Any, value: Any) -> dict[str, Any]:
+    if hasattr(value, "ListFields"):
+        value = to_go_json_dict(value)
+    elif not isinstance(value, str | bytes | int | float):
+        value = [to_go_json_dict(item) if hasattr(item, "ListFields") else item for item in value]
+    entry = {field.name: value}
+    return entry if field.containing_oneof is None else {"Response": entry}
+
+
+def _iter_json_parts(response: Message) -> Iterator[bytes]:
+    """Yield the line that `print_json` would print for `to_go_json_dict`. For lists of keys, this
+    is several times faster."""
+    from kvorum.cli.framework.go_format import to_go_json
+
+    yield b"{"
+    for index, (field, value) in enumerate(response.ListFields()):
+        if index:
+            yield b","
+        if field.name in _KEY_VALUE_LISTS:
+            yield f'"{field.name}":['.encode()
+            for position, pair in enumerate(value):
+                yield _format_pair_as_json(pair, b"," if position else b"")
+            yield b"]"
+        else:
+            yield to_go_json(_convert_field(field, value))[1:-1].encode()
+    yield b"}\n"
+
+
+def _format_pair_as_json(pair: mvccpb.KeyValue, separator: bytes) -> bytes:
+    key, create, mod, version = pair.key, pair.create_revision, pair.mod_revision, pair.version
+    if not (key and create and mod and version):  # every stored key has these
+        from kvorum.cli.framework.go_format import to_go_json
+
+        return separator + to_go_json(to_go_json_dict(pair)).encode()
+    value, lease = pair.value, pair.lease
+    return b'%b{"key":"%b","create_revision":%d,"mod_revision":%d,"version":%d%b%b}' % (
+        separator,
+        b2a_base64(key, newline=False),
+        create,
+        mod,
+        version,
+        b',"value":"%b"' % b2a_base64(value, newline=False) if value else b"",
+        b',"lease":%d' % lease if lease else b"",
+    )
 
 
 def print_rows(
@@ -131,19 +192,28 @@ def print_rows(
 
 
 def hex_escape(data: bytes) -> bytes:
-    return b"".join(b"\\x%02x" % byte for byte in data)
+    """Return ``\\x`` and two digits for each byte."""
+    digits = hexlify(data)
+    escaped = bytearray(b"\\x00") * len(data)
+    escaped[2::4] = digits[0::2]
+    escaped[3::4] = digits[1::2]
+    return bytes(escaped)
 
 
-def format_key_values(
-    pairs: Iterable[mvccpb.KeyValue], *, is_hex: bool, with_keys: bool = True
-) -> bytes:
+def format_key_values(pairs: Iterable[mvccpb.KeyValue], *, is_hex: bool) -> bytes:
     """Return one line for each key, and one for its value."""
-    parts: list[bytes] = []
+    return b"".join(iter_key_value_lines(pairs, is_hex=is_hex))
+
+
+def iter_key_value_lines(
+    pairs: Iterable[mvccpb.KeyValue], *, is_hex: bool, with_keys: bool = True
+) -> Iterator[bytes]:
+    """Like `format_key_values`, but yield the lines of each pair."""
+    is_terminal = sys.stdout.isatty()
     for pair in pairs:
-        texts = (
-            [pair.key if is_hex else format_key(pair.key), pair.value]
-            if with_keys
-            else [pair.value]
-        )
-        parts += map(hex_escape, texts) if is_hex else texts
-    return b"\n".join([*parts, b""])
+        key, value = pair.key, pair.value
+        if is_hex:
+            key, value = hex_escape(key), hex_escape(value)
+        elif is_terminal:
+            key = format_key(key)
+        yield b"%b\n%b\n" % (key, value) if with_keys else value + b"\n"

@@ -25,7 +25,21 @@ def quote(text: str) -> str:
     """
     if text.isprintable() and '"' not in text and "\\" not in text:
         return f'"{text}"'
-    return f'"{"".join(map(_escape_char, text))}"'
+    return f'"{text.translate(_ESCAPE_TABLE)}"'
+
+
+class _EscapeTable(dict[int, str]):
+    """Fills itself with the characters that are common in binary data. The others are not kept,
+    because there are a million of them."""
+
+    def __missing__(self, code: int) -> str:
+        escaped = _escape_char(chr(code))
+        if code < 0x800 or 0xDC80 <= code <= 0xDCFF:
+            self[code] = escaped
+        return escaped
+
+
+_ESCAPE_TABLE: Final = _EscapeTable()
 
 
 def _escape_char(char: str) -> str:
