@@ -16,6 +16,10 @@ def kvorum() -> int:
 
 def kvorumctl() -> int:
     _exit_if_server_not_installed()
+    from kvorum.cli.framework.deferred_imports import defer_modules, defer_package
+
+    defer_modules("array", "base64", "calendar", "logging", "random", "selectors", "shlex")
+    defer_package("hpack")
     from kvorum.cli.ctl.main import run_and_exit
 
     run_and_exit()

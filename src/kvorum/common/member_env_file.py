@@ -26,12 +26,13 @@ NEW_LOCAL_ID_FILE: Final = "local.id.new"
 """Has the ID until the member's files exist. After that, missing ones mean lost data."""
 UNFINISHED_RESTORE_FILE: Final = "restore.unfinished"
 """Exists from the start of ``kvorumutl restore-local`` until it has succeeded."""
-_ASSIGNMENT: Final = re.compile(
+# Most processes use neither pattern, so `re` compiles them on demand.
+_ASSIGNMENT: Final = (
     r"(?:export\s+)?(?P<name>\w+)\s*=\s*"
     r"""(?:(?P<quote>["'])(?P<quoted>.*?)(?P=quote)|(?P<plain>.*?))"""
     r"(?:\s+#.*)?"
 )
-_NEEDS_QUOTES: Final = re.compile(r"""^[\s"']|\s#|\s$""")
+_NEEDS_QUOTES: Final = r"""^[\s"']|\s#|\s$"""
 
 
 class DirectoryMode(Enum):
@@ -65,7 +66,7 @@ def read_env_file(path: str) -> dict[str, str]:
 
     As in a shell, there may be comments, ``export``, and quotes around a value.
     """
-    matches = (_ASSIGNMENT.fullmatch(line.strip()) for line in read_text(path).split("\n"))
+    matches = (re.fullmatch(_ASSIGNMENT, line.strip()) for line in read_text(path).split("\n"))
     return {one["name"]: one["quoted"] or one["plain"] or "" for one in matches if one}
 
 
@@ -83,7 +84,7 @@ def format_env_file(variables: Mapping[str, str]) -> str:
     """Return a file for `read_env_file`. Values are quoted only if it would misread them, because
     ``docker --env-file`` keeps quotes."""
     return "".join(
-        f"{name}='{value}'\n" if _NEEDS_QUOTES.search(value) else f"{name}={value}\n"
+        f"{name}='{value}'\n" if re.search(_NEEDS_QUOTES, value) else f"{name}={value}\n"
         for name, value in variables.items()
     )
 

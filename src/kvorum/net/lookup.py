@@ -33,8 +33,6 @@ _Query: TypeAlias = Callable[[str], list[Any]]
 
 _latest: Final[PerProcess[dict[tuple[_Query, str], Lookup]]] = PerProcess(dict)
 
-log: Final = logging.getLogger("kvorum.dns")
-
 
 class Lookup:
     """One call of the resolver. Any number of threads and event loops can wait for it."""
@@ -90,7 +88,7 @@ class Lookup:
             if (seconds := monotonic() - started_at) >= SLOW_LOOKUP_SECONDS:
                 if self.results:
                     self._expires_at = monotonic() + RETRY_WINDOW_SECONDS
-                log.warning(
+                logging.getLogger("kvorum.dns").warning(
                     "the DNS lookup of %s took %.1f s%s: check this machine's name servers",
                     self.host,
                     seconds,

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import hpack
 import pytest
+from hpack.table import HeaderTable
 from hypothesis import given
 from hypothesis import strategies as st
 
 from kvorum.http2.core.frames import ErrorCode, Http2ConnectionError
 from kvorum.http2.core.hpack import FIRST_DYNAMIC_INDEX, HpackDecoder
+from kvorum.http2.core.hpack_static_table import STATIC_TABLE
 
 MAX_HEADER_LIST_BYTES = 65536
 
@@ -88,6 +90,10 @@ def test_oversized_header_list_is_rejected_but_table_stays_in_sync() -> None:
         (b"x-next", b"1"),
         (b"x-big", b"v" * 3000),
     ]
+
+
+def test_static_table_matches_library() -> None:
+    assert tuple(HeaderTable.STATIC_TABLE) == STATIC_TABLE
 
 
 def test_generation_increases_when_dynamic_table_changes() -> None:

@@ -15,7 +15,6 @@ from kvorum.client.errors import (
     QuotaExceeded,
     Unavailable,
 )
-from kvorum.provisioning.admin_access import explain_refused_password
 
 _AUTH_FAILED_MESSAGE: Final = "etcdserver: authentication failed, invalid user ID or password"
 _SERVER_ERROR_PREFIXES: Final = ("etcdserver: ", "etcdserver/", "raft")
@@ -92,6 +91,8 @@ def to_command_error(
     if template:
         message = template.format(message)
     if error.message == _AUTH_FAILED_MESSAGE and PASSWORD_FILE_KEY in invocation.explicit_flags:
+        from kvorum.provisioning.admin_access import explain_refused_password
+
         hint = explain_refused_password(invocation.explicit_flags[PASSWORD_FILE_KEY])
     return CommandError(
         f"{message}\n{hint}" if hint else message + get_error_hint(error, invocation),

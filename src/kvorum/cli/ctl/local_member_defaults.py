@@ -19,8 +19,6 @@ from kvorum.common.member_env_file import (
 )
 from kvorum.common.run_dir import CLIENT_SOCKET, RUN_DIR, check_run_dir
 from kvorum.net.unix_sockets import shorten_socket_path
-from kvorum.provisioning.member_dir import MemberDir, find_local_member_dir
-from kvorum.provisioning.wait_reasons import load_wait_reason
 
 _ENDPOINT_FLAGS: Final = frozenset(("discovery-srv", "endpoints"))
 _SECURITY_FLAGS: Final = frozenset(
@@ -48,6 +46,8 @@ def apply_local_member_defaults(invocation: Invocation, environ: Mapping[str, st
             raise CommandError(str(error), EXIT_BAD_ARGS) from None
     if _ENDPOINT_FLAGS.intersection(invocation.explicit_flags):
         return
+    from kvorum.provisioning.member_dir import find_local_member_dir
+
     if DIR_ENV_VAR in environ:
         try:
             variables = read_member_client_env(environ[DIR_ENV_VAR])
@@ -87,6 +87,9 @@ def _check_local_store_runs(directory: str) -> None:
             probe.setblocking(False)
             probe.connect(path)
     except (ConnectionRefusedError, FileNotFoundError):
+        from kvorum.provisioning.member_dir import MemberDir
+        from kvorum.provisioning.wait_reasons import load_wait_reason
+
         state = "is stopped. It runs while a program that has called embed.local uses it"
         if reason := load_wait_reason(MemberDir(directory)):  # embed.join has been called instead
             state = f"is waiting: {reason}"

@@ -1,6 +1,6 @@
 """HPACK header compression (RFC 7541), optimized for repeated headers.
 
-The tables and the Huffman code are from the ``hpack`` library. The decoder itself is custom for
+The table of the Huffman code is from the ``hpack`` library. The decoder itself is custom for
 three reasons. Blocks of indexed fields are decoded in a fraction of the library's time, which
 matters because Go clients with a deadline send a different block for each call, so that caching
 whole blocks does not help. A header list that is too large must not end the connection. And
@@ -14,13 +14,12 @@ from collections.abc import Iterable
 from typing import Final
 
 from hpack.huffman_table import HUFFMAN_COMPLETE, HUFFMAN_EMIT_SYMBOL, HUFFMAN_FAIL, HUFFMAN_TABLE
-from hpack.table import HeaderTable
 
 from kvorum.http2.core.frames import ErrorCode, Http2ConnectionError
+from kvorum.http2.core.hpack_static_table import STATIC_TABLE
 
 HeaderField = tuple[bytes, bytes]
 
-STATIC_TABLE: Final[tuple[HeaderField, ...]] = tuple(HeaderTable.STATIC_TABLE)
 # RFC 7541 section 2.3.3: one address space, from 1.
 FIRST_DYNAMIC_INDEX: Final = len(STATIC_TABLE) + 1
 ENTRY_OVERHEAD: Final = 32  # section 4.1

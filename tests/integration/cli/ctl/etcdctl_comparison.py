@@ -156,7 +156,7 @@ def _extract_error_line(text: str) -> str:
 KVORUMCTL_COMMAND = (
     sys.executable,
     "-c",
-    "from kvorum.cli.ctl.main import run_and_exit; run_and_exit()",
+    "from kvorum.entry_points import kvorumctl; kvorumctl()",
 )
 """The command that runs kvorumctl in a new interpreter."""
 

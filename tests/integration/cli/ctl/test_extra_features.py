@@ -324,17 +324,36 @@ def test_debug_prints_flags_without_secrets(server: MemberProcess) -> None:
     assert "secret" not in result.error
 
 
-def test_get_imports_only_required_modules(server: MemberProcess) -> None:
-    script = "import sys; from kvorum.cli.ctl.main import main; main(); print(*sys.modules)"
-    result = subprocess.run(
-        [sys.executable, "-c", script, "--endpoints", server.endpoint, "get", "missing"],
-        capture_output=True,
-        text=True,
-        check=True,
-    )
-    loaded = set(result.stdout.split())
-    assert "kvorum.cli.ctl.kv_commands" in loaded
-    slow_imports = {"argparse", "asyncio", "dataclasses", "json", "ssl", "subprocess", "yaml"}
+LIST_LOADED_MODULES = """
+import os, sys, types
+from kvorum.entry_points import kvorumctl
+
+def print_and_exit(code):
+    loaded = (name for name, module in sys.modules.items() if type(module) is types.ModuleType)
+    print(*loaded, flush=True)
+    exit_now(code)
+
+exit_now, os._exit = os._exit, print_and_exit
+kvorumctl()
+"""
+
+
+@pytest.mark.parametrize(
+    "command", ["get missing", "put imports b", "endpoint health", "member list", "lease grant 1"]
+)
+def test_short_commands_import_only_required_modules(
+    server: MemberProcess, command: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.delenv("COVERAGE_PROCESS_CONFIG", raising=False)  # coverage imports some of them
+    args = ("--endpoints", server.endpoint, *command.split())
+    output = subprocess.check_output([sys.executable, "-c", LIST_LOADED_MODULES, *args], text=True)
+    loaded = set(output.splitlines()[-1].split())
+    assert "kvorum.cli.ctl.connection" in loaded
+    slow_imports = {
+        *("argparse", "asyncio", "calendar", "dataclasses", "hpack.hpack", "json", "logging"),
+        *("pathlib", "random", "ssl", "subprocess", "yaml"),
+        *("kvorum.common.errors", "kvorum.provisioning"),
+    }
     assert not loaded & slow_imports
     ctl_modules = {name for name in loaded if name.startswith("kvorum.cli.ctl.")}
-    assert len(ctl_modules) <= 6, ctl_modules
+    assert len(ctl_modules) <= 8, ctl_modules

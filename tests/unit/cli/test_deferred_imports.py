@@ -1,0 +1,52 @@
+"""Tests that deferred modules are loaded once, when one of their names is used."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Iterator
+from importlib import import_module
+from pathlib import Path
+
+import pytest
+
+from kvorum.cli.framework.deferred_imports import defer_modules, defer_package
+
+NAME = "deferred_example"
+
+
+@pytest.fixture
+def loads(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
+    """A file to which the example package adds a character whenever it is loaded."""
+    record, package = tmp_path / "loads", tmp_path / NAME
+    record.touch()
+    package.mkdir()
+    source = f"with open({str(record)!r}, 'a') as file: file.write('x')\nVALUE = 1\n"
+    (package / "__init__.py").write_text(source)
+    (package / "table.py").write_text("VALUE = 2\n")
+    monkeypatch.syspath_prepend(tmp_path)
+    yield record
+    for name in (NAME, f"{NAME}.table"):
+        sys.modules.pop(name, None)
+
+
+def test_module_is_loaded_on_first_use(loads: Path) -> None:
+    defer_modules(NAME)
+    module = __import__(NAME)
+    assert loads.read_text() == ""
+    assert module.VALUE == __import__(NAME).VALUE == 1
+    assert not hasattr(module, "missing")
+    assert loads.read_text() == "x"
+
+
+def test_loaded_module_is_kept(loads: Path) -> None:
+    module = import_module(NAME)
+    defer_modules(NAME)
+    defer_package(NAME)
+    assert sys.modules[NAME] is module
+
+
+def test_module_of_a_package_is_loaded_alone(loads: Path) -> None:
+    defer_package(NAME)
+    assert import_module(f"{NAME}.table").VALUE == 2
+    assert loads.read_text() == ""
+    assert import_module(NAME).VALUE == 1
