@@ -54,6 +54,7 @@ EXTRAS = {
 """No extra may name Kvorum itself, because an installer could look for that name in an index."""
 
 COMPILED_MODULES = {
+    "bolt": "layout trees",
     "common": "fair_queue key_ranges sorting step_timer",
     "common/metrics": "definitions types",
     "http2/client": "connection",

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import random
 import struct
 from collections.abc import Callable, Iterator
@@ -70,6 +71,28 @@ def test_deep_trees_and_overflow_pages_round_trip(
     write_test_file(path, large_content, page_size=1024)
     assert parse_bolt_file(path) == large_content
     assert read_bolt_file(path) == large_content
+
+
+def test_scans_of_one_file_can_alternate(tmp_path: Path, large_content: BucketContents) -> None:
+    path = tmp_path / "db"
+    write_test_file(path, large_content)
+    with BoltFile(path) as file:
+        pairs = list(zip(file.items(b"key"), file.items(b"odd"), strict=False))
+    expected = (sorted(large_content[name].items()) for name in (b"key", b"odd"))
+    assert pairs == list(zip(*expected, strict=False))
+
+
+def test_truncation_during_a_scan_is_reported(
+    tmp_path: Path, large_content: BucketContents
+) -> None:
+    path = tmp_path / "db"
+    write_test_file(path, large_content)
+    with BoltFile(path) as file:
+        items = file.items(b"key")
+        next(items)
+        os.truncate(path, 50 * PAGE_SIZE + 100)
+        with pytest.raises(BoltError, match="truncated"):
+            list(items)
 
 
 def test_small_buckets_are_inlined(tmp_path: Path) -> None:
