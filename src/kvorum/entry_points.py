@@ -27,6 +27,9 @@ def kvorumctl() -> int:
 
 def kvorumutl() -> int:
     _exit_if_server_not_installed()
+    from kvorum.cli.framework.deferred_imports import defer_modules
+
+    defer_modules("calendar", "hashlib", "socket", "traceback")
     from kvorum.cli.utl.main import main
 
     return main()

@@ -54,9 +54,9 @@ from kvorum.member.mvcc.offline_reader import read_last_revision
 from kvorum.member.wal.errors import WALError
 from kvorum.member.wal.reader import find_latest_snapshot, read_log
 from kvorum.pb import etcdserverpb as pb
-from kvorum.provisioning.database_io import SourceDatabase, open_database_readonly
 from kvorum.provisioning.errors import SetupError
 from kvorum.provisioning.restore import RestoreTarget
+from kvorum.provisioning.source_database import SourceDatabase, open_database_readonly
 from kvorum.provisioning.successor import create_successor
 
 _RESTART_ADVICE: Final = "Then stop the new members, delete their directories, and start again"

@@ -1,32 +1,21 @@
-"""Reads databases of etcd and Kvorum in the same way, and copies them in either format."""
+"""Copies and changes databases of etcd and Kvorum, in either format."""
 
 from __future__ import annotations
 
-import fcntl
 import os
 import shutil
-import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
-from itertools import chain
 from pathlib import Path
-from typing import Final, NamedTuple, TypeVar
 
-from kvorum.bolt.errors import BoltLockedError
-from kvorum.bolt.reader import BoltFile
 from kvorum.common.fsync import durable_rename
 from kvorum.common.progress import measure_file, report_phase
 from kvorum.common.types import KeyValuePair
-from kvorum.member.backend import Bucket, CorruptDatabaseError, DatabaseLockedError
+from kvorum.member.backend import Bucket
 from kvorum.member.backend.bulk_load import write_database
-from kvorum.member.backend.cross_process_reader import open_readonly_view
 from kvorum.member.backend.database import LOCK_SUFFIX, BucketWrites, Database
-from kvorum.member.backend.format_version import check_database_version
-from kvorum.member.backend.integrity_check import check_file_integrity
-from kvorum.member.backend.raw_file_copy import is_lmdb_file, read_lmdb_file_size
+from kvorum.member.backend.lmdb_header import is_lmdb_file
 from kvorum.member.backend.read_view import DatabaseView
-from kvorum.member.backend.tracked_view import TrackedView
-from kvorum.member.snap.bolt_backend_reader import BoltView
 from kvorum.member.snap.bolt_convert import (
     convert_bolt_to_backend,
     export_view_to_bolt,
@@ -34,31 +23,7 @@ from kvorum.member.snap.bolt_convert import (
 )
 from kvorum.member.snap.bolt_edit import update_bolt_buckets
 from kvorum.member.snap.snapshotter import TEMPORARY_PREFIX
-
-T = TypeVar("T")
-
-LOCK_RETRY_SECONDS: Final = 0.05
-"""Seconds between two attempts to open a database that is in use."""
-_CHUNK_RECORDS = 2000
-"""The number of records that are copied at a time."""
-
-
-class SourceDatabase(NamedTuple):
-    """An open database. ``size`` is in bytes and includes free pages.
-
-    If ``view`` differs from the contents of the file at ``path``, ``newest_revision`` is its newest
-    revision.
-    """
-
-    path: Path
-    is_bolt: bool
-    size: int
-    view: DatabaseView
-    newest_revision: int = 0
-
-    def read_bucket(self, bucket: str) -> dict[bytes, bytes]:
-        """Return all records of a small bucket."""
-        return dict(chain.from_iterable(self.view.chunks(bucket, _CHUNK_RECORDS)))
+from kvorum.provisioning.source_database import CHUNK_RECORDS, SourceDatabase
 
 
 class MetaBucketBuffer:
@@ -106,62 +71,6 @@ class BucketBuffer:
         ]
 
 
-def retry_while_locked(attempt: Callable[[], T], timeout: float) -> T:
-    """Try to open a database, and retry for up to ``timeout`` seconds while another process uses
-    it. 0 means no limit."""
-    deadline = time.monotonic() + timeout
-    while True:
-        try:
-            return attempt()
-        except (BoltLockedError, DatabaseLockedError):
-            if timeout and time.monotonic() >= deadline:
-                raise
-            time.sleep(LOCK_RETRY_SECONDS)
-
-
-@contextmanager
-def open_database_readonly(path: Path, timeout: float) -> Iterator[SourceDatabase]:
-    """Open a database of etcd or Kvorum for reading, with a lock that prevents writes.
-
-    Raises BoltError, BackendError or OSError if the database is corrupt, is from another release,
-    cannot be read, or is in use for longer than ``timeout`` seconds.
-    """
-    if is_lmdb_file(path):
-        with _hold_shared_lock(path, timeout):
-            check_database_version(path)
-            report_phase("Checking the database")
-            try:
-                check_file_integrity(path, check_records=True)
-            except CorruptDatabaseError as error:
-                raise CorruptDatabaseError(f"the database {path} is damaged: {error}") from error
-            size = read_lmdb_file_size(path)
-            with open_readonly_view(path, size, lock=False) as view:
-                yield SourceDatabase(path, False, size, TrackedView(view, view.count(Bucket.KEY)))
-    else:
-        with retry_while_locked(lambda: BoltFile(path), timeout) as file:
-            tracked = TrackedView(BoltView(file), file.db_size, in_bytes=True)
-            yield SourceDatabase(path, True, file.db_size, tracked)
-
-
-@contextmanager
-def _hold_shared_lock(path: Path, timeout: float) -> Iterator[None]:
-    """Hold a lock that several readers can share. Members hold an exclusive lock on their
-    database."""
-    fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
-    try:
-        retry_while_locked(lambda: _try_shared_flock(path, fd), timeout)
-        yield
-    finally:
-        os.close(fd)
-
-
-def _try_shared_flock(path: Path, fd: int) -> None:
-    try:
-        fcntl.flock(fd, fcntl.LOCK_SH | fcntl.LOCK_NB)
-    except BlockingIOError:
-        raise DatabaseLockedError(f"the database {path} is in use by another process") from None
-
-
 ExtraRecords = Mapping[Bucket, list[KeyValuePair]]
 """Records to append to each bucket."""
 
@@ -202,7 +111,7 @@ def _iter_record_batches(
     view: DatabaseView, extra: ExtraRecords
 ) -> Iterator[tuple[Bucket, list[KeyValuePair]]]:
     for bucket in Bucket:
-        for chunk in view.chunks(bucket, _CHUNK_RECORDS):
+        for chunk in view.chunks(bucket, CHUNK_RECORDS):
             yield bucket, chunk
         yield bucket, extra.get(bucket, [])
 

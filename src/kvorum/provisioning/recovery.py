@@ -29,11 +29,11 @@ from kvorum.member.server.errors import StartError
 from kvorum.member.server.repair.startup.file_checks import lock_database
 from kvorum.member.wal.errors import WALError
 from kvorum.provisioning.bootstrap import run_privately
-from kvorum.provisioning.database_io import open_database_readonly, retry_while_locked
 from kvorum.provisioning.errors import SetupError
 from kvorum.provisioning.member_dir import MemberDir
 from kvorum.provisioning.recovery_files import TOKEN_FILE, RecoveryFiles
 from kvorum.provisioning.restore import RestoreTarget
+from kvorum.provisioning.source_database import open_database_readonly, retry_while_locked
 from kvorum.provisioning.successor import create_successor, hash_password
 from kvorum.provisioning.survey import read_log_end
 

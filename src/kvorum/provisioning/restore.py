@@ -40,12 +40,8 @@ from kvorum.member.wal.log import WAL
 from kvorum.member.wal.snapshot_record import SnapshotRecord
 from kvorum.pb import etcdserverpb as pb
 from kvorum.pb import leasepb
-from kvorum.provisioning.database_io import (
-    MetaBucketBuffer,
-    SourceDatabase,
-    copy_database,
-    update_buckets,
-)
+from kvorum.provisioning.database_io import MetaBucketBuffer, copy_database, update_buckets
+from kvorum.provisioning.source_database import SourceDatabase
 
 lg = get_logger()
 

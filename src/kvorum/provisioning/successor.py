@@ -16,9 +16,10 @@ from kvorum.member.auth.store import ROOT, AuthStore
 from kvorum.member.backend import DB_FILE_NAME, Bucket
 from kvorum.pb import authpb
 from kvorum.pb import etcdserverpb as pb
-from kvorum.provisioning.database_io import BucketBuffer, SourceDatabase, update_buckets
+from kvorum.provisioning.database_io import BucketBuffer, update_buckets
 from kvorum.provisioning.default_settings import BCRYPT_COST
 from kvorum.provisioning.restore import RestoreTarget, restore_data_dir
+from kvorum.provisioning.source_database import SourceDatabase
 
 
 def create_successor(

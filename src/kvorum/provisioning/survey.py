@@ -24,8 +24,9 @@ from kvorum.net.dialer import Dialer
 from kvorum.net.tls.config import TlsConfigError
 from kvorum.net.tls_credentials import TlsCredentials
 from kvorum.pb import etcdserverpb as pb
-from kvorum.provisioning.database_io import BucketBuffer, open_database_readonly
+from kvorum.provisioning.database_io import BucketBuffer
 from kvorum.provisioning.errors import SetupError
+from kvorum.provisioning.source_database import open_database_readonly
 from kvorum.provisioning.wait_reasons import Presence
 
 _ATTEMPTS: Final = 2

@@ -11,7 +11,7 @@ from pathlib import Path
 from kvorum.embed.format_check import has_earlier_origin, list_earlier_uploads
 from kvorum.member.backend import DB_FILE_NAME
 from kvorum.member.backend.database import LOCK_SUFFIX
-from kvorum.member.backend.raw_file_copy import is_lmdb_file
+from kvorum.member.backend.lmdb_header import is_lmdb_file
 from kvorum.member.server.repair.startup.file_checks import has_content, lock_database
 from kvorum.member.snap.snapshotter import DB_SUFFIX
 from kvorum.upgrade import backup_files

@@ -23,7 +23,7 @@ from kvorum.common.directory_format import (
 from kvorum.common.member_env_file import find_directory_mode
 from kvorum.common.run_dir import RUN_DIR
 from kvorum.member.backend import BackendError, DatabaseLockedError
-from kvorum.member.backend.raw_file_copy import is_lmdb_file
+from kvorum.member.backend.lmdb_header import is_lmdb_file
 from kvorum.member.server.repair.startup.file_checks import lock_database
 from kvorum.member.wal.errors import WALError
 from kvorum.provisioning.member_dir import MemberDir

@@ -32,9 +32,9 @@ from kvorum.member.backend import Bucket
 from kvorum.member.bootstrap.initial_cluster import build_initial_cluster
 from kvorum.member.mvcc.offline_reader import read_live_records
 from kvorum.provisioning import archive_restore
-from kvorum.provisioning.database_io import SourceDatabase
 from kvorum.provisioning.errors import SetupError
 from kvorum.provisioning.restore import RestoreTarget
+from kvorum.provisioning.source_database import SourceDatabase
 from tests.integration.backup.model_cluster import URL
 
 _TOOLS: Final = {"kvorumctl": command_definitions.ROOT_COMMAND, "kvorumutl": utl_main.ROOT_COMMAND}

@@ -23,7 +23,8 @@ from kvorum.member.backend.defrag import DefragJob
 from kvorum.member.mvcc.revision import encode_rev_key
 from kvorum.member.server.snapshots import db_stream
 from kvorum.member.server.snapshots.db_chunk_sources import DatabaseChunkSource, open_bolt_source
-from kvorum.provisioning.database_io import copy_database, open_database_readonly
+from kvorum.provisioning.database_io import copy_database
+from kvorum.provisioning.source_database import open_database_readonly
 from kvorum.testing.members import Factory
 from tests.harness.async_runner import poll_until
 from tests.harness.embedded_member import async_test, make_member_config

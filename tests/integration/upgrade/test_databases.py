@@ -29,7 +29,7 @@ from kvorum.member.server.repair.startup.file_checks import lock_database
 from kvorum.member.server.snapshots.install import _check_received_database
 from kvorum.member.snap.errors import SnapError
 from kvorum.pb import insightpb, mvccpb
-from kvorum.provisioning.database_io import open_database_readonly
+from kvorum.provisioning.source_database import open_database_readonly
 from kvorum.upgrade import databases
 from kvorum.upgrade.errors import UpgradeError
 from tests.harness.free_ports import free_port

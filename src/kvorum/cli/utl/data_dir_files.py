@@ -11,8 +11,7 @@ from typing import Final
 from kvorum.bolt.errors import BoltError
 from kvorum.cli.framework.errors import CommandError
 from kvorum.common import log
-from kvorum.member.backend import DB_FILE_NAME, BackendError
-from kvorum.member.server.repair.datadir_manifest import DataDirManifest
+from kvorum.member.backend import BackendError
 from kvorum.member.snap.errors import SnapError
 from kvorum.member.wal.errors import WALError
 
@@ -60,6 +59,10 @@ def get_wal_dir(data_dir: Path) -> Path:
 def find_database_in_data_dir(data_dir: Path) -> Path:
     """Return the database that a Kvorum member would use in this directory. It may not exist.
     Raises `CommandError` if the manifest cannot be read."""
+    # Imported here, because commands that read a backup do not need them.
+    from kvorum.member.backend import DB_FILE_NAME
+    from kvorum.member.server.repair.datadir_manifest import DataDirManifest
+
     kvorum_db = get_snap_dir(data_dir) / DB_FILE_NAME
     etcd_db = kvorum_db.with_name(ETCD_DB_NAME)
     if kvorum_db.exists():

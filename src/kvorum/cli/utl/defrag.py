@@ -14,11 +14,8 @@ from kvorum.cli.utl.data_dir_files import (
     translate_file_errors,
 )
 from kvorum.common.log import get_logger, to_duration
-from kvorum.provisioning.database_io import (
-    copy_defragmented,
-    open_database_readonly,
-    replace_atomically,
-)
+from kvorum.provisioning.database_io import copy_defragmented, replace_atomically
+from kvorum.provisioning.source_database import open_database_readonly
 
 lg = get_logger()
 

@@ -16,7 +16,7 @@ from kvorum.cli.utl.data_dir_files import resolve_database_path, translate_file_
 from kvorum.member.backend.read_view import DatabaseView
 from kvorum.member.mvcc.offline_reader import read_live_records
 from kvorum.pb import mvccpb
-from kvorum.provisioning.database_io import open_database_readonly
+from kvorum.provisioning.source_database import open_database_readonly
 
 
 def run_export(invocation: Invocation) -> int:

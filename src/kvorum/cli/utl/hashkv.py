@@ -16,7 +16,7 @@ from kvorum.member.mvcc.offline_reader import (
     read_compact_revision,
     read_last_revision,
 )
-from kvorum.provisioning.database_io import open_database_readonly
+from kvorum.provisioning.source_database import open_database_readonly
 
 
 def run_hashkv(invocation: Invocation) -> int:

@@ -24,7 +24,7 @@ from kvorum.common.shell_commands import format_command
 from kvorum.common.stdio import escape_lines_for_terminal
 from kvorum.config.cluster_settings import QUOTA, get_values, parse_quota
 from kvorum.member.backend import DB_FILE_NAME, Bucket
-from kvorum.member.backend.raw_file_copy import is_lmdb_file
+from kvorum.member.backend.lmdb_header import is_lmdb_file
 from kvorum.member.membership.cluster_version import Version
 from kvorum.member.server.apply.meta_bucket import (
     delete_storage_version,
@@ -44,10 +44,10 @@ from kvorum.member.wal.reader import find_latest_snapshot, read_log
 from kvorum.provisioning.database_io import (
     MetaBucketBuffer,
     copy_database,
-    open_database_readonly,
     replace_atomically,
     update_buckets,
 )
+from kvorum.provisioning.source_database import open_database_readonly
 
 MIN_TARGET_VERSION = Version(3, 5)
 BACKUP_SUFFIX = ".old"

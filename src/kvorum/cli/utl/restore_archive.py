@@ -32,8 +32,8 @@ from kvorum.common.gocompat.text_format import format_byte_size
 from kvorum.common.shell_commands import format_command
 from kvorum.member.backend import Bucket
 from kvorum.member.bootstrap.initial_cluster import InitialCluster
-from kvorum.provisioning.database_io import SourceDatabase
 from kvorum.provisioning.restore import RestoreTarget, restore_data_dir
+from kvorum.provisioning.source_database import SourceDatabase
 
 _REPEATED_FLAGS: Final = (
     *("initial-cluster", "data-dir", "wal-dir", "prefix", "to-etcd"),

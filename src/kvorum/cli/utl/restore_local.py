@@ -32,9 +32,9 @@ from kvorum.common.private_files import write_private_file
 from kvorum.local_store.directory import WAL_SEGMENT_BYTES
 from kvorum.member.bootstrap.initial_cluster import build_initial_cluster
 from kvorum.member.mvcc.offline_reader import read_last_revision
-from kvorum.provisioning.database_io import SourceDatabase, open_database_readonly
 from kvorum.provisioning.member_dir import MemberDir
 from kvorum.provisioning.restore import RestoreTarget
+from kvorum.provisioning.source_database import SourceDatabase, open_database_readonly
 from kvorum.provisioning.successor import create_local_copy
 
 _DOWNLOAD_DIR: Final = "data.loaded"

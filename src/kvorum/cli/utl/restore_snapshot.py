@@ -29,10 +29,8 @@ from kvorum.member.server.repair.startup.file_checks import (
 )
 from kvorum.member.wal.segment_names import QUARANTINE_DIR_PREFIX
 from kvorum.net.urls import URL, parse_initial_cluster, parse_urls
-from kvorum.provisioning.database_io import (
-    open_database_readonly,
-)
 from kvorum.provisioning.restore import RestoreTarget, list_leases_until_restore, restore_data_dir
+from kvorum.provisioning.source_database import open_database_readonly
 
 
 def run_snapshot_restore(invocation: Invocation) -> int:

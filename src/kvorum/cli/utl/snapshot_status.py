@@ -17,7 +17,7 @@ from kvorum.member.backend import Bucket
 from kvorum.member.backend.hash import extend_crc
 from kvorum.member.mvcc.kv_codec import decode_key
 from kvorum.member.mvcc.revision import REV_KEY_LEN, main_revision
-from kvorum.provisioning.database_io import SourceDatabase, open_database_readonly
+from kvorum.provisioning.source_database import SourceDatabase, open_database_readonly
 
 _CHUNK_RECORDS = 500
 
@@ -66,10 +66,11 @@ class _LiveKeyTracker:
 
     def add_records(self, chunk: list[KeyValuePair]) -> None:
         self.revision = main_revision(chunk[-1][0])
+        revisions, records = zip(*chunk, strict=True)
         # Most parts of a database contain no deletions, so the records need not be checked one by
         # one.
-        if all(len(revision) == REV_KEY_LEN for revision, _ in chunk):
-            self.live.update(decode_key(record) for _, record in chunk)
+        if set(map(len, revisions)) == {REV_KEY_LEN}:
+            self.live.update(map(decode_key, records))
             return
         for revision, record in chunk:
             if len(revision) == REV_KEY_LEN:

@@ -18,16 +18,13 @@ from kvorum.common.progress import report_phase
 from kvorum.common.types import KeyValuePair
 from kvorum.member.backend import BackendError, Bucket, DatabaseLockedError
 from kvorum.member.backend.errors import DatabaseFormatError
-from kvorum.member.backend.raw_file_copy import is_lmdb_file
+from kvorum.member.backend.lmdb_header import is_lmdb_file
 from kvorum.member.membership import ClusterMember
 from kvorum.member.mvcc.revision import REV_KEY_LEN, REV_SEPARATOR, main_revision
 from kvorum.member.server.apply.meta_bucket import read_consistent_index
 from kvorum.pb import authpb, leasepb, mvccpb
-from kvorum.provisioning.database_io import (
-    MetaBucketBuffer,
-    open_database_readonly,
-    retry_while_locked,
-)
+from kvorum.provisioning.database_io import MetaBucketBuffer
+from kvorum.provisioning.source_database import open_database_readonly, retry_while_locked
 
 _CHUNK_RECORDS: Final = 500
 

@@ -7,15 +7,12 @@ Start reading with ``bucket.py`` (how keys are stored), then ``database.py`` (ho
 and written), ``write_buffer.py``, ``committer.py`` and ``backend.py``.
 """
 
-from kvorum.member.backend.backend import DB_FILE_NAME, INDEX_FILE_NAME, Backend
+from __future__ import annotations
+
+from importlib import import_module
+from typing import TYPE_CHECKING
+
 from kvorum.member.backend.bucket import LMDB_MAX_KEY_BYTES, Bucket
-from kvorum.member.backend.derived_index_file import (
-    IndexFileTransaction,
-    KeyIndexFile,
-    KeyValueColumns,
-    Throttle,
-    split_into_chunks,
-)
 from kvorum.member.backend.errors import (
     BackendError,
     CommitError,
@@ -27,11 +24,35 @@ from kvorum.member.backend.errors import (
     DefragError,
     ViewClosedError,
 )
-from kvorum.member.backend.external_revision_sort import (
-    RevisionSorter,
-    SortedRevisionReader,
-)
-from kvorum.member.backend.read_view import ReadView
+
+if TYPE_CHECKING:
+    from kvorum.member.backend.backend import DB_FILE_NAME, INDEX_FILE_NAME, Backend
+    from kvorum.member.backend.derived_index_file import (
+        IndexFileTransaction,
+        KeyIndexFile,
+        KeyValueColumns,
+        Throttle,
+        split_into_chunks,
+    )
+    from kvorum.member.backend.external_revision_sort import RevisionSorter, SortedRevisionReader
+    from kvorum.member.backend.read_view import ReadView
+else:
+    # These names are loaded on first use, so that reading a backup needs neither LMDB nor asyncio.
+    _EXPORTS_BY_MODULE = {
+        "backend": "DB_FILE_NAME INDEX_FILE_NAME Backend",
+        "derived_index_file": (
+            "IndexFileTransaction KeyIndexFile KeyValueColumns Throttle split_into_chunks"
+        ),
+        "external_revision_sort": "RevisionSorter SortedRevisionReader",
+        "read_view": "ReadView",
+    }
+
+    def __getattr__(name):
+        for module, names in _EXPORTS_BY_MODULE.items():
+            if name in names.split():
+                return getattr(import_module(f"{__name__}.{module}"), name)
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+
 
 __all__ = [
     "DB_FILE_NAME",

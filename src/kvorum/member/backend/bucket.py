@@ -27,6 +27,8 @@ LMDB_MAX_KEY_BYTES: Final = 511
 """The length of LMDB's longest key. The tests compare it with the library's value."""
 LONG_KEY_PREFIX_BYTES: Final = LMDB_MAX_KEY_BYTES - 32
 """How many bytes of a long key are stored unchanged, before the 32 bytes of its SHA-256."""
+CHUNK_BYTES: Final = 1 << 20
+"""A chunk of a bucket's items ends when its values reach this size, in bytes."""
 
 
 class Bucket(StrEnum):

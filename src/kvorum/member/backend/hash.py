@@ -6,13 +6,15 @@ import time
 from collections.abc import Callable, Iterable, Iterator, Set
 from functools import reduce
 from itertools import chain
-from typing import Final, TypeVar
+from typing import TYPE_CHECKING, Final, TypeVar
 
 import google_crc32c
 
 from kvorum.common.types import KeyValuePair
 from kvorum.member.backend.bucket import KVORUM_META_KEYS, Bucket
-from kvorum.member.backend.read_view import ReadView
+
+if TYPE_CHECKING:
+    from kvorum.member.backend.read_view import ReadView
 
 T = TypeVar("T")
 IgnoredKeys = Set[tuple[str, bytes]]

@@ -26,11 +26,10 @@ from typing import Final, NamedTuple
 
 from kvorum.common.disk_errors import describe_read_error
 from kvorum.member.backend.errors import CorruptDatabaseError, UnreadablePageError
+from kvorum.member.backend.lmdb_header import LMDB_MAGIC, PAGE_HEADER
 from kvorum.member.backend.page_cache import Extent, disable_readahead, prefetch
 
-PAGE_HEADER: Final = struct.Struct("=QHHI")
 META_STRUCT: Final = struct.Struct("=IIQQI92sQQ")
-LMDB_MAGIC: Final = 0xBEEFC0DE
 META_PAGE_FLAG: Final = 0x08
 OVERFLOW_NODE_FLAG: Final = 0x01
 LAYOUT_SUPPORTED: Final = struct.calcsize("P") == 8

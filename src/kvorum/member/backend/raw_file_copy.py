@@ -22,12 +22,11 @@ from kvorum.member.backend.bucket import Bucket, decode_lmdb_item, encode_lmdb_k
 from kvorum.member.backend.database import ENV_OPEN_LOCK
 from kvorum.member.backend.errors import BackendError, CorruptDatabaseError
 from kvorum.member.backend.lmdb_engine import open_lmdb
+from kvorum.member.backend.lmdb_header import PAGE_HEADER
 from kvorum.member.backend.lmdb_pages import (
     LAYOUT_SUPPORTED,
-    LMDB_MAGIC,
     META_PAGE_FLAG,
     META_STRUCT,
-    PAGE_HEADER,
     MetaPage,
     read_newest_meta_page,
 )
@@ -117,13 +116,6 @@ class RawFileCopy(Generic[ViewT]):
         if self._fd >= 0:
             os.close(self._fd)
             self._fd = -1
-
-
-def is_lmdb_file(path: Path) -> bool:
-    """Whether the file starts like an LMDB file."""
-    with path.open("rb") as file:
-        header = file.read(PAGE_HEADER.size + 4)
-    return header[PAGE_HEADER.size :] == LMDB_MAGIC.to_bytes(4, sys.byteorder)
 
 
 def read_lmdb_file_size(path: Path) -> int:

@@ -13,6 +13,7 @@ import lmdb
 
 from kvorum.common.types import KeyValuePair
 from kvorum.member.backend.bucket import (
+    CHUNK_BYTES,
     LONG_KEY_PREFIX_BYTES,
     Bucket,
     decode_lmdb_item,
@@ -38,8 +39,6 @@ from kvorum.member.backend.row_checksums import (
 
 CHUNK_PAIRS: Final = 128
 """How many pairs `ReadView.items` reads at a time while it holds the lock."""
-CHUNK_BYTES: Final = 1 << 20
-"""A chunk ends when its values reach this size, in bytes."""
 
 
 def make_corrupt_row_reporter(source: ReadViewSource, bucket: str) -> OnCorruptRow:

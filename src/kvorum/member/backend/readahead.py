@@ -17,7 +17,8 @@ import lmdb
 
 from kvorum.common.current_process import count_major_faults
 from kvorum.member.backend.errors import CorruptDatabaseError
-from kvorum.member.backend.lmdb_pages import OVERFLOW_NODE_FLAG, PAGE_HEADER, PageReader
+from kvorum.member.backend.lmdb_header import PAGE_HEADER
+from kvorum.member.backend.lmdb_pages import OVERFLOW_NODE_FLAG, PageReader
 from kvorum.member.backend.page_cache import CAN_PREFETCH, Extent, ScanCache, prefetch
 
 WINDOW_BYTES: Final = 2 << 20

@@ -3,11 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from itertools import chain
+from typing import TYPE_CHECKING
 
 from kvorum.common.progress import report_phase
 from kvorum.common.types import KeyValuePair
 from kvorum.member.backend.bucket import Bucket
-from kvorum.member.backend.read_view import DatabaseView
+
+if TYPE_CHECKING:
+    from kvorum.member.backend.read_view import DatabaseView
 
 
 class TrackedView:
@@ -47,5 +51,7 @@ class TrackedView:
             suffix = f" (pass {self._passes})" if self._passes > 1 else ""
             report_phase(f"Reading the database{suffix}", self.measure)
         for chunk in chunks:
-            self._done += sum(len(k) + len(v) for k, v in chunk) if self._in_bytes else len(chunk)
+            self._done += (
+                sum(map(len, chain.from_iterable(chunk))) if self._in_bytes else len(chunk)
+            )
             yield chunk

@@ -15,7 +15,7 @@ from kvorum.common.types import Index, MemberID, Term
 from kvorum.config import ServerConfig
 from kvorum.member.backend import DB_FILE_NAME, Backend, CorruptDatabaseError
 from kvorum.member.backend.integrity_check import check_file_integrity
-from kvorum.member.backend.raw_file_copy import is_lmdb_file
+from kvorum.member.backend.lmdb_header import is_lmdb_file
 from kvorum.member.bootstrap.force_new_cluster import build_forced_cluster_log, drop_stale_entries
 from kvorum.member.bootstrap.init_datadir import write_initial_entries
 from kvorum.member.membership import ClusterMember, RaftCluster, UnsupportedClusterVersionError

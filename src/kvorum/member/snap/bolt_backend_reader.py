@@ -4,14 +4,17 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from itertools import chain
+from operator import itemgetter
 from typing import Final
 
 from kvorum.bolt.reader import BoltFile
 from kvorum.common.types import KeyValuePair
-from kvorum.member.backend.read_view import CHUNK_BYTES
+from kvorum.member.backend.bucket import CHUNK_BYTES
 
 ITEMS_PER_BATCH: Final = 2000
 """The number of records to read at a time when searching for one."""
+
+_get_value: Final = itemgetter(1)
 
 
 class BoltView:
@@ -38,7 +41,7 @@ class BoltView:
                 batch += [item for item in leaf if item[0] < hi]
                 break
             batch += leaf
-            batch_bytes += sum(len(value) for _, value in leaf)
+            batch_bytes += sum(map(len, map(_get_value, leaf)))
             if len(batch) >= size or batch_bytes >= CHUNK_BYTES:
                 yield batch
                 batch, batch_bytes = [], 0

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from typing import Final
 
-from kvorum.member.backend.lmdb_pages import PAGE_BYTES, PAGE_HEADER
+from kvorum.member.backend.lmdb_header import PAGE_HEADER
+from kvorum.member.backend.lmdb_pages import PAGE_BYTES
 from kvorum.member.ipc.key_truncation import Prefix
 from kvorum.sidecar.insight.key_prefix_totals import get_parent_prefix, merge_smallest_totals
 

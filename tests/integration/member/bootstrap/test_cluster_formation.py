@@ -13,7 +13,7 @@ import pytest
 
 from kvorum.member.backend.bucket import Bucket
 from kvorum.member.membership import ClusterMember
-from kvorum.provisioning.database_io import open_database_readonly
+from kvorum.provisioning.source_database import open_database_readonly
 from tests.harness.grpc_client import PUT, RANGE, GrpcClient
 from tests.harness.member_process import MemberFactory, MemberProcess
 from tests.harness.polling import HANG_SECONDS

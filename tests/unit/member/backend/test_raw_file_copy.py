@@ -9,11 +9,8 @@ import pytest
 
 from kvorum.member.backend import Backend, Bucket, CorruptDatabaseError, ViewClosedError
 from kvorum.member.backend.database import Database
-from kvorum.member.backend.raw_file_copy import (
-    RawFileCopy,
-    is_lmdb_file,
-    read_value_from_file,
-)
+from kvorum.member.backend.lmdb_header import is_lmdb_file
+from kvorum.member.backend.raw_file_copy import RawFileCopy, read_value_from_file
 from kvorum.member.backend.row_checksums import make_corrupt_row_error, verify_and_strip_checksums
 from tests.harness.backend_helpers import run_with_backend
 

@@ -14,7 +14,7 @@ from typing import Final
 from kvorum.common.fsync import durable_rename
 from kvorum.common.log import get_logger
 from kvorum.member.backend import Bucket
-from kvorum.member.backend.raw_file_copy import is_lmdb_file
+from kvorum.member.backend.lmdb_header import is_lmdb_file
 from kvorum.member.server.apply.meta_bucket import CONSISTENT_INDEX_KEY
 from kvorum.member.server.errors import BadDataDirectoryError
 

@@ -33,7 +33,8 @@ from kvorum.common.types import Index
 from kvorum.member.backend import DB_FILE_NAME, Backend, Bucket, CorruptDatabaseError
 from kvorum.member.backend.format_version import has_other_version
 from kvorum.member.backend.integrity_check import check_file_integrity
-from kvorum.member.backend.raw_file_copy import is_lmdb_file, read_value_from_file
+from kvorum.member.backend.lmdb_header import is_lmdb_file
+from kvorum.member.backend.raw_file_copy import read_value_from_file
 from kvorum.member.raft.types import Snapshot
 from kvorum.member.server.apply.meta_bucket import CONSISTENT_INDEX_KEY
 from kvorum.member.server.snapshots.bolt_import import convert_if_bolt
