@@ -2,9 +2,15 @@
 
 from __future__ import annotations
 
+import gc
 import sys
+from typing import Final
 
 from kvorum.server_install_check import require_server_installed
+
+_CTL_GC_THRESHOLD: Final = 200_000
+"""In kvorumctl, the garbage collector only runs after this number of new objects. Most commands
+finish before, and their imports take less time without it."""
 
 
 def kvorum() -> int:
@@ -15,11 +21,17 @@ def kvorum() -> int:
 
 
 def kvorumctl() -> int:
+    gc.set_threshold(_CTL_GC_THRESHOLD)
     _exit_if_server_not_installed()
-    from kvorum.cli.framework.deferred_imports import defer_modules, defer_package
+    from kvorum.cli.framework.deferred_imports import (
+        defer_modules,
+        defer_package,
+        defer_protobuf_helpers,
+    )
 
-    defer_modules("array", "base64", "calendar", "logging", "random", "selectors", "shlex")
+    defer_modules("array", "base64", "logging", "random", "selectors", "shlex")
     defer_package("hpack")
+    defer_protobuf_helpers()
     from kvorum.cli.ctl.main import run_and_exit
 
     run_and_exit()
@@ -27,9 +39,10 @@ def kvorumctl() -> int:
 
 def kvorumutl() -> int:
     _exit_if_server_not_installed()
-    from kvorum.cli.framework.deferred_imports import defer_modules
+    from kvorum.cli.framework.deferred_imports import defer_modules, defer_protobuf_helpers
 
-    defer_modules("calendar", "hashlib", "socket", "traceback")
+    defer_modules("hashlib", "socket", "traceback")
+    defer_protobuf_helpers()
     from kvorum.cli.utl.main import main
 
     return main()

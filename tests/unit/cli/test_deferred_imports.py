@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from kvorum import pb
 from kvorum.cli.framework.deferred_imports import defer_modules, defer_package
 
 NAME = "deferred_example"
@@ -50,3 +51,8 @@ def test_module_of_a_package_is_loaded_alone(loads: Path) -> None:
     assert import_module(f"{NAME}.table").VALUE == 2
     assert loads.read_text() == ""
     assert import_module(NAME).VALUE == 1
+
+
+def test_no_protocol_needs_the_helpers_that_are_left_out() -> None:
+    descriptors = Path(pb.__file__).with_name("descriptors.binpb").read_bytes()
+    assert b".google.protobuf." not in descriptors

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import gc
 import os
 import sys
 from typing import Final, NoReturn
@@ -13,16 +12,13 @@ from kvorum.cli.framework import runner
 from kvorum.cli.framework.argparser import Invocation
 from kvorum.cli.framework.env_flags import apply_env_flags
 
-_GC_THRESHOLD: Final = 200_000
-"""The garbage collector only runs after this number of new objects. Most commands finish before."""
 _OFFLINE_COMMANDS: Final = frozenset(("backup choose", "completion", "help", "options", "version"))
 """The commands that do not connect to a server."""
 
 
 def run_and_exit() -> NoReturn:
-    """Run the program. Two shortcuts save a third of a short command's time: the garbage collector
-    does not run while modules are imported, and memory is not freed before the process exits."""
-    gc.set_threshold(_GC_THRESHOLD)
+    """Run the program. Memory is not freed before the process exits, which would take a large part
+    of a short command's time."""
     code = main()
     sys.stdout.flush()
     sys.stderr.flush()

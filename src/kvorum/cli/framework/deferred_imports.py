@@ -1,6 +1,6 @@
 """Postpones imports that other modules make at their top, but that most commands never need.
 
-For example, protobuf imports ``calendar`` for its timestamps, which etcd's messages do not have.
+For example, the client imports ``random`` for its retries.
 This affects the whole process, so only the entry points of the tools may use it.
 """
 
@@ -46,3 +46,12 @@ def defer_package(name: str) -> None:
         package = _DeferredModule(name)
         package.__path__ = spec.submodule_search_locations
         sys.modules.setdefault(name, package)
+
+
+def defer_protobuf_helpers() -> None:
+    """Leave out the methods that protobuf adds to Google's own messages, such as ``Timestamp``.
+    They need ``datetime`` and ``calendar``, and Kvorum's protocols have no such messages."""
+    helpers = _DeferredModule("google.protobuf.internal.well_known_types")
+    # protobuf looks up each new message class in this table.
+    vars(helpers)["WKTBASES"] = {}
+    sys.modules.setdefault(helpers.__name__, helpers)

@@ -351,7 +351,7 @@ def test_short_commands_import_only_required_modules(
     assert "kvorum.cli.ctl.connection" in loaded
     slow_imports = {
         *("argparse", "asyncio", "calendar", "dataclasses", "hpack.hpack", "json", "logging"),
-        *("pathlib", "random", "ssl", "subprocess", "yaml"),
+        *("datetime", "pathlib", "random", "ssl", "subprocess", "yaml"),
         *("kvorum.common.errors", "kvorum.provisioning"),
     }
     assert not loaded & slow_imports
