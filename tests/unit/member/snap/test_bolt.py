@@ -179,7 +179,7 @@ class CorruptibleBoltFile:
         }
         write_test_file(path, self.content)
         self.data = bytearray(path.read_bytes())
-        meta = decode_meta(self.data[PAGE_SIZE + 16 : PAGE_SIZE + 80])
+        meta = decode_meta(bytes(self.data[PAGE_SIZE + 16 : PAGE_SIZE + 80]))
         self.root, self.high_water = meta.root, meta.high_water
         self.branch = next(
             page for page in range(2, self.high_water) if self.read_int("H", page, 8) == 1
@@ -195,7 +195,7 @@ class CorruptibleBoltFile:
     def set_meta(self, **changes: int) -> None:
         for page in (0, 1):
             offset = page * PAGE_SIZE + 16
-            meta = decode_meta(self.data[offset : offset + 64])._replace(**changes)
+            meta = decode_meta(bytes(self.data[offset : offset + 64]))._replace(**changes)
             self.data[offset : offset + 64] = meta.encode()
 
     def find_offset(self, needle: bytes) -> int:
@@ -346,7 +346,7 @@ def test_random_corruption_never_hangs_or_crashes_reader(tmp_path: Path, seed: i
             for page in (0, 1):  # recompute the checksums so that they still match
                 offset = page * PAGE_SIZE + 16
                 bolt.data[offset + 56 : offset + 64] = fnv1a(
-                    bolt.data[offset : offset + 56]
+                    bytes(bolt.data[offset : offset + 56])
                 ).to_bytes(8, "little")
     bolt.path.write_bytes(bolt.data)
     try:
