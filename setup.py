@@ -79,7 +79,7 @@ COMPILED_MODULES = {
     ),
     "member/lease": "expiry_queue lessor",
     "member/mvcc": "kv_codec revision store store_reader",
-    "member/mvcc/index": "count_history disk_index key_index layered_index memtable",
+    "member/mvcc/index": "count_history creation_order disk_index key_index layered_index memtable",
     "member/mvcc/watch": (
         "event_batch hub interval_tree large_revision postponed_watchers progress_scheduler"
         " response_encoding stream types unsynced_watchers watcher_group"
@@ -103,8 +103,8 @@ COMPILED_MODULES = {
     ),
     "member/server/disk": "aio_fsync wal_writer",
     "member/server/kv": (
-        "key_access permissions quota range_requests request_parser request_types response_header"
-        " txn txn_compares validate"
+        "key_access permissions queue_ranges quota range_requests request_parser request_types"
+        " response_header txn txn_compares validate"
     ),
     "member/server/leadership": "late_heartbeats",
     "member/server/observability": "apply_metrics watch_latency",

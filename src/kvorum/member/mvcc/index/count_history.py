@@ -14,6 +14,8 @@ from kvorum.member.mvcc.revision import is_tombstone
 
 MAX_HISTORY_BYTES: Final = 8 << 20
 """Enough for 40,000 changes of ordinary keys. Going through all of them takes about 2 ms."""
+UNDONE_CHANGES_PER_KEY: Final = 10
+"""Going through this many changes takes as long as scanning one key."""
 _CHANGE_OVERHEAD_BYTES: Final = 130
 """The memory for a change without the bytes of its key."""
 
@@ -54,7 +56,21 @@ class CountHistory:
             return None
         change = 0
         for i in range(first, len(revs)):
-            key = keys[i]
-            if key >= start and (end is None or key < end):
+            if _is_in_range(keys[i], start, end):
                 change += -1 if is_tombstone(revs[i]) else 1
         return change
+
+    def list_changes(
+        self, start: bytes, end: bytes | None, bounds: tuple[bytes, bytes], max_changes: int
+    ) -> list[tuple[RevKey, bytes]] | None:
+        """Return the revisions and keys of a range's changes, from the first of the ``bounds`` to
+        just before the second. Return None in the same cases as `count_change`."""
+        revs, keys = self._revs, self._keys
+        first, stop = bisect_left(revs, bounds[0]), bisect_left(revs, bounds[1])
+        if bounds[0] <= self._after or stop - first > max_changes:
+            return None
+        return [(revs[i], keys[i]) for i in range(first, stop) if _is_in_range(keys[i], start, end)]
+
+
+def _is_in_range(key: bytes, start: bytes, end: bytes | None) -> bool:
+    return key >= start and (end is None or key < end)

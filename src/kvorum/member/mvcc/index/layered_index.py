@@ -23,7 +23,8 @@ from kvorum.common.key_ranges import KeyRangeSet
 from kvorum.common.step_timer import StepTimer
 from kvorum.common.types import KeyValuePair, RevKey
 from kvorum.member.backend import LMDB_MAX_KEY_BYTES, KeyValueColumns
-from kvorum.member.mvcc.index.count_history import CountHistory
+from kvorum.member.mvcc.index.count_history import UNDONE_CHANGES_PER_KEY, CountHistory
+from kvorum.member.mvcc.index.creation_order import CreationOrderCache
 from kvorum.member.mvcc.index.disk_index import ORDERED_LEASE_KEY_BYTES, DiskIndex
 from kvorum.member.mvcc.index.key_index import (
     KIND_LEASED,
@@ -58,8 +59,6 @@ IndexPage = tuple[list[bytes], list[KeyIndex], bytes | None]
 OPEN_RANGE_END: Final = b"\x00"
 KEYS_PER_PAGE: Final = 1000
 """How many keys to read at a time if it is unknown how many are needed."""
-_UNDONE_CHANGES_PER_KEY: Final = 10
-"""Undoing this many changes of a `CountHistory` takes as long as scanning one key."""
 _FIRST_LEASE_PAGE_KEYS: Final = 8
 """Most leases have few keys, and a check of permissions needs only one."""
 _MISSING_ENTRY: Final = new_entry(RevKey(bytes(REV_KEY_LEN)), TOMBSTONE_MARK, 0, 0)
@@ -93,6 +92,7 @@ class LayeredIndex:
         self._waiting_changes = 0  # in frozen layers that are not being flushed yet
         self._long_keys = Memtable()
         self._history = CountHistory(partial_flush_rev)
+        self.creation_orders = CreationOrderCache(self._history)
         if disk is not None:
             self._retain_long_keys(dict(disk.iter_long_keys()))
 
@@ -483,7 +483,7 @@ class LayeredIndex:
         if not end:
             return 0 if self.live_entry_before(key, bound) is None else 1
         count, upper = self.count(key, end), None if end == OPEN_RANGE_END else end
-        max_changes = KEYS_PER_PAGE + count * _UNDONE_CHANGES_PER_KEY
+        max_changes = KEYS_PER_PAGE + count * UNDONE_CHANGES_PER_KEY
         change = self._history.count_change(key, upper, bound, max_changes)
         return None if change is None else count - change
 
@@ -494,6 +494,7 @@ class LayeredIndex:
         self.disk, self._partial_flush_rev = other.disk, other._partial_flush_rev
         self._active, self._frozen, self._long_keys = other._active, other._frozen, other._long_keys
         self._waiting_changes, self._history = other._waiting_changes, other._history
+        self.creation_orders = other.creation_orders
 
     def replay_records(self, records: Iterable[KeyValuePair], *, verify: bool = False) -> None:
         """Add records that the index does not contain yet, in revision order.
@@ -605,6 +606,7 @@ class LayeredIndex:
         """Remove from memory what cannot be read any more after a compaction at `main`."""
         layer, bound = self._long_keys, rev_lower_bound(main)
         self._history.discard_through(bound)
+        self.creation_orders.drop_through(bound)
         for key in [key for key in layer.deleted if layer.newest[key] < bound]:
             del layer.newest[key]
             layer.added.remove(key)

@@ -30,6 +30,11 @@ from kvorum.member.mvcc.index.layered_index import filter_live_keys
 from kvorum.member.mvcc.kv_codec import decode_value, encode_key_value, strip_value
 from kvorum.member.mvcc.revision import REV_KEY_LEN, main_revision, rev_lower_bound
 from kvorum.member.mvcc.store_reader import StoreReader, StoreSnapshot, split_by_size
+from kvorum.member.server.kv.queue_ranges import (
+    is_queue_request,
+    record_queue_scan,
+    select_from_queue,
+)
 from kvorum.pb import etcdserverpb as pb
 from kvorum.pb.varint import encode_varint
 from kvorum.pb.wire_encoding import encode_int64_field
@@ -332,6 +337,12 @@ def _select_sorted(
     Sorting everything at once would take too long for a step. So each batch of the index becomes a
     sorted run of (sort value, revision), and the runs are merged.
     """
+    is_queue = is_queue_request(request)
+    if is_queue:
+        queue_length: int | None = yield from select_from_queue(snapshot, request, revs)
+        if queue_length is not None:
+            yield len(revs) * KEY_MEMORY_BYTES
+            return queue_length
     has_filters, descending = has_revision_filters(request), request.sort_order == _DESCENDING
     by_key = request.sort_target == _BY_KEY
     keep = min(limit + 1, _NO_LIMIT)
@@ -339,10 +350,11 @@ def _select_sorted(
     # whatever the sort target is.
     remaining = keep if not (request.sort_order or has_filters) else _NO_LIMIT
     runs: list[list[tuple[Any, RevKey]]] = []
-    count = 0
+    count = scanned_keys = 0
     for _, entries in snapshot.iter_batches(
         request.key, request.range_end, reverse=by_key and descending
     ):
+        scanned_keys += len(entries)
         live = live_entries(entries)
         # The count includes the whole range, regardless of the limit and the filters.
         count += len(live)
@@ -361,6 +373,8 @@ def _select_sorted(
             yield run_memory - previous
         runs.append(run)
         yield None
+    if is_queue:
+        record_queue_scan(snapshot, request, count, scanned_keys)
     # Pairs with equal sort values stay in the order of the runs.
     ordered = islice(merge(*runs, key=_GET_SORT_VALUE, reverse=descending), min(keep, count))
     while batch := list(islice(ordered, KEYS_PER_STEP)):
