@@ -20,6 +20,8 @@ from kvorum.local_store.directory import StoreDirectory
 from kvorum.local_store.lease_monitor import LeaseMonitor
 from kvorum.member.api.rpc.interceptors import DATA_METHOD_PREFIXES
 
+_EXTRA_COMMIT_INTERVALS: Final = 9
+"""With few writes, the database is committed once a second. The log has made them durable."""
 _FIXED_MEMBERS: Final = (
     "a store of embed.local has exactly one member: to add machines, call embed.join instead"
 )
@@ -61,6 +63,7 @@ class LocalMember(Member):
         leases = LeaseMonitor(self.server, directory.run_dir)
         await leases.start()
         await disk_space.start(self.server, directory.run_dir)
+        self.server.state.backend.delay_small_commits(_EXTRA_COMMIT_INTERVALS)
         for path, method in methods.items():
             if path in _REFUSED_METHODS:
                 method.handler = partial(_refuse, _REFUSED_METHODS[path])

@@ -302,6 +302,11 @@ class Backend(BackendReader):
         """Commit within the interval, even if nothing is written until then."""
         self._committer.schedule_commit(self.pending_ops)
 
+    def delay_small_commits(self, extra_intervals: int) -> None:
+        """Let a small commit wait this many more intervals, so that the disk is written less. That
+        does not apply while a caller waits for it."""
+        self._committer.max_extra_intervals = extra_intervals
+
     async def commit(self) -> None:
         """Wait until everything written before is on disk.
 

@@ -2,7 +2,8 @@
 
 A commit starts `interval` seconds after the first write since the last commit. It starts earlier if
 `limit` operations are pending, or if it is requested. It runs in a thread. Everything written in
-the meantime belongs to the next commit.
+the meantime belongs to the next commit. If the owner allows it, a small commit waits for more
+writes (`Committer.max_extra_intervals`).
 """
 
 from __future__ import annotations
@@ -43,6 +44,8 @@ CommitBatches = list[tuple[Bucket, BucketWrites | PackedRecords]]
 MIN_FREE_DISK_BYTES: Final = 1 << 20
 """The disk counts as full if it has fewer free bytes than this, because a commit needs several
 pages at once."""
+SMALL_COMMIT_BYTES: Final = 512 * 1024
+"""Each commit rewrites about 40 KB of LMDB's own pages, which hardly matters from this size on."""
 
 
 class Committer:
@@ -60,6 +63,9 @@ class Committer:
         limit: int,
     ) -> None:
         self.limit = limit
+        self.max_extra_intervals = 0
+        """How many more intervals a commit may wait while it is small and nobody needs it."""
+        self._extra_intervals = 0
         self.failure: CommitError | None = None
         self._backend = backend
         self._loop = loop
@@ -97,7 +103,18 @@ class Committer:
 
     def _on_timer(self) -> None:
         self._timer = None
-        self._start_commit()
+        if self._can_wait_for_more_writes():
+            self._extra_intervals += 1
+            self.schedule_commit(self._backend.pending_ops)
+        else:
+            self._start_commit()
+
+    def _can_wait_for_more_writes(self) -> bool:
+        return (
+            self._extra_intervals < self.max_extra_intervals
+            and self._backend.uncommitted_bytes < SMALL_COMMIT_BYTES
+            and not self._next_waiters
+        )
 
     def commit_soon(self) -> None:
         """Commit in the next iteration of the event loop, after all callbacks that are ready
@@ -225,6 +242,7 @@ class Committer:
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
+        self._extra_intervals = 0
         self._started_at = time.perf_counter()
 
     def _submit_write(self, worker: DiskThread) -> None:

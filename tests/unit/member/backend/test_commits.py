@@ -22,7 +22,7 @@ from kvorum.member.backend import (
     ViewClosedError,
 )
 from kvorum.member.backend.backend import RECORD_OVERHEAD_BYTES
-from kvorum.member.backend.committer import CommitBatches
+from kvorum.member.backend.committer import SMALL_COMMIT_BYTES, CommitBatches
 from kvorum.member.backend.database import Database, DatabaseSizes
 from tests.harness.backend_helpers import (
     COMMIT_FAILPOINTS,
@@ -169,6 +169,45 @@ def test_commit_runs_early_at_batch_limit_or_on_request(tmp_path: Path, trigger:
         assert backend.commit_count == 1
 
     run_with_backend(tmp_path, scenario, batch_interval=3600, batch_limit=10)
+
+
+def count_intervals_until_commit(backend: Backend) -> int:
+    """Let the committer's timer expire until it starts a commit."""
+    committer, count = backend._committer, 0
+    while backend.pending_ops:
+        assert count < 100
+        committer._timer.cancel()
+        committer._on_timer()
+        count += 1
+    return count
+
+
+@pytest.mark.parametrize(
+    ("extra_intervals", "size", "expected"), [(0, 1, 1), (9, 1, 10), (9, SMALL_COMMIT_BYTES, 1)]
+)
+def test_only_small_commits_are_delayed(
+    tmp_path: Path, extra_intervals: int, size: int, expected: int
+) -> None:
+    async def scenario(backend: Backend) -> None:
+        backend.delay_small_commits(extra_intervals)
+        for _ in range(2):
+            backend.put("meta", b"a", bytes(size))
+            assert count_intervals_until_commit(backend) == expected
+            await backend.wait_until_committed()
+
+    run_with_backend(tmp_path, scenario, batch_interval=3600)
+
+
+def test_small_commit_is_not_delayed_for_caller_that_waits(tmp_path: Path) -> None:
+    async def scenario(backend: Backend) -> None:
+        backend.delay_small_commits(9)
+        backend.put("meta", b"a", b"1")
+        waiter = asyncio.create_task(backend.wait_until_committed())
+        await asyncio.sleep(0)
+        assert count_intervals_until_commit(backend) == 1
+        await waiter
+
+    run_with_backend(tmp_path, scenario, batch_interval=3600)
 
 
 def test_pre_commit_hook_writes_join_same_commit(tmp_path: Path) -> None:
