@@ -99,11 +99,23 @@ def test_request_continues_loading_where_another_has_stopped(meter: CostMeter) -
 
 
 @pytest.mark.interpreted_only
-def test_read_at_old_revision_keeps_newer_order(meter: CostMeter) -> None:
+def test_burst_of_joins_causes_few_scans(meter: CostMeter) -> None:
+    """A busy member takes one step of each response, and leaves the others for later."""
+    meter.put_keys(2500)
+    request = pb.RangeRequest(key=b"k", range_end=b"l", **NEWEST)
+    reads = [read_range(meter.store.snapshot(rev), request) for rev in range(2400, 2500)]
+    for steps in reads:
+        next(steps)
+    assert sum(meter.measure(steps).scanned_keys > 0 for steps in reads) <= 4
+
+
+@pytest.mark.interpreted_only
+def test_late_response_uses_newer_order(meter: CostMeter) -> None:
     meter.put_keys(100)
+    delete_key(meter.store, b"k000000")
     load_order(meter)
     request = pb.RangeRequest(key=b"k", range_end=b"l", **OLDEST)
-    assert meter.measure(read_range(meter.store.snapshot(50), request)).scanned_keys == 100
+    assert meter.measure(read_range(meter.store.snapshot(50), request)).scanned_keys == 0
     assert meter.measure_range(**OLDEST).scanned_keys == 0
 
 

@@ -16,6 +16,7 @@ from typing import Final
 
 from sortedcontainers import SortedList
 
+from kvorum.common.types import RevKey
 from kvorum.member.mvcc.index.count_history import UNDONE_CHANGES_PER_KEY, CountHistory
 from kvorum.member.mvcc.index.key_index import KeyIndex, entry_create_rev, is_deleted_entry
 from kvorum.member.mvcc.revision import is_tombstone, main_revision
@@ -102,16 +103,12 @@ class CreationOrderCache:
             self._add_bytes(order.size_bytes)
 
     def advance(self, order: CreationOrder, bound: bytes) -> bool:
-        """Bring an order to the revision ``bound``. Return false if it is newer or has been
+        """Bring an order to the revision ``bound``, unless it is newer. Return false if it has been
         dropped, which also happens if a scan is cheaper."""
-        if order.bound > bound or not self._holds(order):
+        if not self._holds(order):
             return False
-        changes = self._history.list_changes(
-            order.start,
-            order.end if order.unread is None else order.unread,
-            (order.bound, bound),
-            max(len(order), order.scanned_keys) * UNDONE_CHANGES_PER_KEY,
-        )
+        bound = max(bound, order.bound)
+        changes = self.list_changes(order, (order.bound, bound))
         if changes is None or len(changes) > MAX_UPDATES:
             self._drop(order)
             return False
@@ -124,6 +121,14 @@ class CreationOrderCache:
         order.bound = bound
         self._add_bytes(order.size_bytes - size_before)
         return self._holds(order)
+
+    def list_changes(
+        self, order: CreationOrder, bounds: tuple[bytes, bytes]
+    ) -> list[tuple[RevKey, bytes]] | None:
+        """See `CountHistory.list_changes`. This covers the keys that the order has loaded."""
+        end = order.end if order.unread is None else order.unread
+        max_changes = max(len(order), order.scanned_keys) * UNDONE_CHANGES_PER_KEY
+        return self._history.list_changes(order.start, end, bounds, max_changes)
 
     def load(self, order: CreationOrder, keys: list[bytes], entries: list[KeyIndex]) -> None:
         """Add the next keys from ``order.unread`` on, with their index entries as of

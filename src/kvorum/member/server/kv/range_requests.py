@@ -350,11 +350,12 @@ def _select_sorted(
     # whatever the sort target is.
     remaining = keep if not (request.sort_order or has_filters) else _NO_LIMIT
     runs: list[list[tuple[Any, RevKey]]] = []
-    count = scanned_keys = 0
+    count = 0
     for _, entries in snapshot.iter_batches(
         request.key, request.range_end, reverse=by_key and descending
     ):
-        scanned_keys += len(entries)
+        if is_queue:
+            record_queue_scan(snapshot, request, len(entries))
         live = live_entries(entries)
         # The count includes the whole range, regardless of the limit and the filters.
         count += len(live)
@@ -373,8 +374,6 @@ def _select_sorted(
             yield run_memory - previous
         runs.append(run)
         yield None
-    if is_queue:
-        record_queue_scan(snapshot, request, count, scanned_keys)
     # Pairs with equal sort values stay in the order of the runs.
     ordered = islice(merge(*runs, key=_GET_SORT_VALUE, reverse=descending), min(keep, count))
     while batch := list(islice(ordered, KEYS_PER_STEP)):
