@@ -74,8 +74,8 @@ COMPILED_MODULES = {
     "member/api/rpc": "kv kv_observer range_stream unary watch",
     "member/auth": "range_perms",
     "member/backend": (
-        "backend derived_index_file disk_thread large_record_cache read_view readahead reader"
-        " record_cache record_compression row_checksums write_buffer"
+        "backend derived_index_file disk_thread hash joined_rows large_record_cache read_view"
+        " readahead reader record_cache record_compression row_checksums write_buffer"
     ),
     "member/lease": "expiry_queue lessor",
     "member/mvcc": "kv_codec revision store store_reader",

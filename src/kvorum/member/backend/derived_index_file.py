@@ -12,9 +12,8 @@ import os
 from bisect import bisect_left
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
-from functools import lru_cache
-from itertools import chain, islice, repeat
-from operator import add, lt
+from itertools import islice
+from operator import lt
 from pathlib import Path
 from typing import Any, Final, Protocol, TypeVar
 from zlib import crc32
@@ -40,6 +39,7 @@ from kvorum.member.backend.errors import (
     ViewClosedError,
 )
 from kvorum.member.backend.hash import iter_throttled
+from kvorum.member.backend.joined_rows import find_separator, join_rows
 from kvorum.member.backend.raw_file_copy import RawFileCopy, read_lmdb_file_size
 
 WRITE_CHUNK_ROWS: Final = 200
@@ -53,11 +53,9 @@ _CHECKSUM_BYTES: Final = 4
 """The size of a row's checksum in bytes."""
 _CRC_RESIDUE: Final = 0x2144DF1C
 """The CRC-32 of any data that is followed by its own CRC-32."""
+_CRC_POLYNOMIAL: Final = 0xEDB88320
 _KEY_UPPER_BOUND: Final = b"\xff" * (LMDB_MAX_KEY_BYTES + 1)
 """Higher than every key of a table."""
-
-CHECKSUM_BLOCK_ROWS: Final = 100
-"""How many rows are verified with a single checksum."""
 
 T = TypeVar("T")
 KeyValueColumns = tuple[list[bytes], list[bytes]]
@@ -84,6 +82,7 @@ class ChecksummedIndexTable:
         self._txn = tables.txn
         self._db = db
         self._seed = crc32(name.encode())  # this also detects rows that belong to another table
+        self._separator = find_separator(_CRC_POLYNOMIAL, _CRC_RESIDUE, self._seed)
         self._report_corruption = tables.report_corruption
         self._throttle = tables.throttle
         self._cursor = tables.txn.cursor(db)
@@ -221,22 +220,8 @@ class ChecksummedIndexTable:
 
     def _verify_and_split_rows(self, rows: list[KeyValuePair]) -> KeyValueColumns:
         """Return the keys of some rows, and their values without checksums."""
-        cells = list(chain.from_iterable(rows))
-        keys, values = cells[::2], cells[1::2]
-        verified = 0
-        # Ranges have thousands of rows, so this avoids a Python loop over them.
-        if (
-            len(rows) >= CHECKSUM_BLOCK_ROWS
-            and len(set(map(len, keys))) == len(set(map(len, values))) == 1
-        ):
-            expected = compute_expected_block_crc(self._seed, len(keys[0]) + len(values[0]))
-            while verified + CHECKSUM_BLOCK_ROWS <= len(rows):
-                block = b"".join(cells[2 * verified : 2 * (verified + CHECKSUM_BLOCK_ROWS)])
-                if crc32(block, self._seed) != expected:
-                    raise self._report_corruption(WRONG_CHECKSUM_REASON)
-                verified += CHECKSUM_BLOCK_ROWS
-        remaining = map(add, keys[verified:], values[verified:])
-        if not {_CRC_RESIDUE}.issuperset(map(crc32, remaining, repeat(self._seed))):
+        keys, values = [row[0] for row in rows], [row[1] for row in rows]
+        if rows and crc32(join_rows(keys, values, self._separator), self._seed) != _CRC_RESIDUE:
             raise self._report_corruption(WRONG_CHECKSUM_REASON)
         self._check_order(keys)
         return keys, [value[:-_CHECKSUM_BYTES] for value in values]
@@ -305,10 +290,13 @@ class ChecksummedIndexTable:
     def delete(self, keys: Iterable[bytes]) -> None:
         """Delete the rows with these keys, if they exist."""
         self._last_key = b""
-        db, delete = self._db, self._txn.delete
+        # Unlike the transaction, a cursor does not search from the root for a key on the same page.
+        cursor = self._txn.cursor(self._db)
+        find, delete = cursor.set_key, cursor.delete
         for chunk in self._throttle(split_into_chunks(iter(keys), WRITE_CHUNK_ROWS)):
             for key in chunk:
-                delete(key, db=db)
+                if find(key):
+                    delete()
 
 
 def _read_cursor_rows(
@@ -319,18 +307,6 @@ def _read_cursor_rows(
         return list(islice(items, limit))
     except lmdb.Error as error:
         raise report_corruption(str(error)) from error
-
-
-@lru_cache(256)
-def compute_expected_block_crc(seed: int, size: int) -> int:
-    """Return the CRC-32 of `CHECKSUM_BLOCK_ROWS` valid rows of `size` bytes each.
-
-    This does not depend on their content, because the checksum after each row depends only on the
-    length. If one row is corrupt, the difference remains until the end of the block.
-    """
-    content = bytes(size - _CHECKSUM_BYTES)
-    row = content + crc32(content, seed).to_bytes(_CHECKSUM_BYTES, "little")
-    return crc32(row * CHECKSUM_BLOCK_ROWS, seed)
 
 
 def generate_random_id() -> bytes:

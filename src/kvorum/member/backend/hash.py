@@ -5,7 +5,6 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Iterable, Iterator, Set
 from functools import reduce
-from itertools import chain
 from typing import TYPE_CHECKING, Final, TypeVar
 
 import google_crc32c
@@ -36,7 +35,10 @@ _PAUSE_PER_SECOND_OF_OTHERS: Final = 10
 
 def extend_crc(crc: int, items: Iterable[KeyValuePair]) -> int:
     """Continue the checksum `crc` with the keys and values of ``items``."""
-    parts = list(chain.from_iterable(items))
+    parts: list[bytes] = []
+    for key, value in items:
+        parts.append(key)
+        parts.append(value)
     # A short chunk has large values, for which another copy costs more than a call for each.
     if len(parts) >= HASH_CHUNK_PAIRS:
         parts = [b"".join(parts)]

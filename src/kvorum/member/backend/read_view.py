@@ -28,10 +28,11 @@ from kvorum.member.backend.errors import (
     ViewClosedError,
 )
 from kvorum.member.backend.readahead import Readahead, pause_background_scan, pin_newest_commit
-from kvorum.member.backend.record_compression import decompress_record
+from kvorum.member.backend.record_compression import decompress_record, estimate_record_size
 from kvorum.member.backend.row_checksums import (
     CHECKSUM_BYTES,
     OnCorruptRow,
+    all_checksums_match,
     checksum_matches,
     make_corrupt_row_error,
     verify_and_strip_checksums,
@@ -93,17 +94,6 @@ def iter_verified_rows(
 ) -> Iterator[KeyValuePair]:
     """Like `iter_committed_range`, but with the keys as LMDB stores them. Rows that ``row_filter``
     omits are not checked, because they may be corrupt records whose repair is not committed yet."""
-
-    def on_corrupt(key: bytes) -> BackendError:
-        # A repair looks a record up by its key. If that finds no corruption, the key itself has
-        # changed, and the reader would wait for a repair and then fail again, forever.
-        stored = txn.get(key, None, source.dbs[bucket]) if key else None
-        if stored is None or checksum_matches(key, stored):
-            return source.report_corruption(
-                CorruptDatabaseError(f"the table {bucket} has a damaged key")
-            )
-        return make_corrupt_row_reporter(source, bucket)(key)
-
     try:
         cursor = txn.cursor(source.dbs[bucket])
         if not cursor.set_range(lo):
@@ -112,12 +102,9 @@ def iter_verified_rows(
         # Scans spend most of their time here, so all work on a row is in a single generator.
         for key, stored in row_filter(iter(cursor)):
             if not checksum_matches(key, stored):
-                raise on_corrupt(key)
-            # The page has valid rows, but belongs elsewhere in the file.
+                raise _report_corrupt_row(txn, source, bucket, key)
             if key <= last_key:
-                raise source.report_corruption(
-                    CorruptDatabaseError(f"the table {bucket} has rows out of order")
-                )
+                raise _report_misplaced_page(source, bucket)
             if hi is not None and key >= hi:
                 return
             last_key = key
@@ -127,6 +114,27 @@ def iter_verified_rows(
                 yield key, stored[:-CHECKSUM_BYTES]
     except lmdb.Error as error:
         raise _report_read_error(source, error) from error
+
+
+def _report_corrupt_row(
+    txn: lmdb.Transaction[bytes], source: ReadViewSource, bucket: Bucket, key: bytes
+) -> BackendError:
+    """Report a row with a wrong checksum that a scan has found. Raises lmdb.Error."""
+    # A repair looks a record up by its key. If that finds no corruption, the key itself has
+    # changed, and the reader would wait for a repair and then fail again, forever.
+    stored = txn.get(key, None, source.dbs[bucket]) if key else None
+    if stored is None or checksum_matches(key, stored):
+        return source.report_corruption(
+            CorruptDatabaseError(f"the table {bucket} has a damaged key")
+        )
+    return make_corrupt_row_reporter(source, bucket)(key)
+
+
+def _report_misplaced_page(source: ReadViewSource, bucket: Bucket) -> BackendError:
+    """Report a page that has valid rows, but belongs elsewhere in the file."""
+    return source.report_corruption(
+        CorruptDatabaseError(f"the table {bucket} has rows out of order")
+    )
 
 
 def _report_read_error(source: ReadViewSource, error: lmdb.Error) -> BackendError:
@@ -144,6 +152,83 @@ def take_size_limited_chunk(items: Iterator[KeyValuePair], size: int) -> list[Ke
         if remaining_bytes <= 0:
             break
     return chunk
+
+
+def _iter_chunks(
+    txn: lmdb.Transaction[bytes],
+    source: ReadViewSource,
+    bucket: Bucket,
+    size: int,
+    *,
+    lo: bytes,
+    hi: bytes | None,
+) -> Iterator[list[KeyValuePair]]:
+    """Like `iter_committed_range`, in lists of up to ``size`` pairs."""
+    if bucket is Bucket.KEY:
+        yield from _iter_record_chunks(txn, source, size, lo=lo, hi=hi)
+        return
+    items = iter_committed_range(txn, source, bucket, lo=lo, hi=hi)
+    while chunk := take_size_limited_chunk(items, size):
+        yield chunk
+
+
+def _iter_record_chunks(
+    txn: lmdb.Transaction[bytes], source: ReadViewSource, size: int, *, lo: bytes, hi: bytes | None
+) -> Iterator[list[KeyValuePair]]:
+    """Verifying a chunk at a time almost halves the time of a scan through small records."""
+    try:
+        cursor = txn.cursor(source.dbs[Bucket.KEY])
+        if not cursor.set_range(lo):
+            return
+        rows, last_rev = iter(cursor), b""
+        while hi is None or last_rev < hi:
+            revs, stored = _take_stored_records(rows, size, hi)
+            if not revs:
+                return
+            _verify_records(txn, source, revs, stored, after=last_rev)
+            last_rev = revs[-1]
+            if hi is not None and last_rev >= hi:
+                revs.pop()
+            yield [
+                (rev, decompress_record(stored[i], CHECKSUM_BYTES)) for i, rev in enumerate(revs)
+            ]
+    except lmdb.Error as error:
+        raise _report_read_error(source, error) from error
+
+
+def _take_stored_records(
+    rows: Iterator[KeyValuePair], size: int, hi: bytes | None
+) -> tuple[list[bytes], list[bytes]]:
+    """Like `take_size_limited_chunk`, but return revisions and records separately. The first row
+    from ``hi`` on is included, because only its checksum shows that the range has really ended."""
+    revs: list[bytes] = []
+    records: list[bytes] = []
+    remaining_bytes = CHUNK_BYTES
+    for rev, stored in islice(rows, size):
+        revs.append(rev)
+        records.append(stored)
+        remaining_bytes -= estimate_record_size(stored)
+        if remaining_bytes <= 0 or (hi is not None and rev >= hi):
+            break
+    return revs, records
+
+
+def _verify_records(
+    txn: lmdb.Transaction[bytes],
+    source: ReadViewSource,
+    revs: list[bytes],
+    stored: list[bytes],
+    *,
+    after: bytes,
+) -> None:
+    """Raise an error unless the records are intact, and their revisions ascend from ``after``."""
+    are_intact = all_checksums_match(revs, stored)
+    for i, rev in enumerate(revs):
+        if not (are_intact or checksum_matches(rev, stored[i])):
+            raise _report_corrupt_row(txn, source, Bucket.KEY, rev)
+        if rev <= after:
+            raise _report_misplaced_page(source, Bucket.KEY)
+        after = rev
 
 
 class DatabaseView(Protocol):
@@ -256,16 +341,16 @@ class ReadView:
         """
         assert size > 0, "the bucket would seem to be empty"
         bucket = Bucket(bucket)
-        items: Iterator[KeyValuePair] | None = None
+        chunks: Iterator[list[KeyValuePair]] | None = None
         readahead = Readahead(self._database.fd, bucket.encode(), self._pages)
         count, position = 0, lo
         while True:
             with self._lock_transaction() as txn:
                 # The scan must start while the lock is held, like the reading of each chunk.
-                if items is None:
-                    items = iter_committed_range(txn, self._database, bucket, lo=lo, hi=hi)
+                if chunks is None:
+                    chunks = _iter_chunks(txn, self._database, bucket, size, lo=lo, hi=hi)
                 readahead.advance(position, wait=self.is_background)
-                chunk = take_size_limited_chunk(items, size)
+                chunk = next(chunks, None)
             if not chunk:
                 break
             count, position = count + len(chunk), chunk[-1][0]

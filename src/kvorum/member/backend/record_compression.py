@@ -52,6 +52,12 @@ def decompress_record(stored: bytes, trailer_bytes: int = 0) -> bytes:
     return record
 
 
+def estimate_record_size(stored: bytes) -> int:
+    """Return the size of a record after `decompress_record`, give or take its trailer. This is safe
+    to call before the checksum has been verified."""
+    return int.from_bytes(stored[1:5], "little") if stored.startswith(_MARKER) else len(stored)
+
+
 def decompress_rows(rows: Iterator[KeyValuePair]) -> Iterator[KeyValuePair]:
     for rev, stored in rows:
         yield rev, decompress_record(stored)

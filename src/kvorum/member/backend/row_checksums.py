@@ -15,11 +15,16 @@ from google_crc32c import extend, value
 
 from kvorum.common.types import KeyValuePair
 from kvorum.member.backend.errors import BackendError, CorruptDatabaseError
+from kvorum.member.backend.joined_rows import find_separator, join_rows
 
 CHECKSUM_BYTES: Final = 4
 """The size of a checksum in bytes."""
 _CRC_RESIDUE: Final = 0x48674BC7
 """The CRC-32C of any data that is followed by its own CRC-32C."""
+_CRC_POLYNOMIAL: Final = 0x82F63B78
+_ROW_SEPARATOR: Final = find_separator(_CRC_POLYNOMIAL, _CRC_RESIDUE, 0)
+MAX_JOINED_ROW_BYTES: Final = 2000
+"""Above this average size, copying rows costs more than verifying them one by one."""
 _pack_checksum: Final = Struct("<I").pack
 
 OnCorruptRow = Callable[[bytes], BackendError]
@@ -43,6 +48,8 @@ def checksum_matches(key: bytes, stored: bytes) -> bool:
 
 def all_checksums_match(keys: Sequence[bytes], stored: Sequence[bytes]) -> bool:
     """Like `checksum_matches`, for many values."""
+    if sum(map(len, stored)) < MAX_JOINED_ROW_BYTES * len(stored):
+        return bool(value(join_rows(keys, stored, _ROW_SEPARATOR)) == _CRC_RESIDUE)
     return {_CRC_RESIDUE}.issuperset(map(extend, map(value, keys), stored))
 
 

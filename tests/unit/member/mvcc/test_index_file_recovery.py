@@ -197,13 +197,9 @@ def test_bit_flip_never_causes_wrong_results(data_dir: Path) -> None:
     assert all("index.mdb was damaged, and the next start" in text for text in detected)
 
 
-def test_bit_flip_is_detected_among_equal_length_rows(tmp_path: Path) -> None:
-    """Rows of equal length are a special case, because their checksums are verified in blocks
-    rather than row by row."""
-    rows = [
-        (b"%05d" % number, b"value %05d" % number)
-        for number in range(3 * derived_index_file.CHECKSUM_BLOCK_ROWS)
-    ]
+def test_bit_flip_is_detected_among_many_rows(tmp_path: Path) -> None:
+    """The rows of a range are verified with a single checksum."""
+    rows = [(b"%05d" % number, b"value %05d" % number + bytes(number % 7)) for number in range(300)]
     file = derived_index_file.KeyIndexFile(tmp_path / "rows.mdb", None, lambda error: None)
     file.create(["some"])
     file.write(lambda tables: tables["some"].put(rows))
