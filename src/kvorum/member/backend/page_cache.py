@@ -92,6 +92,11 @@ class ScanCache:
             self._in_flight = reads[first : first + MAX_READS_IN_FLIGHT]
             prefetch(self._fd, self._in_flight)
 
+    @property
+    def found_all_cached(self) -> bool:
+        """Whether none of the recent windows has needed the disk."""
+        return not any(self._windows)
+
     def wait(self) -> None:
         """Wait for the reads that are in flight. Raises OSError."""
         while self._in_flight:

@@ -59,9 +59,10 @@ def pause_background_scan(busy_seconds: float) -> None:
 class Readahead:
     """Stays ahead of one scan through a table of the file ``fd``.
 
-    It does nothing until the scan has had to wait for the disk, so a cached table costs nothing. It
-    follows the tree of ``snapshot`` (see `pin_newest_commit`), or else that of the newest commit.
-    ``wait_seconds`` is how long the last call of `advance` has taken to read.
+    It does nothing until the scan has had to wait for the disk, so a cached table costs nothing,
+    and it rests again once the rows ahead are cached. It follows the tree of ``snapshot`` (see
+    `pin_newest_commit`), or else that of the newest commit. ``wait_seconds`` is how long the last
+    call of `advance` has taken to read.
     """
 
     def __init__(self, fd: int, table: bytes, snapshot: PageReader | None = None) -> None:
@@ -69,7 +70,8 @@ class Readahead:
         self._snapshot = snapshot
         self._fd = fd
         self._table = table
-        self._faults = count_major_faults()
+        self._is_resting = True
+        self._faults = count_major_faults()  # when it began to rest
         self._cache: ScanCache | None = None
         self._window_ends: deque[bytes] = deque()  # the last key of each window ahead
         self._is_done = not CAN_PREFETCH
@@ -78,7 +80,7 @@ class Readahead:
         """Read at least a window of the rows after ``key``. A read transaction must be open.
         Without ``wait``, the disk reads the last window while the caller works."""
         self.wait_seconds = 0.0
-        if self._is_done or (self._cache is None and count_major_faults() == self._faults):
+        if self._is_done or (self._is_resting and count_major_faults() == self._faults):
             return
         started_at, ends = time.perf_counter(), self._window_ends
         while ends and ends[0] <= key:
@@ -89,6 +91,7 @@ class Readahead:
                 ends.append(self._load_window(cache, ends[-1] if ends else key))
             if wait:
                 cache.wait()
+            self._is_resting, self._faults = cache.found_all_cached, count_major_faults()
         except (CorruptDatabaseError, OSError):
             self._is_done = True  # the scan gets the same error, and knows what to do about it
         self.wait_seconds = time.perf_counter() - started_at

@@ -13,13 +13,15 @@ from pathlib import Path
 import pytest
 
 from kvorum.common.types import LeaseID
-from kvorum.member.backend import Backend, Bucket, lmdb_pages
+from kvorum.member.backend import Backend, Bucket, lmdb_pages, readahead
+from kvorum.member.backend.bulk_load import write_database
 from kvorum.member.backend.integrity_check import (
     BadPageError,
     _check_large_file,
     check_free_list,
 )
 from kvorum.member.backend.lmdb_pages import PAGE_BYTES
+from kvorum.member.backend.page_cache import Extent, ScanCache
 from kvorum.member.backend.raw_file_copy import RawFileCopy
 from kvorum.member.backend.readahead import WINDOW_BYTES
 from kvorum.member.backend.repack_subprocess import repack
@@ -152,6 +154,36 @@ def test_scan_keeps_what_was_cached_before(cold: Path) -> None:
             os.pread(file.fileno(), half, half)
     # A kernel with proactive reclaim (DAMON) evicts a few pages by itself.
     assert reads.bytes < half / 20
+
+
+@pytest.mark.interpreted_only
+def test_readahead_rests_while_the_rows_ahead_are_cached(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    faults, is_cached, loads = 0, True, []
+
+    def find_uncached(cache: ScanCache, start: int, end: int) -> list[Extent]:
+        loads.append(start)
+        return [] if is_cached else [(start, end)]
+
+    monkeypatch.setattr(readahead, "count_major_faults", lambda: faults)
+    monkeypatch.setattr(readahead, "WINDOW_BYTES", PAGE_BYTES)
+    monkeypatch.setattr(ScanCache, "_find_uncached", find_uncached)
+    path = tmp_path / "kvorum.mdb"
+    write_database(path, [(Bucket.KEY, [(encode_rev_key(i), bytes(1000)) for i in range(200)])])
+    with closing(Backend(path)) as backend:
+        scan = backend.start_readahead()
+
+        def loads_at(revision: int) -> bool:
+            loads.clear()
+            scan.advance(encode_rev_key(revision))
+            return bool(loads)
+
+        assert not loads_at(0)
+        faults += 1
+        assert [loads_at(20), loads_at(40)] == [True, False]
+        faults, is_cached = faults + 1, False
+        assert [loads_at(60), loads_at(80)] == [True, True]
 
 
 @pytest.mark.slow
