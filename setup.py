@@ -112,6 +112,7 @@ COMPILED_MODULES = {
     "member/server/repair/compare": "checkpoints",
     "member/server/responses": "chunked_reads latency_metrics responder",
     "member/server/sidecar": "activity_reporter call_sampler revision_authors sampling",
+    "member/snap": "bolt_tree_builder",
     "member/wal": "decoder encoder log reader record seek",
     "pb": "canonical_reader field_count varint wire_encoding",
 }

@@ -1,18 +1,13 @@
 """Lays out the pages of a bolt tree from sorted keys.
 
-Items arrive in batches and are processed in columns (all keys, all sizes). Processing them one at a
-time would take a microsecond each in Python, or several seconds per gigabyte. `PageAllocator` only
-counts pages, to find out how large a file will be. `PageEncoder` also produces their content. Both
-lay out the same items in the same way.
+`PageAllocator` only counts pages, to find out how large a file will be. `PageEncoder` also produces
+their content. Both lay out the same items in the same way.
 """
 
 from __future__ import annotations
 
 import struct
-from bisect import bisect_right
 from collections.abc import Iterable, Iterator, Mapping
-from itertools import accumulate, chain, repeat
-from operator import add, lt, sub
 from typing import Final
 
 from kvorum.bolt.layout import (
@@ -38,6 +33,7 @@ FIRST_DATA_PAGE: Final = 2
 PAGE_FILL_RATIO: Final = 0.9
 """How full pages are, so that a later write does not have to split every page."""
 
+_PAGE_HEADER_BYTES: Final = PAGE_HEADER.size
 _MIN_ELEMENTS: Final = 2
 """bbolt puts at least two keys on a page, however long they are."""
 
@@ -66,83 +62,41 @@ def meta_page_number(meta: MetaPage) -> int:
     return meta.transaction & 1
 
 
-class BoltLeafItemColumns:
-    """Sorted items as columns.
+class LeafPageBuilder:
+    """A leaf page under construction. ``flags`` apply to all of its ``count`` items.
 
-    A leaf contains the items from ``start`` up to, but not including, ``stop``.
+    ``length`` is in bytes and includes the header. ``parts`` has the keys and values in turns.
     """
 
-    __slots__ = ("_key_sizes", "_offsets", "_parts", "_value_sizes", "count", "items", "keys")
+    def __init__(self, flags: int) -> None:
+        self.flags = flags
+        self.parts: list[bytes] = []
+        self.count = 0
+        self.length = _PAGE_HEADER_BYTES
 
-    def __init__(self, items: list[KeyValuePair]) -> None:
-        self.items = items
-        self.count = len(items)
-        self._parts = list(chain.from_iterable(items))
-        self.keys = self._parts[::2]
-        sizes = list(map(len, self._parts))
-        self._key_sizes = sizes[::2]
-        self._value_sizes = sizes[1::2]
-        # Offset i is the total size of all items before item i, including their elements. The
-        # difference between two offsets is the size of the items between them.
-        item_sizes = map(add, self._key_sizes, self._value_sizes)
-        self._offsets: list[int] = list(
-            accumulate(map(add, item_sizes, repeat(ELEMENT_SIZE)), initial=0)
-        )
+    def has_room(self, key: bytes, value: bytes, max_bytes: int) -> bool:
+        """Whether another item belongs on this page, which should not exceed ``max_bytes``."""
+        fits = self.length + ELEMENT_SIZE + len(key) + len(value) <= max_bytes
+        return self.count < (MAX_ELEMENTS if fits else _MIN_ELEMENTS)
 
-    def validate(self, previous_key: bytes) -> None:
-        """Raise ValueError if keys are out of order, or if an item is too long for bbolt.
+    def add_item(self, key: bytes, value: bytes) -> None:
+        self.parts.append(key)
+        self.parts.append(value)
+        self.count += 1
+        self.length += ELEMENT_SIZE + len(key) + len(value)
 
-        The first key must be higher than ``previous_key``.
-        """
-        keys = self.keys
-        if keys and not (keys[0] > previous_key and all(map(lt, keys, keys[1:]))):
-            # Find the offending key for the error message.
-            previous_keys = [previous_key, *keys]
-            bad_index = next(i for i, key in enumerate(keys) if key <= previous_keys[i])
-            raise ValueError(
-                f"keys out of order: {keys[bad_index]!r} follows {previous_keys[bad_index]!r}"
-            )
-        longest = max(self._key_sizes, default=0), max(self._value_sizes, default=0)
-        if longest[0] > MAX_KEY_BYTES or longest[1] > MAX_VALUE_BYTES:
-            raise ValueError(f"too long: keys up to {longest[0]} bytes, values up to {longest[1]}")
-
-    def find_leaf_end(self, start: int, capacity: int) -> int:
-        """Return ``stop`` for the leaf that begins at ``start`` and has ``capacity`` bytes for its
-        items.
-
-        The result is ``count`` if items from the next batch may also fit into the leaf.
-        """
-        offsets = self._offsets
-        # The last item that fits is the one before the first item that would start beyond the
-        # space.
-        stop = bisect_right(offsets, offsets[start] + capacity, start) - 1
-        if stop < start + _MIN_ELEMENTS:
-            stop = start + _MIN_ELEMENTS
-        elif stop > start + MAX_ELEMENTS:
-            stop = start + MAX_ELEMENTS
-        return stop if stop < self.count else self.count
-
-    def leaf_size(self, start: int, stop: int) -> int:
-        """Return the size of a leaf in bytes, including its header."""
-        size: int = PAGE_HEADER.size + self._offsets[stop] - self._offsets[start]
-        return size
-
-    def encode_leaf_body(self, start: int, stop: int, flags: int) -> list[bytes]:
-        """Return a leaf without its header: the elements, then keys and values.
-
-        Each element contains the distance from itself to its key.
-        """
-        count = stop - start
-        offsets = self._offsets
-        # The distance from an element to its key is calculated from the offset of its item.
-        # Subtract 16 twice for each earlier element, because both the element's position and the
-        # offset include it, and add 16 for each element of the leaf.
-        base = offsets[start] - ELEMENT_SIZE * count
-        fields = [flags] * (4 * count)
-        fields[1::4] = map(sub, offsets[start:stop], range(base, base + 32 * count, 32))
-        fields[2::4] = self._key_sizes[start:stop]
-        fields[3::4] = self._value_sizes[start:stop]
-        return [struct.pack(f"<{4 * count}I", *fields), *self._parts[2 * start : 2 * stop]]
+    def encode_body(self) -> list[bytes]:
+        """Return the page without its header: the elements, then keys and values."""
+        parts = self.parts
+        fields = [self.flags] * (4 * self.count)
+        key_distance = ELEMENT_SIZE * self.count  # from an element to its key
+        for i in range(self.count):
+            key_size, value_size = len(parts[2 * i]), len(parts[2 * i + 1])
+            fields[4 * i + 1] = key_distance
+            fields[4 * i + 2] = key_size
+            fields[4 * i + 3] = value_size
+            key_distance += key_size + value_size - ELEMENT_SIZE
+        return [struct.pack(f"<{len(fields)}I", *fields), *parts]
 
 
 class BranchPageBuilder:
@@ -154,7 +108,7 @@ class BranchPageBuilder:
     def __init__(self) -> None:
         self.keys: list[bytes] = []
         self._children: list[int] = []
-        self.length = PAGE_HEADER.size
+        self.length = _PAGE_HEADER_BYTES
 
     def add_child(self, first_key: bytes, page: int) -> None:
         """Add the child at ``page``, whose first key is ``first_key``."""
@@ -174,7 +128,7 @@ class BranchPageBuilder:
     def clear(self) -> None:
         self.keys.clear()
         self._children.clear()
-        self.length = PAGE_HEADER.size
+        self.length = _PAGE_HEADER_BYTES
 
 
 class PageAllocator:
@@ -184,23 +138,14 @@ class PageAllocator:
     ``root`` is the root page of the whole file, or 0 until `add_root_bucket` has added it.
     """
 
-    validates_items = False
-    """Whether `BoltTreeBuilder` must check its items (`BoltLeafItemColumns.validate`).
-
-    Counting does not need this.
-    """
-
     def __init__(self, page_size: int, first_page: int = FIRST_DATA_PAGE) -> None:
         self.page_size = page_size
         self.next_page = first_page
         self.root = 0
 
-    def add_leaf(self, batch: BoltLeafItemColumns, start: int, stop: int, flags: int) -> int:
-        """Add a leaf with the items ``start`` to ``stop``, each with ``flags``.
-
-        Return its page number.
-        """
-        return self._allocate_page(batch.leaf_size(start, stop))
+    def add_leaf(self, leaf: LeafPageBuilder) -> int:
+        """Add a leaf page, and return its number."""
+        return self._allocate_page(leaf.length)
 
     def add_branch(self, branch: BranchPageBuilder) -> int:
         """Add a branch page, and return its number."""
@@ -208,7 +153,7 @@ class PageAllocator:
 
     def _allocate_page(self, length: int) -> int:
         """Return the number for a page of ``length`` bytes, and reserve its overflow pages."""
-        assert length >= PAGE_HEADER.size, length
+        assert length >= _PAGE_HEADER_BYTES, length
         page = self.next_page
         self.next_page = page + -(-length // self.page_size)
         return page
@@ -219,8 +164,6 @@ class PageEncoder(PageAllocator):
 
     The caller retrieves it with `drain_buffer` and appends it to the file.
     """
-
-    validates_items = True
 
     def __init__(self, page_size: int, first_page: int = FIRST_DATA_PAGE) -> None:
         super().__init__(page_size, first_page)
@@ -242,11 +185,8 @@ class PageEncoder(PageAllocator):
         assert len(data) == expected, (len(data), expected)
         return data
 
-    def add_leaf(self, batch: BoltLeafItemColumns, start: int, stop: int, flags: int) -> int:
-        length = batch.leaf_size(start, stop)
-        return self._encode_page(
-            LEAF_PAGE, stop - start, length, batch.encode_leaf_body(start, stop, flags)
-        )
+    def add_leaf(self, leaf: LeafPageBuilder) -> int:
+        return self._encode_page(LEAF_PAGE, leaf.count, leaf.length, leaf.encode_body())
 
     def add_branch(self, branch: BranchPageBuilder) -> int:
         return self._encode_page(BRANCH_PAGE, len(branch.keys), branch.length, branch.encode_body())
@@ -270,38 +210,33 @@ class BoltTreeBuilder:
 
     def __init__(self, pages: PageAllocator, flags: int = 0) -> None:
         self._pages = pages
-        self._flags = flags
         self._max_page_bytes = int(pages.page_size * PAGE_FILL_RATIO)
-        self._pending_items: list[KeyValuePair] = []
-        """The last items, which are not on a page yet, because their leaf may have space for
-        more."""
-        self._last_key = b""  # the last key that is on a page
+        self._leaf = LeafPageBuilder(flags)
+        self._last_key = b""
         self._branches: list[BranchPageBuilder] = []
         """The branch under construction on each level, starting with the one above the leaves."""
 
     def add_items(self, items: list[KeyValuePair]) -> None:
         """Add the next items. Raises ValueError if they are out of order or too long for bbolt."""
-        batch = BoltLeafItemColumns(self._pending_items + items)
-        if self._pages.validates_items:
-            batch.validate(self._last_key)
-        start, count, capacity = 0, batch.count, self._max_page_bytes - PAGE_HEADER.size
-        # A leaf that reaches the end of the batch is not added yet.
-        while (stop := batch.find_leaf_end(start, capacity)) < count:
-            self._add_leaf(batch, start, stop)
-            start = stop
-        if start:
-            self._last_key = batch.keys[start - 1]
-        # The last items may share a leaf with those of the next call.
-        self._pending_items = batch.items[start:]
+        for key, value in items:
+            self._validate_item(key, value)
+            if not self._leaf.has_room(key, value, self._max_page_bytes):
+                self._flush_leaf()
+            self._leaf.add_item(key, value)
+            self._last_key = key
+
+    def _validate_item(self, key: bytes, value: bytes) -> None:
+        if key <= self._last_key:
+            raise ValueError(f"keys out of order: {key!r} follows {self._last_key!r}")
+        if len(key) > MAX_KEY_BYTES or len(value) > MAX_VALUE_BYTES:
+            raise ValueError(f"too long: a key of {len(key)} bytes, with a value of {len(value)}")
 
     def finish(self) -> int:
         """Add the remaining pages, and return the page number of the tree's root."""
-        batch = BoltLeafItemColumns(self._pending_items)
-        count = batch.count
         # All items are in one leaf, which is also the root.
         if not self._branches:
-            return self._pages.add_leaf(batch, 0, count, self._flags)
-        self._add_leaf(batch, 0, count)
+            return self._pages.add_leaf(self._leaf)
+        self._flush_leaf()
         level = 0
         while True:
             # The last branch of each level becomes a child of the level above. The highest one is
@@ -318,20 +253,16 @@ class BoltTreeBuilder:
         This contains the page number of the bucket's own root. As in bbolt, a bucket of up to a
         quarter of a page is stored in the value itself and uses no page.
         """
-        batch = BoltLeafItemColumns(self._pending_items)
-        count = batch.count
-        if not self._branches and batch.leaf_size(0, count) <= self._pages.page_size // 4:
-            header = PAGE_HEADER.pack(0, LEAF_PAGE, count, 0)
-            return (
-                BUCKET_HEADER.pack(0, 0)
-                + header
-                + b"".join(batch.encode_leaf_body(0, count, self._flags))
-            )
+        leaf = self._leaf
+        if not self._branches and leaf.length <= self._pages.page_size // 4:
+            header = PAGE_HEADER.pack(0, LEAF_PAGE, leaf.count, 0)
+            return BUCKET_HEADER.pack(0, 0) + header + b"".join(leaf.encode_body())
         return BUCKET_HEADER.pack(self.finish(), 0)
 
-    def _add_leaf(self, batch: BoltLeafItemColumns, start: int, stop: int) -> None:
-        page = self._pages.add_leaf(batch, start, stop, self._flags)
-        self._add_child(0, batch.keys[start], page)
+    def _flush_leaf(self) -> None:
+        """Complete the leaf, and start the next one."""
+        leaf, self._leaf = self._leaf, LeafPageBuilder(self._leaf.flags)
+        self._add_child(0, leaf.parts[0], self._pages.add_leaf(leaf))
 
     def _add_child(self, level: int, first_key: bytes, page: int) -> None:
         """Add a page to the branch above it.

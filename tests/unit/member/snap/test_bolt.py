@@ -130,7 +130,7 @@ def test_trailing_snapshot_digest_is_ignored(tmp_path: Path) -> None:
         ([(b"b", b""), (b"a", b"")], "b'a' follows b'b'"),
         ([(b"a", b""), (b"a", b"")], "b'a' follows b'a'"),
         ([(b"", b"")], "b'' follows b''"),
-        ([(b"k" * 32769, b"")], "keys up to 32769 bytes"),
+        ([(b"k" * 32769, b"")], "a key of 32769 bytes"),
     ],
 )
 def test_invalid_keys_are_rejected(
