@@ -5,8 +5,8 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
-from collections.abc import AsyncIterable, AsyncIterator
 from datetime import timedelta
+from functools import partial
 from typing import Final
 
 from kvorum.common.errors import Code
@@ -21,6 +21,7 @@ from kvorum.member.server.job_limiter import JobLimiter, make_budgeted_limiter
 from kvorum.member.server.server import Server
 from kvorum.member.server.snapshots.db_stream import DatabaseStream, open_database_stream
 from kvorum.pb import etcdserverpb as pb
+from kvorum.pb.wire_encoding import encode_delimited, encode_delimited_header, encode_int64_field
 
 BLOCK_BYTES: Final = 32 << 10
 """Bytes of the file in each message, as in etcd."""
@@ -85,34 +86,26 @@ class _SnapshotStreamer:
         self.call = call
         self._backend = backend
         self._limiter = limiter
-        self._version = ""
         self._writable = asyncio.Event()
         call.on_writable = self._writable.set
 
     async def send_file(self, database: DatabaseStream, version: str) -> bool:
         """Send the file in blocks, each with the number of remaining bytes, followed by its
         SHA-256. Return False if the client stalled while others were waiting."""
-        self._version = version
-        digest = hashlib.sha256()
-        remaining = database.size
-        async for blocks in _split_into_blocks(database.chunks):
+        encoder = _SnapshotEncoder(database.size, version)
+        async for chunk in database.chunks:
             # hashlib releases the GIL, so the event loop keeps running in the meantime.
-            await self._backend.run_in_thread(lambda blocks=blocks: _update_digest(digest, blocks))  # type: ignore[misc]
-            for block in blocks:
-                remaining -= len(block)
-                if not await self._send_block(remaining, block):
+            for message in await self._backend.run_in_thread(partial(encoder.encode_chunk, chunk)):
+                if not await self._send_message(message):
                     return False
-        assert remaining == 0, f"{remaining} bytes of {database.size} were never sent"
         lg.info(
             "sending database sha256 checksum to client",
             total_bytes=database.size,
-            checksum_size=digest.digest_size,
+            checksum_size=encoder.digest.digest_size,
         )
-        return await self._send_block(0, digest.digest())
+        return await self._send_message(encoder.encode_checksum())
 
-    async def _send_block(self, remaining: int, blob: bytes) -> bool:
-        response = pb.SnapshotResponse(remaining_bytes=remaining, blob=blob, version=self._version)
-        message = response.SerializeToString()
+    async def _send_message(self, message: bytes) -> bool:
         # Clear this before sending, because the client may read the message immediately.
         self._writable.clear()
         self.call.send(message)
@@ -127,19 +120,39 @@ class _SnapshotStreamer:
         return True
 
 
-def _update_digest(digest: hashlib._Hash, blocks: list[bytes]) -> None:
-    for block in blocks:
-        digest.update(block)
+class _SnapshotEncoder:
+    """Turns a file of ``size`` bytes into SnapshotResponse messages. It copies each byte once,
+    whereas a message object would copy it three times."""
 
+    def __init__(self, size: int, version: str) -> None:
+        self.digest = hashlib.sha256()
+        self._remaining_bytes = size
+        self._version_field = encode_delimited(4, version.encode()) if version else b""
+        self._partial_block = b""
 
-async def _split_into_blocks(chunks: AsyncIterable[bytes]) -> AsyncIterator[list[bytes]]:
-    """Cut the data into blocks of `BLOCK_BYTES` bytes, and yield several at a time. The last block
-    may be shorter."""
-    remainder = b""
-    async for chunk in chunks:
-        data = remainder + chunk
-        aligned_size = len(data) // BLOCK_BYTES * BLOCK_BYTES
-        yield [data[start : start + BLOCK_BYTES] for start in range(0, aligned_size, BLOCK_BYTES)]
-        remainder = data[aligned_size:]
-    if remainder:
-        yield [remainder]
+    def encode_chunk(self, chunk: bytes) -> list[bytes]:
+        """Return a message for each block that the next part of the file completes. Only the last
+        block of the file is shorter than `BLOCK_BYTES`."""
+        self.digest.update(chunk)
+        messages: list[bytes] = []
+        data = memoryview(chunk)
+        while data:
+            missing = min(BLOCK_BYTES, self._remaining_bytes) - len(self._partial_block)
+            assert missing > 0, f"the file has {len(data)} bytes too many"
+            if len(data) < missing:
+                self._partial_block += data
+                break
+            self._remaining_bytes -= len(self._partial_block) + missing
+            messages.append(self._encode_message(self._partial_block, data[:missing]))
+            self._partial_block, data = b"", data[missing:]
+        return messages
+
+    def encode_checksum(self) -> bytes:
+        """Return the last message, which has the SHA-256 of the file."""
+        assert self._remaining_bytes == 0, f"{self._remaining_bytes} bytes were never sent"
+        return self._encode_message(self.digest.digest())
+
+    def _encode_message(self, *blob: bytes | memoryview) -> bytes:
+        remaining_field = encode_int64_field(2, self._remaining_bytes)
+        blob_header = encode_delimited_header(3, sum(map(len, blob)))
+        return b"".join((remaining_field, blob_header, *blob, self._version_field))
