@@ -29,9 +29,12 @@ pytestmark = pytest.mark.slow  # exports run in subprocesses
 SAMPLE_RECORDS = {i.to_bytes(8, "big") + b"_" + bytes(8): b"%d" % i * 40 for i in range(20_000)}
 
 
-@pytest.fixture(params=["thread", "subprocess"])
+@pytest.fixture(params=["memory", "thread", "subprocess"])
 def export_mode(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> str:
-    """Whether the database is exported by a thread or by a subprocess."""
+    """Whether the database is exported by a thread, at once or while it is sent, or by a
+    subprocess."""
+    if request.param == "thread":
+        monkeypatch.setattr(db_chunk_sources, "MAX_KEPT_BYTES", 0)
     if request.param == "subprocess":
         monkeypatch.setattr(db_chunk_sources, "LARGE_DATABASE_BYTES", 0)
     return str(request.param)
@@ -197,11 +200,11 @@ async def test_view_lost_during_size_calculation_is_replaced(
     lost_views: list[ReadView] = []
 
     class ViewLosingExporter(BoltExporter):
-        def __init__(self, view: ReadView) -> None:
+        def __init__(self, view: ReadView, max_kept_bytes: int) -> None:
             if not lost_views:
                 lost_views.append(view)
                 raise ViewClosedError("the map has grown")
-            super().__init__(view)
+            super().__init__(view, max_kept_bytes=max_kept_bytes)
 
     monkeypatch.setattr(db_chunk_sources, "BoltExporter", ViewLosingExporter)
     async with (

@@ -6,13 +6,14 @@ import random
 import subprocess
 import sys
 from collections.abc import Iterator
+from contextlib import closing
 from pathlib import Path
 
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from kvorum.member.backend import Backend, Bucket, ReadView, ViewClosedError
+from kvorum.member.backend import Backend, Bucket, CorruptRecordError, ReadView, ViewClosedError
 from kvorum.member.backend.bucket import INDEX_OWNER_KEY
 from kvorum.member.backend.bulk_load import write_database
 from kvorum.member.snap import bolt_export
@@ -90,6 +91,39 @@ def test_export_releases_gil_periodically(tmp_path: Path) -> None:
     backend.close()
     assert sizing_pauses >= 9200 / bolt_export.ITEMS_PER_BATCH
     assert len(pauses) == 2 * sizing_pauses
+
+
+@pytest.mark.parametrize(("spare_bytes", "is_kept"), [(0, True), (-1, False), (-2 << 20, False)])
+def test_file_is_kept_in_memory_only_if_it_fits(
+    tmp_path: Path, spare_bytes: int, is_kept: bool
+) -> None:
+    backend, view = create_backend_and_view(tmp_path / "kvorum.mdb", make_large_content())
+    with view:
+        expected = b"".join(BoltExporter(view).iter_chunks())
+        pauses: list[None] = []
+        max_bytes = len(expected) + spare_bytes
+        export = BoltExporter(view, yield_gil=lambda: pauses.append(None), max_kept_bytes=max_bytes)
+        pauses.clear()
+        assert export.size == len(expected)
+        assert b"".join(export.iter_chunks()) == expected
+    backend.close()
+    assert bool(pauses) != is_kept  # only reading the view pauses
+
+
+@pytest.mark.parametrize("max_kept_bytes", [0, 1 << 20, 1 << 30])
+def test_damaged_record_is_found_before_anything_is_sent(
+    tmp_path: Path, max_kept_bytes: int
+) -> None:
+    path, content = tmp_path / "kvorum.mdb", make_large_content()
+    write_database(path, [(Bucket.KEY, sorted(content[Bucket.KEY].items()))])
+    record = list(content[Bucket.KEY].values())[-2]
+    path.write_bytes(path.read_bytes().replace(record, record[::-1]))
+    with (
+        closing(Backend(path)) as backend,
+        backend.read_view() as view,
+        pytest.raises(CorruptRecordError),
+    ):
+        BoltExporter(view, max_kept_bytes=max_kept_bytes)
 
 
 def test_export_fails_if_view_is_closed(tmp_path: Path) -> None:

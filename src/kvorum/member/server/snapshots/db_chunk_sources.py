@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import AsyncExitStack
+from functools import partial
 from threading import Lock
 from typing import Any, Final, Protocol
 
@@ -27,6 +28,8 @@ from kvorum.member.snap.export_subprocess import (
 
 LARGE_DATABASE_BYTES: Final = 64 << 20
 """A database with at least this many bytes in use is read by another process."""
+MAX_KEPT_BYTES: Final = 16 << 20
+"""A bbolt file of up to this size is created at once and kept in memory, which halves the work."""
 CHUNK_BYTES: Final = 256 << 10
 """Size of one chunk of a file that is read from the disk, in bytes."""
 IMAGE_CHUNK_BYTES: Final = 1 << 20
@@ -127,7 +130,8 @@ class LmdbImageSource:
 class ThreadedBoltSource:
     """A bbolt file that is created by a thread of the backend."""
 
-    def __init__(self, backend: Backend, view: ReadView, export: BoltExporter) -> None:
+    def __init__(self, backend: Backend, view: ReadView, max_kept_bytes: int) -> None:
+        export = BoltExporter(view, max_kept_bytes=max_kept_bytes)
         self.size = export.size
         self.metadata = read_metadata_buckets(view)
         self._backend = backend
@@ -139,10 +143,9 @@ class ThreadedBoltSource:
         """Start reading the current state. Raises BackendError."""
         while True:
             view = backend.read_view()
+            max_kept_bytes = MAX_KEPT_BYTES if backend.size_in_use() < MAX_KEPT_BYTES else 0
             try:
-                return await backend.run_in_thread(
-                    lambda view=view: cls(backend, view, BoltExporter(view))  # type: ignore[misc]
-                )
+                return await backend.run_in_thread(partial(cls, backend, view, max_kept_bytes))
             except ViewClosedError:
                 # LMDB allows no view while its map grows. The map doubles each time, so this is
                 # rare.

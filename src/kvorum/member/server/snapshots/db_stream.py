@@ -89,8 +89,8 @@ async def open_database_stream(
     file, unless that consists mostly of free pages.
 
     The database is released at the end of the ``with`` block, even if it was not read completely.
-    It takes little memory: a few chunks of 256 KiB, or of the size of the longest value; for a
-    Kvorum file about 8 MiB.
+    It takes little memory: a few chunks of about a megabyte, or of the size of the longest value;
+    the whole of a bbolt file of up to 16 MiB; for a Kvorum file about 8 MiB.
 
     Raises:
         BackendError: the database cannot be read. ``chunks`` also raises ViewClosedError if the
