@@ -24,7 +24,8 @@ def sort_in_batches(
             runs[-1].append(items)
             last = key(items[-1]) if key else items[-1]
         yield []
-    ordered = merge(*(chain.from_iterable(_drain(run)) for run in runs), key=key)
+    streams = [chain.from_iterable(_drain(run)) for run in runs]
+    ordered = streams[0] if len(streams) == 1 else merge(*streams, key=key)
     while batch := list(islice(ordered, size)):
         yield batch
 

@@ -11,12 +11,13 @@ zero.
 
 from __future__ import annotations
 
+import re
 from bisect import bisect_left
 from collections.abc import Iterable, Iterator
 from heapq import merge
 from itertools import islice, pairwise
 from pathlib import Path
-from typing import IO, Final
+from typing import IO, Final, cast
 
 from kvorum.common.types import RevKey
 from kvorum.member.backend.derived_index_file import Throttle
@@ -28,6 +29,7 @@ MERGE_BUFFER_BYTES: Final = 64 * REVISION_BYTES
 """How many bytes of each sorted run are in memory while the runs are merged."""
 _CHUNK_REVISIONS: Final = 1000
 """How many revisions are merged between two pauses."""
+_split_revisions: Final = re.compile(b".{%d}" % REVISION_BYTES, re.DOTALL).findall
 
 
 class RevisionSorter:
@@ -128,14 +130,9 @@ class SortedRevisionReader:
         if not self._buffer:
             data = self._revs.read(self._offset, _CHUNK_REVISIONS * REVISION_BYTES)
             self._offset += len(data)
-            self._buffer = [RevKey(rev if rev[-1] else rev[:-1]) for rev in _split_revisions(data)]
+            revs = [rev if rev[-1] else rev[:-1] for rev in _split_revisions(data)]
+            self._buffer = cast(list[RevKey], revs)
         return self._buffer[0] if self._buffer else None
-
-
-def _split_revisions(data: bytes) -> Iterator[bytes]:
-    return (
-        data[offset : offset + REVISION_BYTES] for offset in range(0, len(data), REVISION_BYTES)
-    )
 
 
 def _join_into_chunks(revs: Iterator[bytes]) -> Iterator[bytes]:

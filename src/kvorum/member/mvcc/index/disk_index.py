@@ -539,9 +539,9 @@ def prune_compacted_rows(
     ):
         if name == OLDER_TABLE:
             # The row of a tombstone at `main` tells the next compaction to delete it.
-            tombstones = [rev for rev, _ in rows if rev >= bound and is_tombstone(rev)]
+            tombstones = {rev: b"" for rev, _ in rows if rev >= bound and is_tombstone(rev)}
             table.delete([rev for rev, _ in rows if rev not in tombstones])
-            table.put([(rev, b"") for rev in tombstones])
+            table.put(tombstones.items())
         else:
             entries = [(row_key, _decode_row((row_key, value))[1]) for row_key, value in rows]
             table.delete(

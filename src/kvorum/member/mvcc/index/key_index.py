@@ -150,6 +150,14 @@ def entry_version(entry: KeyIndex) -> int:
     return 1 if len(entry) == REV_KEY_LEN else read_uint64(entry, _DEPTH_OFFSET - 8)
 
 
+def entry_numbers(entry: KeyIndex) -> tuple[int, int, int]:
+    """Return the create revision, the mod revision and the version of a live key."""
+    mod_rev = read_uint64(entry, 0)
+    if len(entry) == REV_KEY_LEN:
+        return mod_rev, mod_rev, 1
+    return entry_create_rev(entry), mod_rev, entry_version(entry)
+
+
 def is_deleted_entry(entry: KeyIndex) -> bool:
     """Whether the key is deleted."""
     return len(entry) > REV_KEY_LEN and entry[REV_KEY_LEN] == _TOMBSTONE_BYTE

@@ -209,7 +209,7 @@ class LayeredIndex:
         layers = self._layers()
         # -1 stands for the file. A key belongs to the highest layer that has changed its lease.
         for level in range(-1, len(layers)):
-            above = layers[level + 1 :]
+            above = [layer for layer in layers[level + 1 :] if layer.may_change_leases()]
             position: bytes | None = b""
             size = _FIRST_LEASE_PAGE_KEYS
             while position is not None:

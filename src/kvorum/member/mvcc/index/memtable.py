@@ -49,6 +49,10 @@ class IndexLayer:
         """Return the lease of a key (0: none), or None if this layer did not change it."""
         raise NotImplementedError
 
+    def may_change_leases(self) -> bool:
+        """Whether `find_lease` can return anything but None."""
+        return True
+
     def count_change(self, start: bytes, end: bytes | None) -> int:
         """Return by how much this layer changes the number of live keys in a range."""
         raise NotImplementedError
@@ -135,6 +139,9 @@ class Memtable(IndexLayer):
 
     def find_lease(self, key: bytes) -> int | None:
         return self.leased.get(key)
+
+    def may_change_leases(self) -> bool:
+        return bool(self.leased)
 
     def count_change(self, start: bytes, end: bytes | None) -> int:
         return _count_range(self.added, start, end) - _count_range(self.deleted, start, end)

@@ -21,6 +21,7 @@ from kvorum.member.backend import CorruptRecordError
 from kvorum.member.mvcc.index.key_index import (
     KeyIndex,
     entry_create_rev,
+    entry_numbers,
     entry_version,
     has_lease,
     live_entries,
@@ -247,8 +248,8 @@ def _encode_keys(keys: list[bytes], entries: list[KeyIndex]) -> tuple[list[bytes
     for i, entry in enumerate(entries):
         if has_lease(entry):
             leased.append(i)
-        create_rev, version = entry_create_rev(entry), entry_version(entry)
-        kvs.append(encode_key_value(keys[i], create_rev, main_revision(entry), version, b"", 0))
+        create_rev, mod_rev, version = entry_numbers(entry)
+        kvs.append(encode_key_value(keys[i], create_rev, mod_rev, version, b"", 0))
     return kvs, leased
 
 
