@@ -6,7 +6,8 @@ from __future__ import annotations
 import os
 import resource
 import sys
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from typing import Final
 
 from kvorum.common.current_process import LIBC
@@ -15,10 +16,13 @@ MALLOC_RETAIN_BYTES: Final = 16 * 1024 * 1024
 """How many bytes of freed memory the C library keeps for reuse. The default is 128 KiB. With it,
 each response of a few hundred KiB got memory from the kernel and returned it, which took a third of
 the time of a range of 1,000 keys."""
+_DEFAULT_MMAP_THRESHOLD_BYTES: Final = 128 * 1024
 _M_TRIM_THRESHOLD: Final = -1  # of mallopt(3)
 _M_MMAP_THRESHOLD: Final = -3
 _PR_SET_DUMPABLE: Final = 4
 """An option of prctl(2)."""
+
+_is_malloc_tuned = False
 
 
 def lower_priority(niceness: int) -> None:
@@ -54,10 +58,26 @@ def limit_memory_growth(size: int) -> None:
 
 def tune_malloc() -> None:
     """Make the C library keep `MALLOC_RETAIN_BYTES` bytes of freed memory, if it is glibc."""
+    global _is_malloc_tuned
     mallopt = getattr(LIBC, "mallopt", None)
     if mallopt is not None:
         mallopt(_M_TRIM_THRESHOLD, MALLOC_RETAIN_BYTES)
         mallopt(_M_MMAP_THRESHOLD, MALLOC_RETAIN_BYTES)
+        _is_malloc_tuned = True
+
+
+@contextmanager
+def map_large_allocations() -> Iterator[None]:
+    """Suspend `tune_malloc` for code that allocates large buffers and hardly uses them. A new map
+    takes memory only where it is used, whereas calloc(3) fills all of a block that it reuses."""
+    if not _is_malloc_tuned:  # any setting would end glibc's own adjustments for an application
+        yield
+        return
+    LIBC.mallopt(_M_MMAP_THRESHOLD, _DEFAULT_MMAP_THRESHOLD_BYTES)
+    try:
+        yield
+    finally:
+        LIBC.mallopt(_M_MMAP_THRESHOLD, MALLOC_RETAIN_BYTES)
 
 
 def advise_cache(fd: int, start: int, size: int, advice: str) -> None:

@@ -6,6 +6,8 @@ from typing import Any, Final
 
 import lmdb
 
+from kvorum.common.tuning import map_large_allocations
+
 ENGINE_VERSION: Final = 0
 """LMDB 0.9, whose pages ``lmdb_pages.py`` reads. The package also contains 1.0, which has another
 file format. Its default can change with a release, or with ``LMDB_DEFAULT_LIB_VERSION``."""
@@ -13,4 +15,6 @@ file format. Its default can change with a release, or with ``LMDB_DEFAULT_LIB_V
 
 def open_lmdb(path: str | bytes, **options: Any) -> lmdb.Environment:
     """Open a single file with these options of `lmdb.open`. Raises lmdb.Error."""
-    return lmdb.open(path, subdir=False, lib_version=ENGINE_VERSION, **options)  # noqa: TID251
+    # LMDB allocates 2 MiB for its list of changed pages.
+    with map_large_allocations():
+        return lmdb.open(path, subdir=False, lib_version=ENGINE_VERSION, **options)  # noqa: TID251
