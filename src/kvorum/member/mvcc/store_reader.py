@@ -101,6 +101,20 @@ class StoreSnapshot:
         count = self.store.index.count_before(key, end, self.bound)
         return self.store.cached_counts.get((key, end, self.bound)) if count is None else count
 
+    def skip_deleted(self, key: bytes, end: bytes) -> bytes:
+        """Return where a scan can start without missing a key. The keys that a queue has passed
+        stay in the index for a while, and each read of its head would go through all of them."""
+        start = self.store.scan_starts.get((key, end))
+        return start if start is not None and self.get_known_count(key, start) == 0 else key
+
+    def note_deleted(self, key: bytes, end: bytes, last_deleted: bytes) -> None:
+        """Remember that a range begins with deleted keys."""
+        starts = self.store.scan_starts
+        if len(key) + len(end) + len(last_deleted) <= MAX_CACHED_RANGE_BYTES:
+            if len(starts) >= MAX_CACHED_COUNTS and (key, end) not in starts:
+                del starts[next(iter(starts))]
+            starts[key, end] = last_deleted + b"\0"
+
     def cache_count(self, key: bytes, end: bytes, count: int) -> None:
         """Remember the count for the next page of a list. If the list's revision is older than the
         index's `CountHistory`, every page would otherwise scan the rest of the list."""
@@ -132,6 +146,8 @@ class StoreReader:
         self.in_write_txn = False
         self.cached_counts: dict[tuple[bytes, bytes, bytes], int] = {}
         """The number of keys, by range and `StoreSnapshot.bound`. History never changes."""
+        self.scan_starts: dict[tuple[bytes, bytes], bytes] = {}
+        """Hints for `StoreSnapshot.skip_deleted`, by range. They may be wrong."""
 
     def load_compaction_markers(self) -> tuple[int, int]:
         """Set ``rev`` and ``compact_rev`` from the backend. Return the revisions of the last

@@ -428,7 +428,7 @@ class LayeredIndex:
                 return
             # The next batch starts at a key, because keys can be added or removed in between.
             key, upper = (key, position) if reverse else (position, upper)
-            size = KEYS_PER_PAGE
+            size = min(8 * size, KEYS_PER_PAGE)
 
     def keys_after(self, key: bytes | None, size: int) -> list[bytes]:
         """Return some keys after `key` (None: the first ones), based on `size` entries.

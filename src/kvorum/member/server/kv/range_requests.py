@@ -44,6 +44,8 @@ MORE_FIELD: Final = b"\x18\x01"
 """The field ``more`` of a RangeResponse, set to true."""
 COUNT_OF_ONE: Final = encode_int64_field(4, 1)
 _GET_SORT_VALUE: Final = itemgetter(0)
+_MIN_SKIPPED_KEYS: Final = 16
+"""Fewer deleted keys at the start of a range are cheaper to scan than to skip."""
 _NO_LIMIT: Final = (1 << 63) - 1
 KEYS_PER_STEP: Final = 1000
 """Number of keys that are read without a pause. This takes one or two milliseconds."""
@@ -305,9 +307,12 @@ def _select_by_key(
     if known_count is not None and not (limit and known_count):
         return known_count
     count, reverse, last_key = 0, request.sort_order == _DESCENDING, b""
-    batches = snapshot.iter_batches(key, end, limit, reverse=reverse)
+    start = key if reverse else snapshot.skip_deleted(key, end)
+    batches = snapshot.iter_batches(start, end, limit, reverse=reverse)
     for keys, entries in split_by_size(batches) if keys_only else batches:
         live = live_revisions(entries)
+        if end and not (count or reverse) and len(entries) - len(live) >= _MIN_SKIPPED_KEYS:
+            _note_leading_deleted(snapshot, request, keys, entries)
         taken = live[: max(0, limit - count)]
         if taken and count + len(taken) == limit:
             last_key = filter_live_keys(keys, entries)[0][len(taken) - 1]
@@ -327,6 +332,14 @@ def _select_by_key(
     if count > limit > 0 and not reverse:
         snapshot.cache_count(last_key + b"\0", end, count - limit)
     return count
+
+
+def _note_leading_deleted(
+    snapshot: StoreSnapshot, request: pb.RangeRequest, keys: list[bytes], entries: list[KeyIndex]
+) -> None:
+    live_keys = filter_live_keys(keys, entries)[0]
+    if deleted := keys.index(live_keys[0]) if live_keys else len(keys):
+        snapshot.note_deleted(request.key, request.range_end, keys[deleted - 1])
 
 
 def _select_sorted(
