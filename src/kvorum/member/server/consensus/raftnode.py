@@ -71,6 +71,8 @@ would read the old revision again, and queue one conflicting transaction after a
 _TYPES_WITH_ENTRIES: Final = (MsgType.APP, MsgType.PROP)
 # Messages showing that a client is waiting at their sender.
 _FORWARDED_TYPES: Final = (MsgType.PROP, MsgType.READ_INDEX)
+_MAX_INLINE_ENTRIES: Final = 2
+"""Kvorum's client releases a lock together with the grant of its next lease."""
 _SAVE_FAILPOINTS: Final = ("raftBeforeSave", "raftAfterSave")
 _APPLY_FAILPOINTS: Final = ("beforeApplyOneEntryNormal", "beforeApplyOneConfChange")
 
@@ -483,7 +485,8 @@ class RaftNode:
                 self._adjust_unapplied_bytes(payload_size(write.entries))
             # A client that waits for each response sends one put at a time. Having the kernel or a
             # thread do the sync would cost as much as the sync itself: 0.42 ms per put, not 0.35.
-            if len(write.entries) == 1 and self._writer.can_write_inline and self._is_only_member():
+            is_lone_client = 0 < len(write.entries) <= _MAX_INLINE_ENTRIES
+            if is_lone_client and self._writer.can_write_inline and self._is_only_member():
                 self._mark_writes_persisted([write], batch.size, self._writer.write_inline(batch))
             else:
                 self._start_wal_write([write], batch)

@@ -72,9 +72,15 @@ def has_stored_input(request: KvRequest) -> bool:
             return True
         if isinstance(step, TxnIf):
             for compare in step.compares:
-                if needs_steps(compare):
+                if needs_steps(compare) and not _only_checks_existence(compare):
                     return True
     return False
+
+
+def _only_checks_existence(compare: Compare) -> bool:
+    """These fields are positive in every key that exists. A write learns from the count whether
+    there is one, so that costs nothing."""
+    return compare.target in _ENTRY_FIELDS and compare.number <= 0
 
 
 class MeteredReader:
@@ -102,9 +108,7 @@ class MeteredReader:
         # 0, and it has no value, so it is not even equal to an empty one.
         result_if_empty = compare.target != _VALUE and op(0, expected)
         get_field = _ENTRY_FIELDS.get(compare.target)
-        if get_field is not None and compare.number <= 0:
-            # These fields are positive in every key that exists. A write learns from the count
-            # whether there is one, so that costs nothing.
+        if _only_checks_existence(compare):
             if reads_all:
                 return True
             is_empty = yield from self._is_empty(compare)
