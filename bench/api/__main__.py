@@ -119,7 +119,7 @@ def _parse_options() -> argparse.Namespace:
     add("--only", nargs="+", default=["*"], metavar="PATTERN", help="features, such as 'async *'")
     add("--headline", action="store_true", help="only the features of the geometric mean")
     add("--rounds", type=int, default=5)
-    add("--seconds", type=float, default=0.3, help="for each round (0.3)")
+    add("--seconds", type=float, default=0.5, help="for each round (0.5)")
     add("--scale", type=float, default=1.0, help="factor for the sizes of values and ranges")
     add("--baseline", metavar="PYTHON", help="compare with the Kvorum of this Python, not Redis")
     add("--etcd", action="store_true", help="use Kvorum's client with etcd, not embed.local")

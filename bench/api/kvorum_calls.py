@@ -29,7 +29,8 @@ class Calls:
         return lambda: (self._db.put(self._name, self._value), self._db.delete(self._name))
 
     def range(self) -> Call:
-        self._db.put_many(self._pairs)
+        if not self._db.count(prefix=f"{self._name}/"):
+            self._db.put_many(self._pairs)
 
         def call() -> None:
             found = {entry.key: entry.value for entry in self._db.range(prefix=f"{self._name}/")}

@@ -34,7 +34,8 @@ class Calls:
         return lambda: (self._db.set(self._name, self._value), self._db.delete(self._name))
 
     def range(self) -> Call:
-        self._db.hset(self._name, mapping=self._pairs)
+        if not self._db.exists(self._name):
+            self._db.hset(self._name, mapping=self._pairs)
         return lambda: expect(len(self._db.hgetall(self._name)), len(self._pairs))
 
     def put_many(self) -> Call:

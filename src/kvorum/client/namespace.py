@@ -103,14 +103,15 @@ class KeyNamespace:
         """Like `resolve_range`, for calls that select all keys by default. Passing None as a name
         raises
         TypeError: it is probably a mistake, and does not mean all keys."""
-        if all(isinstance(arg, OmittedArgumentType) for arg in (key, prefix, start, end)):
+        if key is prefix is start is end is MISSING:
             prefix = b""
-        key, prefix, start = (
-            None if isinstance(arg, OmittedArgumentType) else arg for arg in (key, prefix, start)
-        )
-        return self.resolve_range(key, prefix, start, end)
+        return self.resolve_range(_omit(key), _omit(prefix), _omit(start), end)
 
     def lock_queue_range(self, name: StrOrBytes) -> RequestRange:
         """Return the range of keys in which clients queue for a lock or an election."""
         prefix = self.to_server_key(name) + b"/"
         return prefix, get_prefix_range_end(prefix)
+
+
+def _omit(argument: StrOrBytes | OmittedArgumentType | None) -> StrOrBytes | None:
+    return None if isinstance(argument, OmittedArgumentType) else argument

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import copy
 import os
 import random
@@ -12,10 +13,10 @@ from unittest.mock import patch
 
 import pytest
 
-from kvorum import Client, Delete, LeaseLost, RateLimited, WaitTimeout
+from kvorum import AsyncClient, Client, Delete, LeaseLost, RateLimited, WaitTimeout
 from kvorum.client.aio import resource_lifecycle, spare_leases
 from kvorum.client.rpc_methods import TXN
-from kvorum.recipes import Counter, Queue, RateLimiter, recent_state
+from kvorum.recipes import AsyncRateLimiter, Counter, Queue, RateLimiter, recent_state
 from kvorum.recipes.blocking.queue_hints import Hints
 from tests.harness.hide_nonportable_apis import posix_only
 from tests.harness.polling import HANG_SECONDS
@@ -88,15 +89,17 @@ def test_random_calls_match_a_model(db, other_db, name, seed, monkeypatch):
     assert (counter.get(), queue.count()) == (total, len(jobs))
 
 
-def test_random_limits_count_all_calls(db, other_db, name, seed, monkeypatch):
+@pytest.mark.parametrize("scale", [1, 8])
+def test_random_limits_count_all_calls(db, other_db, name, seed, monkeypatch, scale):
     monkeypatch.setattr(recent_state, "_CONFLICT_PAUSE_SECONDS", 0)
     rng, calls = random.Random(seed), 0
     limits = {
-        RateLimiter(one, name, limit, per=3600): limit for one, limit in [(db, 9), (other_db, 14)]
+        RateLimiter(one, name, limit, per=3600): limit
+        for one, limit in [(db, 9 * scale), (other_db, 14 * scale)]
     }
     for _ in range(150):
         limiter = rng.choice(list(limits))
-        if rng.random() < 0.04:
+        if rng.random() < 0.04 / scale**2:
             db.delete(prefix=f"{name}/")
             calls = 0
         is_allowed = False
@@ -105,6 +108,18 @@ def test_random_limits_count_all_calls(db, other_db, name, seed, monkeypatch):
             is_allowed = True
         assert is_allowed == (calls < limits[limiter])
         calls += is_allowed
+
+
+def test_remembered_count_allows_for_full_batches_of_others(db, store, name):
+    async def fill():
+        async with AsyncClient(store.endpoint, timeout=HANG_SECONDS) as other:
+            crowd = AsyncRateLimiter(other, name, 100, per=3600)
+            await asyncio.gather(*(crowd.wait() for _ in range(99)))
+
+    (limiter := RateLimiter(db, name, 100, per=3600)).wait()
+    asyncio.run(fill())
+    with pytest.raises(RateLimited):
+        limiter.wait(timeout=0)
 
 
 def test_remembered_period_is_checked(db, name):

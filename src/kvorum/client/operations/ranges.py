@@ -16,9 +16,11 @@ from kvorum.pb import etcdserverpb as pb
 from kvorum.pb.mvccpb import KeyValue
 
 _FIRST_PAGE_KEYS: Final = 64
-_USUAL_PAGE_KEYS: Final = 2500
-_PAGES_PER_REST: Final = 8
-_MAX_PAGE_KEYS: Final = 10_000
+_PAGE_KEYS: Final = 1000
+"""Small pages let the client and the server work at the same time, and a member caches them."""
+_LONG_RANGE_KEYS: Final = 50_000
+_LONG_RANGE_PAGE_KEYS: Final = 10_000
+"""etcd counts the rest of the range for each page, so a long range needs larger ones."""
 _TARGET_PAGE_BYTES: Final = 1 << 20
 """The target size of a page. It is converted to a number of entries by their size in the previous
 page."""
@@ -106,7 +108,5 @@ class RangePaginator:
         else:
             self._start = last_key + b"\0"  # no key can be between these two
         target_size = _TARGET_PAGE_BYTES // max(entry_bytes, 1)
-        # Small pages let the client and the server work at the same time. But etcd counts the rest
-        # of the range for each page, so a long range needs larger ones.
-        max_keys = min(max(keys_left // _PAGES_PER_REST, _USUAL_PAGE_KEYS), _MAX_PAGE_KEYS)
+        max_keys = _LONG_RANGE_PAGE_KEYS if keys_left > _LONG_RANGE_KEYS else _PAGE_KEYS
         self._page_size = max(1, min(target_size, self._page_size * _PAGE_GROWTH_FACTOR, max_keys))

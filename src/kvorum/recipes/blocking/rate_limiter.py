@@ -17,7 +17,7 @@ from __future__ import annotations
 from contextlib import suppress
 from math import ceil, inf
 from os import urandom
-from time import monotonic, time
+from time import time
 from typing import Any, Final, NamedTuple
 
 from kvorum.client import (
@@ -37,13 +37,14 @@ from kvorum.client import (
 )
 from kvorum.client.format_marker import FORMAT_KEY, refuse_if_later
 from kvorum.client.operations.kv import shrink_refused_batch
-from kvorum.client.txn_ops import EQUAL, Condition, Scan
+from kvorum.client.txn_ops import EQUAL, LESS, Condition, Scan
 from kvorum.client.validation import check_int, check_nonempty_str, check_seconds
 from kvorum.recipes.blocking.call_context import Callers, RecipeCallContext, check_client_type
 from kvorum.recipes.recent_state import RecentState
 
 _MAX_BATCH: Final = 32
-"""How many permits a caller takes at once, for itself and for those behind it."""
+"""How many permits a caller takes at once, for itself and for those behind it. Other processes
+rely on this limit, so raising it changes the format."""
 _PAGE: Final = 1000
 """How many calls of an earlier release are read at once."""
 _WAITER_TTL_SECONDS: Final = 5
@@ -57,7 +58,11 @@ _MAX_DELAY_SHARE: Final = 0.1
 
 
 class _Counted(NamedTuple):
+    """The calls that this object has counted or made, and the key ``period`` without any others."""
+
     calls: int
+    period_created_at: int
+    period_version: int
     numbered_at: int
     """The revision of the last call in version 1 of the format, or 0."""
 
@@ -130,21 +135,19 @@ class RateLimiter:
 
     def _take_permits(self, context: RecipeCallContext, callers: Callers | None) -> float:
         """Return 0 if this call is allowed, or else the seconds until the next one is."""
+        callers = callers or Callers()
+        if self._add_without_counting(context, callers):
+            return 0
         while True:
-            if (recent := self._recent.take()) is None:
-                state = self._read_state(context)
-                self._check_period(state)
-                if state.counts[0] >= self._limit:
-                    return self._get_delay(state, context)
-                last_call = state.found.get(self._next_key)
-                counted = _Counted(state.counts[0], last_call.mod_revision if last_call else 0)
-            else:
-                counted = recent
-            room = min(self._limit - counted.calls, self._max_batch)
-            when = [] if recent is None else self._list_checks(recent)
-            late_at = monotonic() + self._period * _MAX_DELAY_SHARE
+            state = self._read_state(context)
+            self._check_period(state)
+            if state.counts[0] >= self._limit:
+                return self._get_delay(state, context)
+            room = min(self._limit - state.counts[0], self._max_batch)
+            last_call = state.found.get(self._next_key)
+            numbered_at = last_call.mod_revision if last_call else 0
             try:
-                taken, state = self._add_calls(room, context, callers or Callers(), when)
+                taken, state = self._add_calls(room, context, callers)
             except LeaseLost:
                 continue  # the request took so long that the keys' lease has expired
             except (Unavailable, OutcomeUnknown) as error:
@@ -152,15 +155,46 @@ class RateLimiter:
             except InvalidRequest as error:
                 self._max_batch = shrink_refused_batch(error, room)
             else:
-                # A call counts from its request on. With a read before it, that would have waited
-                # for a server that has stalled.
-                if taken and (recent is None or monotonic() < late_at):
-                    if (calls := state.counts[0] + taken) < self._limit:
-                        self._recent.keep(_Counted(calls, counted.numbered_at))
-                    return 0
+                calls, period = state.counts[0] + taken, state.found[self._period_key]
+                self._remember(_Counted(calls, period.create_revision, period.version, numbered_at))
+                return 0 if taken else self._get_expiry(state)
+
+    def _remember(self, counted: _Counted) -> None:
+        if counted.calls < self._limit:
+            self._recent.keep(counted)
+
+    def _add_without_counting(self, context: RecipeCallContext, callers: Callers) -> bool:
+        """Allow the first callers if the limit is certain to be far enough. Each request of another
+        process gives the key ``period`` a new version, and adds at most `_MAX_BATCH` calls."""
+        if (recent := self._recent.take()) is None:
+            return False
+        now, is_allowed = time(), False
+        callers.served = list(callers)[: min(self._limit - recent.calls, self._max_batch)]
+        puts = self._list_puts(now, len(callers.served) or 1)
+        calls = recent.calls + len(puts) - 1
+        max_version = recent.period_version + (self._limit - calls) // _MAX_BATCH
+        when = [
+            self._format_key.missing,
+            Condition(self._next_key, "mod_revision", EQUAL, recent.numbered_at),
+            Condition(self._period_key, "create_revision", EQUAL, recent.period_created_at),
+            Condition(self._period_key, "version", LESS, max_version + 1),
+        ]
+        try:
+            # A call counts from its request on, so after a stall, its permit would be stale.
+            is_allowed = bool(context.db.commit(*puts, when=when)) and (
+                time() - now < self._period * _MAX_DELAY_SHARE
+            )
+        except (Unavailable, OutcomeUnknown) as error:
+            context.wait_before_retry(error)
+        except (LeaseLost, InvalidRequest):
+            pass  # `_take_permits` knows what to do about these
+        finally:
+            if not is_allowed:
+                callers.served = ()
                 self._recent.record_conflict()
-                if recent is None:
-                    return self._get_expiry(state)
+        if is_allowed:
+            self._remember(recent._replace(calls=calls, period_version=recent.period_version + 1))
+        return is_allowed
 
     def _check_period(self, state: CommitResult) -> None:
         if (period := state.found.get(self._period_key)) and float(period.raw) != self._period:
@@ -168,13 +202,6 @@ class RateLimiter:
                 f"the rate limit {self._name!r} is in use with per={period.text}, not"
                 f" {self._period}: use another name"
             )
-
-    def _list_checks(self, recent: _Counted) -> list[Condition]:
-        """Return what stands in for `_read_state` and `_check_period`."""
-        return [
-            Condition(self._next_key, "mod_revision", EQUAL, recent.numbered_at),
-            Condition(self._period_key, "value", EQUAL, repr(self._period)),
-        ]
 
     def _read_state(self, context: RecipeCallContext) -> CommitResult:
         """Return the period's calls, including those that an earlier release has counted."""
@@ -224,24 +251,24 @@ class RateLimiter:
             else:
                 del puts[: len(batch)]
 
+    def _list_puts(self, now: float, calls: int) -> list[Put]:
+        """Return the writes of some calls, and last that of the period."""
+        prefix, ttl = f"{self._make_key(now)}-{urandom(8).hex()}", ceil(self._period)
+        puts: list[Put] = [Put(f"{prefix}-{number}", b"", ttl=ttl) for number in range(calls)]
+        return [*puts, Put(self._period_key, repr(self._period), ttl=ttl)]
+
     def _add_calls(
-        self, room: int, context: RecipeCallContext, callers: Callers, when: list[Condition]
+        self, room: int, context: RecipeCallContext, callers: Callers
     ) -> tuple[int, CommitResult]:
-        """Add calls for the first callers. Return how many are within the limit, and the scan. If
-        ``when`` is false, there are none."""
-        now, ttl = time(), ceil(self._period)
-        prefix = f"{self._make_key(now)}-{urandom(8).hex()}"
+        """Add calls for the first callers. Return how many are within the limit, and the scan."""
+        now = time()
         callers.served, allowed = list(callers)[:room], 0
-        keys = [f"{prefix}-{number}" for number in range(len(callers.served) or 1)]
+        puts = self._list_puts(now, len(callers.served) or 1)
+        keys = [put.key for put in puts[:-1]]
         try:
             state = context.db.commit(
-                self._scan_period(now),
-                *(Put(key, "", ttl=ttl) for key in keys),
-                Put(self._period_key, repr(self._period), ttl=ttl),
-                when=[self._format_key.missing, *when],
+                self._scan_period(now), *puts, Get(self._period_key), when=self._format_key.missing
             )
-            if when and not state:
-                return 0, state
             refuse_if_later(state, f"the key {self._format_key!r} of {self._description}")
             allowed = max(min(self._limit - state.counts[0], len(keys)), 0)
         finally:
