@@ -172,8 +172,13 @@ def main(arguments: Sequence[str] | None = None) -> None:
     tools, root = find_tools(server), create_data_root(options.data_root)
     results = []
     try:
-        context = {**report.collect_machine_info(root), "version": server.get_version()}
-        print_progress(context["version"])
+        version = server.get_version()
+        print_progress(version)
+        context = report.collect_machine_info(root) | {
+            "versions": {"kvorum": version},
+            "compiled": version.endswith("Compiled: yes"),
+            "settings": {"rounds": options.rounds, "scale": options.scale},
+        }
         for store in STORES:
             if options.store and store.name not in options.store:
                 continue
