@@ -104,7 +104,7 @@ COMPILED_MODULES = {
     "member/server/disk": "aio_fsync wal_writer",
     "member/server/kv": (
         "key_access permissions queue_ranges quota range_requests request_parser request_types"
-        " response_header txn txn_compares validate"
+        " response_header short_lists txn txn_compares validate"
     ),
     "member/server/leadership": "late_heartbeats",
     "member/server/observability": "apply_metrics watch_latency",

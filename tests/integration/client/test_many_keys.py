@@ -19,7 +19,7 @@ pytestmark = pytest.mark.realtime
 
 def make_pairs(rng):
     """Return pairs with repeated keys and a few large values. Each value starts with its index."""
-    total = rng.choice([1, 128, 129, 960, 961, rng.randrange(2000, 4000)])
+    total = rng.choice([1, 128, 129, 257, 1920, 1921, rng.randrange(2000, 5000)])
     pairs = []
     for index in range(total):
         key = rng.randrange(index + 1) if rng.random() < 0.001 else index
@@ -54,7 +54,7 @@ def test_random_pairs_are_read_back(server, db, form, seed):
 def test_failure_leaves_no_gap(db, failure, seed, monkeypatch):
     rng = random.Random(seed)
     pairs = [(f"{index:05}", b"") for index in range(5000)]
-    failing_txn, txns, send = rng.randrange(1, 4), count(), db._transport._send
+    failing_txn, txns, send = rng.randrange(1, 3), count(), db._transport._send
 
     def send_or_fail(step):
         if step.path == TXN.path and failure != "bad pair" and next(txns) == failing_txn:

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 _MAX_TXN_OPS: Final = 128
 """etcd's default for --max-txn-ops. It limits the sum of a transaction's operations and those of
 one that is nested in it."""
-_MAX_NESTED_TXNS: Final = 8
+_MAX_NESTED_TXNS: Final = 16
 """More would save few syncs, and make other clients wait longer."""
 _MAX_NESTED_OPS: Final = _MAX_TXN_OPS - _MAX_NESTED_TXNS
 _FIRST_NESTING_VERSION: Final = (3, 7)

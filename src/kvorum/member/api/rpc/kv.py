@@ -27,6 +27,7 @@ from kvorum.member.server.kv.range_requests import (
 )
 from kvorum.member.server.kv.request_parser import parse_large_txn
 from kvorum.member.server.kv.request_types import KvRequest
+from kvorum.member.server.kv.short_lists import is_short_list, try_short_list
 from kvorum.member.server.kv.txn import execute_read_txn
 from kvorum.member.server.kv.txn_compares import MeteredReader, has_stored_input
 from kvorum.member.server.kv.validate import (
@@ -80,7 +81,7 @@ class KVService:
 
     def range(self, call: ServerCall, request: pb.RangeRequest, message: bytes) -> None:
         validate_range_request(request)
-        if request.serializable:
+        if request.serializable or self._linearizable_reads.can_skip():
             self._authorize_and_serve_range(request, call)
         else:
             self._linearizable_reads.read(self._authorize_and_serve_range, request, call)
@@ -97,7 +98,7 @@ class KVService:
         """Respond to a range that has waited ``waited`` seconds. The caller's permission has
         already been checked, and the state is up to date."""
         started_at = perf_counter()
-        response = self._try_get(request, call) if is_simple_get(request) else b""
+        response = self._try_at_once(request, call)
         if response:
             call.reply(response)
             self._observer.on_range_done(request, call, started_at, waited, response)
@@ -108,11 +109,17 @@ class KVService:
                 on_done=partial(self._observer.on_range_done, request, call, started_at, waited),
             )
 
-    def _try_get(self, request: pb.RangeRequest, call: Caller) -> bytes:
-        """Return the response for a single key. Return b"" to leave it to the general path, which
-        reports errors, and waits for a repair or for memory."""
+    def _try_at_once(self, request: pb.RangeRequest, call: Caller) -> bytes:
+        """Return the response for a single key or a short list. Return b"" to leave it to the
+        general path, which reports errors, and waits for a repair or for memory."""
+        store = self._store
         try:
-            response = execute_get(self._store, request, self._header.encode(self._store.rev))
+            if is_simple_get(request):
+                response = execute_get(store, request, self._header.encode(store.rev))
+            elif is_short_list(request):
+                response = try_short_list(store, request, self._header.encode(store.rev))
+            else:
+                return b""
         except (EtcdError, CorruptRecordError):
             return b""
         return response if _fits_memory_budget(call, len(response)) else b""
@@ -173,7 +180,7 @@ class KVService:
 
     def _read_or_propose(self, kind: str, request: KvRequest, call: ServerCall) -> None:
         if request.is_read_only():
-            if request.is_serializable():
+            if request.is_serializable() or self._linearizable_reads.can_skip():
                 self._run_read_only_txn(request, call)
             else:
                 self._linearizable_reads.read(self._run_read_only_txn, request, call)

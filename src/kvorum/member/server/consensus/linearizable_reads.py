@@ -82,6 +82,8 @@ class LinearizableReadQueue:
         self._next_id = next_id
         self.request_read_index: Callable[[bytes], None] = noop
         self.wake: Callable[[], None] = noop
+        self.is_state_current: Callable[[], bool] = bool
+        """Whether Raft would confirm the applied state at once. The owner may set this."""
         self._clock = clock
         self._next_batch: list[PendingRead] = []
         self._next_batch_started_at = 0.0  # when the first of these arrived
@@ -96,6 +98,10 @@ class LinearizableReadQueue:
     def is_awaiting_read_index(self) -> bool:
         """Whether a ReadIndex request is waiting for Raft's response."""
         return bool(self._batches) and self._batches[-1].index is None
+
+    def can_skip(self) -> bool:
+        """Whether a read that arrives now can be served right away instead."""
+        return not self._pending_count and self.closed is None and self.is_state_current()
 
     def read(self, handler: ReadHandler, request: Any, caller: Caller) -> None:
         """Call ``handler(request, caller)`` once this member's state is new enough. If that is not

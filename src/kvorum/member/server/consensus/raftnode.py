@@ -196,6 +196,7 @@ class RaftNode:
         # These were created before this driver, and need to know whom to wake.
         proposer.wake = reads.wake = self.wake
         reads.request_read_index = node.read_index
+        reads.is_state_current = self._is_state_current
         self.inbox = RaftInbox(
             node,
             proposer,
@@ -424,6 +425,17 @@ class RaftNode:
         is still served."""
         send_failpoint = "raftBeforeLeaderSend" if self.is_leader else "raftBeforeFollowerSend"
         return self._consensus_delay.should_wait(self.wake, "raftBeforeAdvance", send_failpoint)
+
+    def _is_state_current(self) -> bool:
+        """A sole voter's read index is its commit index, for which it has nobody to ask."""
+        raft = self._node.raft
+        return (
+            raft.tracker.is_singleton()
+            and raft.state is StateType.LEADER
+            and raft.has_committed_in_term()
+            and self._applier.index >= raft.log.committed
+            and not (self._writes_in_flight or self._stopped or failpoint.active)
+        )
 
     def _confirm_reads(self) -> None:
         for state in self._node.take_read_states():
