@@ -120,8 +120,10 @@ async def test_writes_that_read_large_values_do_not_delay_other_calls(
     put, read = {"request_put": {"key": b"a"}}, {"request_range": {"key": b"l"}}
     async with RpcClient(proxy) as attacker, RpcClient(proxy) as other:
         await other("Put", key=b"l", value=bytes(1_400_000))
+        # The compare reads the value, so that the member is slower than this process can send.
+        compare = {"key": b"l", "target": "VALUE", "result": "NOT_EQUAL", "value": b"x"}
         txns = [
-            asyncio.ensure_future(attacker("Txn", success=[put], failure=[read]))
+            asyncio.ensure_future(attacker("Txn", compare=[compare], success=[put], failure=[read]))
             for _ in range(900)
         ]
         await txns[200]
