@@ -78,7 +78,9 @@ class FakeReadQueuingMember:
             consensus=SimpleNamespace(
                 proposer=None,
                 read_latency=ReadLatencyRecorder(MemberMetricGroups().server),
-                reads=SimpleNamespace(read=self._queue_read, wait_seconds=0.0, can_skip=bool),
+                reads=SimpleNamespace(
+                    read=self._queue_read, wait_seconds=0.0, can_skip=lambda _: False
+                ),
             ),
             maintenance=SimpleNamespace(
                 slow_requests=SimpleNamespace(threshold=inf), no_space=None

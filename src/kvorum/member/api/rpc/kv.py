@@ -81,7 +81,7 @@ class KVService:
 
     def range(self, call: ServerCall, request: pb.RangeRequest, message: bytes) -> None:
         validate_range_request(request)
-        if request.serializable or self._linearizable_reads.can_skip():
+        if request.serializable or self._linearizable_reads.can_skip(call):
             self._authorize_and_serve_range(request, call)
         else:
             self._linearizable_reads.read(self._authorize_and_serve_range, request, call)
@@ -180,7 +180,7 @@ class KVService:
 
     def _read_or_propose(self, kind: str, request: KvRequest, call: ServerCall) -> None:
         if request.is_read_only():
-            if request.is_serializable() or self._linearizable_reads.can_skip():
+            if request.is_serializable() or self._linearizable_reads.can_skip(call):
                 self._run_read_only_txn(request, call)
             else:
                 self._linearizable_reads.read(self._run_read_only_txn, request, call)

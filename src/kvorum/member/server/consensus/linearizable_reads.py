@@ -89,6 +89,7 @@ class LinearizableReadQueue:
         self._next_batch_started_at = 0.0  # when the first of these arrived
         self._batches: deque[_ReadIndexBatch] = deque()
         self._pending_count = 0
+        self._last_client = 0  # only its ID, so that a closed connection can be freed
         self._time_slice = time_slice
         self._now = 0.0  # when the current time slice started
         # Reads that were confirmed, but could not be served yet for lack of time.
@@ -99,9 +100,16 @@ class LinearizableReadQueue:
         """Whether a ReadIndex request is waiting for Raft's response."""
         return bool(self._batches) and self._batches[-1].index is None
 
-    def can_skip(self) -> bool:
-        """Whether a read that arrives now can be served right away instead."""
-        return not self._pending_count and self.closed is None and self.is_state_current()
+    def can_skip(self, caller: object) -> bool:
+        """Whether to serve a read right away instead. If clients take turns, they are better off
+        with batches, which wake them less often."""
+        previous, self._last_client = self._last_client, id(identify_client(caller))
+        return (
+            previous == self._last_client
+            and not self._pending_count
+            and self.closed is None
+            and self.is_state_current()
+        )
 
     def read(self, handler: ReadHandler, request: Any, caller: Caller) -> None:
         """Call ``handler(request, caller)`` once this member's state is new enough. If that is not
