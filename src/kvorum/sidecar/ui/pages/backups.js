@@ -4,7 +4,7 @@ import { useState } from "preact/hooks";
 
 import { clock, useQuery } from "../queries.js";
 import { Command, Notice, Section, SeverityIcon, Time, html } from "../components.js";
-import { QueryErrorBoundary } from "../error_boundary.js";
+import { DataState } from "../data_state.js";
 import { serverInfo } from "../gateway.js";
 import { Table } from "../table.js";
 import { formatAge, formatShortTime, formatSize, formatTimestamp, toNumber } from "../format.js";
@@ -37,7 +37,7 @@ export function Page() {
   const note = newestTimeline && `you can restore any second ${isCurrent ? "since" : "from"} ${formatShortTime(first, clock.peek())}${until}`;
   const title = newest ? `Last backup ${formatAge(Math.max(0, clock.value - newest) / 1000)} ago` : "Backups";
   return html`<h1 class="unseen">Backups</h1>
-    <${QueryErrorBoundary} state=${state}>
+    <${DataState} state=${state}>
       <${Section} title=${title} note=${note}>
         ${newestTimeline && html`<${RestoreForm} archive=${activeReport?.archive ?? ""} last=${toNumber(newestTimeline.ended)} />`}
         ${unlisted ? html`<p><${SeverityIcon} severity="WARNING" /> ${unlisted}</p>` : html`<${BackupTable} rows=${rows} />`}

@@ -5,7 +5,7 @@ import { useMemo, useState } from "preact/hooks";
 import { clock, useQuery } from "../queries.js";
 import { EventList } from "../events.js";
 import { ChoiceLinks, Command, html } from "../components.js";
-import { QueryErrorBoundary } from "../error_boundary.js";
+import { DataState } from "../data_state.js";
 import { buildUrlWithParams, route } from "../route.js";
 import { TimeRangePicker, getSelectedTimeRange } from "../time_range.js";
 import { toNumber } from "../format.js";
@@ -54,7 +54,7 @@ export function Page() {
       <span class="quiet">${state.response && `${matches.length} in ${until ? "" : "the last "}${text}`}</span>
       <${TimeRangePicker} parameter="since" defaultRange="3h" names=${["1h", "3h", "24h"]} />
     </div>
-    <${QueryErrorBoundary} state=${state}>
+    <${DataState} state=${state}>
       <${EventList} events=${state.response && visible} />
       ${matches.length > visible.length && html`<p><button type="button" class="button" onClick=${() => setShowsAll(true)}>${matches.length - visible.length} more</button></p>`}
       ${offlineMembers.length > 0 && html`<p class="quiet">No events from ${offlineMembers.map(({ name: who, reason }) => `${who} (${reason})`).join(", ")}.</p>`}

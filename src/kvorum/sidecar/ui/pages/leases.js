@@ -2,7 +2,7 @@
 
 import { clock, useQuery } from "../queries.js";
 import { Section, Time, html } from "../components.js";
-import { QueryErrorBoundary } from "../error_boundary.js";
+import { DataState } from "../data_state.js";
 import { buildUrl } from "../route.js";
 import { Table } from "../table.js";
 import { decodeKey, formatAge, formatCount, toNumber } from "../format.js";
@@ -16,7 +16,7 @@ export function Page() {
   const locks = response && (response.locks ?? []);
   const waiting = (locks ?? []).reduce((sum, { waiting: waiters = [] }) => sum + waiters.length, 0);
   const leasesById = new Map((response?.leases ?? []).map((lease) => [lease.id, lease]));
-  return html`<${QueryErrorBoundary} state=${state}>
+  return html`<${DataState} state=${state}>
     <${Section} title="Locks" note=${locks && `${locks.length} held, ${waiting} waiting`}>
       <${LockTable} locks=${locks} leases=${leasesById} />
     <//>

@@ -6,7 +6,7 @@ import { getCellSeverity, getMaxSeverity, isAboutMember, useDiagnosis, useFindin
 import { serverInfo } from "../gateway.js";
 import { AdviceText, Command, Notice, Section, SeverityIcon, Time, html } from "../components.js";
 import { buildMemberUrl, describeOffline, formatCertLifetime, formatRelease, formatState, isOffline, isRelevant } from "../members.js";
-import { QueryErrorBoundary } from "../error_boundary.js";
+import { DataState } from "../data_state.js";
 import { route } from "../route.js";
 import { Table } from "../table.js";
 import { formatAge, formatCount, formatDuration, formatOffset, formatPercent, formatRate, formatSize, formatTimeOfDay, toNumber } from "../format.js";
@@ -64,7 +64,7 @@ export function Page() {
       <p class="part"><a href="#/members">Show all members</a></p>
     <//>`;
   }
-  return html`<${QueryErrorBoundary} state=${state}>
+  return html`<${DataState} state=${state}>
     <${MemberComparison} members=${members} chosen=${member} findings=${findings} now=${state.at ?? 0} />
     <${LogSyncChart} members=${members ?? []} chosen=${chosen} findings=${findings} now=${state.at ?? 0} />
   <//>`;

@@ -9,7 +9,7 @@ import { getLoadSeverity, useDiagnosis, useFindings } from "../findings.js";
 import { AdviceText, Command, Meter, Prefix, Section, SeverityIcon, SeverityText, Time, html } from "../components.js";
 import { buildMemberColumns, buildMemberUrl, describeOffline, isOffline, isRelevant } from "../members.js";
 import { isLocalStore } from "../gateway.js";
-import { QueryErrorBoundary } from "../error_boundary.js";
+import { DataState } from "../data_state.js";
 import { buildUrl, buildUrlWithParams, route } from "../route.js";
 import { Table } from "../table.js";
 import { useFittedRange } from "../time_range.js";
@@ -146,7 +146,7 @@ function MemberTable() {
   const members = state.response?.members;
   const scrolls = (members?.length ?? 0) > MAX_ROWS;
   return html`<${Section} title="Members" name="both members">
-    <${QueryErrorBoundary} state=${state}>
+    <${DataState} state=${state}>
       <div class=${scrolls ? "scrolls" : ""} tabindex=${scrolls ? 0 : undefined}>
         <${Table}
           label="Members"
@@ -175,7 +175,7 @@ function RecentEvents() {
       note=${events && `${last.length || "no"} change${last.length === 1 ? "" : "s"}`}
       more=${html`<a href="#/events">All events</a>`}
     >
-      <${QueryErrorBoundary} state=${state}><${EventList} events=${events && visible} /><//>
+      <${DataState} state=${state}><${EventList} events=${events && visible} /><//>
     <//>
     ${rest.length > 0 && html`<${Section} title="Earlier today" name="wide"><${EventList} events=${rest} /><//>`}
   </div>`;
@@ -206,7 +206,7 @@ function RequestRateChart() {
     .map(({ chosen, values = [] }) => ({ name: chosen ? (user ?? from ?? "") : "all", values, severity: chosen ? clientFinding?.severity : undefined }));
   const notes = clientFinding?.since ? [{ time: toNumber(clientFinding.since), text: formatChartNote(clientFinding) }] : [];
   return html`<${Section} title="Requests per second">
-    <${QueryErrorBoundary} state=${all}>
+    <${DataState} state=${all}>
       <${Chart} title="Requests per second" of="calls" lines=${visible} start=${toNumber(start)} step=${step} notes=${notes} />
     <//>
   <//>`;
@@ -222,7 +222,7 @@ function LatencyChart() {
     .map(({ member = "", values = [] }) => ({ name: member, values, severity: member === slow?.member ? slow.severity : undefined }));
   const notes = slow?.since ? [{ time: toNumber(slow.since), text: formatChartNote(slow) }] : [];
   return html`<${Section} title="Request latency, p99">
-    <${QueryErrorBoundary} state=${state}>
+    <${DataState} state=${state}>
       <${Chart} title="Request latency, p99" of="seconds" lines=${visible} start=${toNumber(start)} step=${step} notes=${notes} />
     <//>
   <//>`;
@@ -252,7 +252,7 @@ function BusiestClients() {
     },
   ];
   return html`<${Section} title="Busiest clients" note="now" name="small" more=${html`<a href="#/traffic">All traffic</a>`}>
-    <${QueryErrorBoundary} state=${state}>
+    <${DataState} state=${state}>
       <${Table}
         label="Busiest clients"
         columns=${columns}
@@ -278,7 +278,7 @@ function FastestGrowth() {
     { header: "Per day", width: 89, isNumeric: true, cell: ({ growth: more }) => (more === undefined ? undefined : formatGrowth(more)) },
   ];
   return html`<${Section} title="Fastest growth" note=${state.response?.estimated ? "Estimated" : undefined} more=${html`<a href="#/space">All space</a>`}>
-    <${QueryErrorBoundary} state=${state}>
+    <${DataState} state=${state}>
       <${Table}
         label="Fastest growth"
         columns=${columns}

@@ -3,7 +3,7 @@
 import { useQuery } from "../queries.js";
 import { useDiagnosis } from "../findings.js";
 import { AdviceText, ChoiceLinks, Command, GrowthBars, Prefix, Section, html } from "../components.js";
-import { QueryErrorBoundary } from "../error_boundary.js";
+import { DataState } from "../data_state.js";
 import { buildUrl, buildUrlWithParams, route } from "../route.js";
 import { Table } from "../table.js";
 import { decodeKey, formatAge, formatCount, formatGrowth, formatPercent, formatSize, toNumber } from "../format.js";
@@ -24,7 +24,7 @@ export function Page() {
   const bySize = route.value.params["sort"] !== "growth";
   const state = useQuery("insight/space", { limit: MAX_ROWS, by_growth: !bySize }, POLL_INTERVAL_SECONDS);
   const { response } = state;
-  return html`<${QueryErrorBoundary} state=${state}><${SpaceUsage} response=${response} /><${AutopilotStatus} /><${PrefixTable} response=${response} bySize=${bySize} /><//>`;
+  return html`<${DataState} state=${state}><${SpaceUsage} response=${response} /><${AutopilotStatus} /><${PrefixTable} response=${response} bySize=${bySize} /><//>`;
 }
 
 function AutopilotStatus() {

@@ -4,7 +4,7 @@ import { useQuery } from "../queries.js";
 import { Chart } from "../chart.js";
 import { getLoadSeverity, useFindings } from "../findings.js";
 import { ChoiceLinks, Prefix, Section, html } from "../components.js";
-import { QueryErrorBoundary } from "../error_boundary.js";
+import { DataState } from "../data_state.js";
 import { buildUrlWithParams, navigate, route } from "../route.js";
 import { TimeRangePicker, getSelectedTimeRange, useFittedRange } from "../time_range.js";
 import { Table } from "../table.js";
@@ -46,7 +46,7 @@ export function Page() {
       <${RateSummary} response=${state.response} isFiltered=${filters.length > 0} />
       <${TimeRangePicker} parameter="range" defaultRange="1h" names=${["15m", "1h", "6h"]} />
     </div>
-    <${QueryErrorBoundary} state=${state}>
+    <${DataState} state=${state}>
       <div class="two">
         <${TrafficChart} title="Requests per second" of="calls" response=${state.response} name=${name} />
         <${TrafficChart} title="Bytes per second" of="bytes" response=${state.response} name=${name} />

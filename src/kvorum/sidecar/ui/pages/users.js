@@ -2,7 +2,7 @@
 
 import { useQuery } from "../queries.js";
 import { Command, Notice, Section, Time, html } from "../components.js";
-import { QueryErrorBoundary } from "../error_boundary.js";
+import { DataState } from "../data_state.js";
 import { buildUrlWithParams, navigate, route } from "../route.js";
 import { SearchField } from "../search.js";
 import { Table } from "../table.js";
@@ -30,7 +30,7 @@ export function Page() {
       title=${html`Who can access ${prefix ? html`<span class="key">${prefix}</span>` : "any key"}`}
       note=${permissions && `${permissions.length} of ${response.users ?? 0} users`}
     >
-      <${QueryErrorBoundary} state=${state}><${PermissionTable} permissions=${permissions} now=${state.at ?? 0} senders=${traffic && (traffic.users ?? [])} /><//>
+      <${DataState} state=${state}><${PermissionTable} permissions=${permissions} now=${state.at ?? 0} senders=${traffic && (traffic.users ?? [])} /><//>
     <//>`;
 }
 

@@ -5,7 +5,7 @@ import { useEffect, useMemo, useRef, useState } from "preact/hooks";
 import { refetchQuery, useQuery } from "../../queries.js";
 import { callRpc, serverInfo, watch } from "../../gateway.js";
 import { ChoiceLinks, Command, Time, copyToClipboard, html } from "../../components.js";
-import { QueryErrorBoundary } from "../../error_boundary.js";
+import { DataState } from "../../data_state.js";
 import { buildUrl, buildUrlWithParams, route } from "../../route.js";
 import { Table } from "../../table.js";
 import { encodeKey, formatAge, formatCount, formatSize, shellQuote, toNumber } from "../../format.js";
@@ -48,7 +48,7 @@ export function KeyDetails({ name }) {
         ? html`<a class="button" href=${buildUrlWithParams({ edit: "yes" })}>${exists || !response ? "Edit" : "Write"}</a>`
         : html`<button type="button" class="button" disabled title="To enable editing, start this member with --ui=write">Read only</button>`}
     </header>
-    <${QueryErrorBoundary} state=${state}>
+    <${DataState} state=${state}>
       ${response && !chosen && html`<p class="refused">This key does not exist.</p>`}
       ${chosen && html`<${KeyMetadata} versions=${versions} now=${state.at ?? 0} name=${name} />`}
       ${canWrite && params["edit"] && response

@@ -1,0 +1,50 @@
+// The one way to say what is not known about some data:
+//
+// loading      there is no response yet. The children show "–" for each value
+// missing      there is none, because the member has refused or failed. The reason replaces the children
+// out of date  there is one, but the last attempt to update it has failed
+// partial      some members have not contributed
+// cut off      a list has more rows than it shows
+
+import { serverInfo, user } from "./gateway.js";
+import { SeverityIcon, Time, html } from "./components.js";
+import { formatCount } from "./format.js";
+
+/**
+ * @typedef {object} State
+ * @property {object} [response]
+ * @property {number} [at]
+ * @property {import("./gateway.js").RpcError} [rpcError]
+ */
+
+/**
+ * Shows the children, and what is wrong with the data behind them.
+ * @param {{ state: State, children?: import("./components.js").Children }} props
+ */
+export function DataState({ state, children }) {
+  const { response, at, rpcError } = state;
+  if (rpcError?.isDenied) {
+    return html`<p class="refused"><${SeverityIcon} severity="LOCK" /> ${user.value ? `User ${user.value.name} does` : "You do"} not have permission to see this.</p>`;
+  }
+  if (rpcError && !response) {
+    return html`<${Unknown}>${rpcError.isUnimplemented ? `The release on ${serverInfo.member} does not provide this information.` : rpcError.message}<//>`;
+  }
+  const silent = /** @type {{ silent?: pb.Silence[] } | undefined} */ (response)?.silent ?? [];
+  return html`${rpcError && at && html`<${Unknown}>This is from <${Time} at=${at} />, and could not be updated: ${rpcError.message}<//>`}
+    ${silent.length > 0 && html`<${Unknown}>The data of ${silent.map(({ name }) => name).join(" and ")} is missing, because ${silent.length > 1 ? "they do" : "it does"} not respond.<//>`}
+    ${children}`;
+}
+
+/** @param {{ children?: import("./components.js").Children }} props */
+export function Unknown({ children }) {
+  return html`<p class="refused"><${SeverityIcon} severity="UNKNOWN" /> ${children}</p>`;
+}
+
+/**
+ * Follows a list, and says so if it lacks rows.
+ * @param {{ shown: number, total: number, moreUrl?: string }} props `moreUrl` leads to the other rows
+ */
+export function CutOff({ shown, total, moreUrl }) {
+  if (shown >= total) return null;
+  return html`<p class="refused">${formatCount(shown)} of ${formatCount(total)} are shown. ${moreUrl && html`<a href=${moreUrl}>Show more</a>`}</p>`;
+}
