@@ -58,9 +58,7 @@ nav:
       - operations/upgrades.md
       - operations/kubernetes.md
       - operations/memory.md
-      - operations/autopilot.md
       - operations/damage.md
-      - operations/dashboard.md
       - operations/kvorumctl.md
       - operations/http.md
       - operations/proxies.md
@@ -85,6 +83,7 @@ nav:
       - reference/flags.md
       - reference/commands.md
       - reference/metrics.md
+      - reference/monitoring.md
       - reference/errors.md
       - reference/exit-codes.md
       - reference/client.md

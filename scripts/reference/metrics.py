@@ -28,7 +28,7 @@ SECTIONS: Final = {
 NOTES: Final = {
     "Backups": "Only the member that currently takes the [backups](../operations/backups.md)"
     " reports these.",
-    "Autopilot": "Only members that run the [autopilot](../operations/autopilot.md) report these.",
+    "Autopilot": "Only members that run the [autopilot](../operations/monitoring.md#the-autopilot) report these.",
     "gRPC proxy": "The [proxy](../operations/proxies.md) reports these at `/proxy/metrics`."
     " On a member, they are always 0.",
     "v2 store": "Kvorum has no v2 store, so these are 0 or absent.",

@@ -148,7 +148,7 @@ def test_operating_guide_commands_work(hosts: LoopbackHosts) -> None:
         hosts.run(command)
     hosts.run("etcdctl put k v")
     (traffic,), (space,) = read_command_blocks(
-        "operations/monitoring.md", "Traffic and database growth"
+        "reference/monitoring.md", "Traffic and database growth"
     )
     assert json.loads(hosts.run(traffic))["lines"]
     # Space usage is computed from the backend, which may not have committed the key yet.
@@ -278,4 +278,4 @@ def fetch_server_certificate(hosts: LoopbackHosts) -> bytes | None:
 def test_monitoring_guide_lists_every_alert(severity: str, title: str) -> None:
     (group,) = yaml.safe_load((ROOT / "deploy/prometheus-rules.yaml").read_text())["groups"]
     alerts = {rule["alert"] for rule in group["rules"] if rule["labels"]["severity"] == severity}
-    assert set(read_first_column("operations/monitoring.md", title)) == alerts
+    assert set(read_first_column("reference/monitoring.md", title)) == alerts
