@@ -880,6 +880,10 @@ interface Right {
   writes_below?: (string)[];
   roles?: (string)[];
   last_seen?: string;
+  reads_until?: (string)[];
+  writes_until?: (string)[];
+  read_ranges?: string;
+  write_ranges?: string;
 }
 
 interface RightsRequest {
@@ -1004,12 +1008,15 @@ interface UserSize {
 interface VersionsRequest {
   key?: string;
   limit?: string;
+  revision?: string;
+  version?: string;
 }
 
 interface VersionsResponse {
   header?: ResponseHeader;
   versions?: (KeyVersion)[];
   more?: boolean;
+  compacted?: string;
 }
 
 interface VisitRequest {

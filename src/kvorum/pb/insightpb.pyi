@@ -2036,18 +2036,26 @@ class VersionsRequest(_message.Message):
 
     KEY_FIELD_NUMBER: _builtins.int
     LIMIT_FIELD_NUMBER: _builtins.int
+    REVISION_FIELD_NUMBER: _builtins.int
+    VERSION_FIELD_NUMBER: _builtins.int
     key: _builtins.bytes
     limit: _builtins.int
     """the newest ones; 0 is 20"""
+    revision: _builtins.int
+    """leave out those after this revision; 0 is the current one"""
+    version: _builtins.int
+    """start with this version of the key as it exists now, or list none; 0 is any"""
     def __init__(
         self,
         *,
         key: _builtins.bytes = ...,
         limit: _builtins.int = ...,
+        revision: _builtins.int = ...,
+        version: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "limit", b"limit"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "limit", b"limit", "revision", b"revision", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2060,7 +2068,10 @@ class VersionsResponse(_message.Message):
     HEADER_FIELD_NUMBER: _builtins.int
     VERSIONS_FIELD_NUMBER: _builtins.int
     MORE_FIELD_NUMBER: _builtins.int
+    COMPACTED_FIELD_NUMBER: _builtins.int
     more: _builtins.bool
+    compacted: _builtins.int
+    """the revision of the last compaction"""
     @_builtins.property
     def header(self) -> _etcdserverpb_pb2.ResponseHeader: ...
     @_builtins.property
@@ -2073,10 +2084,11 @@ class VersionsResponse(_message.Message):
         header: _etcdserverpb_pb2.ResponseHeader | None = ...,
         versions: _abc.Iterable[Global___KeyVersion] | None = ...,
         more: _builtins.bool = ...,
+        compacted: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["header", b"header", "more", b"more", "versions", b"versions"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["compacted", b"compacted", "header", b"header", "more", b"more", "versions", b"versions"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2469,11 +2481,18 @@ class Right(_message.Message):
     WRITES_BELOW_FIELD_NUMBER: _builtins.int
     ROLES_FIELD_NUMBER: _builtins.int
     LAST_SEEN_FIELD_NUMBER: _builtins.int
+    READS_UNTIL_FIELD_NUMBER: _builtins.int
+    WRITES_UNTIL_FIELD_NUMBER: _builtins.int
+    READ_RANGES_FIELD_NUMBER: _builtins.int
+    WRITE_RANGES_FIELD_NUMBER: _builtins.int
     user: _builtins.str
     reads: Global___Right.Extent.ValueType
     writes: Global___Right.Extent.ValueType
     last_seen: _builtins.int
     """when the user last sent a request, if a member remembers it"""
+    read_ranges: _builtins.int
+    """for PART: the number of ranges, of which at most 100 are listed"""
+    write_ranges: _builtins.int
     @_builtins.property
     def reads_below(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
         """for PART: the first key of each range"""
@@ -2482,6 +2501,12 @@ class Right(_message.Message):
     def writes_below(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]: ...
     @_builtins.property
     def roles(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    @_builtins.property
+    def reads_until(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
+        """for each of reads_below: its range_end, as in a RangeRequest"""
+
+    @_builtins.property
+    def writes_until(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]: ...
     def __init__(
         self,
         *,
@@ -2492,10 +2517,14 @@ class Right(_message.Message):
         writes_below: _abc.Iterable[_builtins.bytes] | None = ...,
         roles: _abc.Iterable[_builtins.str] | None = ...,
         last_seen: _builtins.int | None = ...,
+        reads_until: _abc.Iterable[_builtins.bytes] | None = ...,
+        writes_until: _abc.Iterable[_builtins.bytes] | None = ...,
+        read_ranges: _builtins.int = ...,
+        write_ranges: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_last_seen", b"_last_seen", "last_seen", b"last_seen"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_last_seen", b"_last_seen", "last_seen", b"last_seen", "reads", b"reads", "reads_below", b"reads_below", "roles", b"roles", "user", b"user", "writes", b"writes", "writes_below", b"writes_below"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_last_seen", b"_last_seen", "last_seen", b"last_seen", "read_ranges", b"read_ranges", "reads", b"reads", "reads_below", b"reads_below", "reads_until", b"reads_until", "roles", b"roles", "user", b"user", "write_ranges", b"write_ranges", "writes", b"writes", "writes_below", b"writes_below", "writes_until", b"writes_until"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__last_seen: _TypeAlias = _typing.Literal["last_seen"]  # noqa: Y015
     _WhichOneofArgType__last_seen: _TypeAlias = _typing.Literal["_last_seen", b"_last_seen"]  # noqa: Y015

@@ -119,7 +119,7 @@ FIELD_VISIBILITY: Final[Mapping[str, _FieldVisibility]] = {
     "insightpb.Retention": _FieldVisibility("seconds revision freed"),
     "insightpb.TreeResponse": _FieldVisibility("header", readers="nodes more keys"),
     "insightpb.TreeNode": _FieldVisibility(readers="name is_key keys size version value_size"),
-    "insightpb.VersionsResponse": _FieldVisibility("header", readers="versions more"),
+    "insightpb.VersionsResponse": _FieldVisibility("header", readers="versions more compacted"),
     "insightpb.KeyVersion": _FieldVisibility(readers="kv deleted value_size writer"),
     "insightpb.Writer": _FieldVisibility(readers="revision time", root="user address"),
     "insightpb.WritersResponse": _FieldVisibility("header at", root="writers"),
@@ -132,6 +132,7 @@ FIELD_VISIBILITY: Final[Mapping[str, _FieldVisibility]] = {
     "insightpb.RightsResponse": _FieldVisibility("header", root="rights users"),
     "insightpb.Right": _FieldVisibility(
         root="user reads reads_below writes writes_below roles last_seen"
+        " reads_until writes_until read_ranges write_ranges"
     ),
     # The token is for the user who has just sent the password.
     "insightpb.VisitResponse": _FieldVisibility("header token"),

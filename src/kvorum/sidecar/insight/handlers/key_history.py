@@ -2,15 +2,19 @@
 
 from __future__ import annotations
 
-from itertools import islice
-
 from kvorum.common.types import RevKey
 from kvorum.member.mvcc.revision import is_tombstone, main_revision
 from kvorum.member.mvcc.store_reader import StoreReader
 from kvorum.pb import insightpb as pb
 from kvorum.pb import mvccpb
 from kvorum.sidecar.insight.field_visibility import AccessLevel
-from kvorum.sidecar.insight.handlers.base import MAX_RESPONSE_BYTES, InsightHandler, clamp_limit
+from kvorum.sidecar.insight.handlers.base import (
+    MAX_RESPONSE_BYTES,
+    CooperativeTask,
+    InsightHandler,
+    clamp_limit,
+    run_in_time_slices,
+)
 from kvorum.sidecar.insight.handlers.revision_authors import fill_in_revision_authors
 
 
@@ -35,11 +39,12 @@ class KeyHistoryHandler(InsightHandler):
         limit = min(
             clamp_limit(request.limit, 20), 1 + MAX_RESPONSE_BYTES // (len(request.key) or 1)
         )
-        # The newest first, including deletions.
-        revisions = list(
-            islice(store.index.iter_key_revisions(request.key, store.compact_rev), limit + 1)
-        )
-        response = pb.VersionsResponse(more=len(revisions) > limit)
+        # A compaction during the search may delete what it has found.
+        compacted = None
+        while compacted != store.compact_rev:
+            compacted = store.compact_rev
+            revisions = await run_in_time_slices(_find_revisions(request, store, limit + 1))
+        response = pb.VersionsResponse(more=len(revisions) > limit, compacted=max(0, compacted))
         budget = MAX_RESPONSE_BYTES
         for revision in revisions[:limit]:
             version = _load_key_version(request.key, revision, store)
@@ -48,6 +53,31 @@ class KeyHistoryHandler(InsightHandler):
                 version.kv.ClearField("value")
             response.versions.append(version)
         return response
+
+
+def _find_revisions(
+    request: pb.VersionsRequest, store: StoreReader, limit: int
+) -> CooperativeTask[list[RevKey]]:
+    """Return the requested revisions of a key, the newest first, including deletions."""
+    skipped = _get_current_version(request.key, store) - request.version if request.version else 0
+    if skipped < 0 or request.version < 0:
+        return []
+    found: list[RevKey] = []
+    revisions = store.index.iter_key_revisions(request.key, store.compact_rev)
+    for position, revision in enumerate(revisions):
+        is_too_new = 0 < request.revision < main_revision(revision)
+        if position >= skipped and not is_too_new:
+            found.append(revision)
+            if len(found) == limit:
+                break
+        yield
+    return found
+
+
+def _get_current_version(key: bytes, store: StoreReader) -> int:
+    """Return the version of a key, or 0 if it does not exist."""
+    revision = store.index.current_revision(key)
+    return 0 if revision is None else _load_key_version(key, revision, store).kv.version
 
 
 def _load_key_version(key: bytes, revision: RevKey, store: StoreReader) -> pb.KeyVersion:

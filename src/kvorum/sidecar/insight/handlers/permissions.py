@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, MutableSequence, Sequence
 from typing import Any, Final, NamedTuple
 
 from kvorum.common.key_ranges import KeyRangeSet, prefix_range
@@ -180,9 +180,11 @@ def _summarize_user_access(
         _classify_coverage(writes, requested),
     )
     if row.reads == pb.Right.PART:
-        row.reads_below.extend(_list_start_keys(reads))
+        row.read_ranges = len(set(reads))
+        _list_ranges(reads, row.reads_below, row.reads_until)
     if row.writes == pb.Right.PART:
-        row.writes_below.extend(_list_start_keys(writes))
+        row.write_ranges = len(set(writes))
+        _list_ranges(writes, row.writes_below, row.writes_until)
     return row
 
 
@@ -195,5 +197,11 @@ def _classify_coverage(spans: Sequence[_KeySpan], requested: _KeySpan) -> pb.Rig
     return pb.Right.PART if spans else pb.Right.NOTHING
 
 
-def _list_start_keys(spans: Iterable[_KeySpan]) -> list[bytes]:
-    return sorted({start for start, _ in spans})[:MAX_RANGES_PER_USER]
+def _list_ranges(
+    spans: Iterable[_KeySpan], starts: MutableSequence[bytes], ends: MutableSequence[bytes]
+) -> None:
+    """Append the key and the range end of the first spans, in the form used by requests."""
+    ranges = {(start, OPEN_RANGE_END if end is None else end) for start, end in spans}
+    for start, end in sorted(ranges)[:MAX_RANGES_PER_USER]:
+        starts.append(start)
+        ends.append(b"" if end == start + b"\0" else end)
