@@ -55,6 +55,10 @@ _TOKEN_FAILURES: Final = (b"HTTP/1.1 400", b"HTTP/1.1 401")
 """The responses to a token that has expired, or is older than a change of permissions. The request
 has had no effect."""
 
+_PROXY_HEADER: Final = b"\r\nKvorum-Proxy: running"
+_LAST_PROXY_HEADER: Final = b"\r\nKvorum-Proxy: ending"
+"""With these, the page can tell the end of this command from a member's failure."""
+
 _Streams = tuple[asyncio.StreamReader, asyncio.StreamWriter]
 
 
@@ -82,7 +86,8 @@ class _Request:
         headers[b"host"] = host.encode()
         headers[b"connection"] = b"upgrade" if b"upgrade" in headers else b"close"
         if token:
-            headers[b"authorization"] = token.encode()
+            # The page only has a token if it has asked for a login, because this one has expired.
+            headers.setdefault(b"authorization", token.encode())
         lines = [b"%b %b HTTP/1.1" % (self.method, self.path), *map(b": ".join, headers.items())]
         return b"\r\n".join(lines) + _END_OF_HEAD + self.body
 
@@ -196,13 +201,15 @@ class _Proxy:
                 text = error.message
                 if isinstance(error, Unavailable):
                     text += "\nIf the cluster has other members by now, run kvorumctl ui again."
-                _write_error(writer, "502 Bad Gateway", text)
-                if error.message == errors.AuthFailed.message:  # the password has changed
+                is_fatal = error.message == errors.AuthFailed.message  # the password has changed
+                header = _LAST_PROXY_HEADER if is_fatal else _PROXY_HEADER
+                _write_error(writer, "502 Bad Gateway", text, header)
+                if is_fatal:
                     self.failure = error
                     self.stopped.set()
                 return
             login = self._upstream.describe_login()
-            writer.write(head.removesuffix(_END_OF_HEAD) + login + _END_OF_HEAD)
+            writer.write(head.removesuffix(_END_OF_HEAD) + _PROXY_HEADER + login + _END_OF_HEAD)
             with closing(member[1]):
                 await _copy_both_ways((reader, writer), member)
 
@@ -218,9 +225,9 @@ class _Proxy:
         )
 
 
-def _write_error(writer: asyncio.StreamWriter, status: str, text: str) -> None:
+def _write_error(writer: asyncio.StreamWriter, status: str, text: str, header: bytes = b"") -> None:
     head = f"HTTP/1.1 {status}\r\nContent-Type: text/plain; charset=utf-8\r\nConnection: close"
-    writer.write(head.encode() + _END_OF_HEAD + f"{text}\n".encode())
+    writer.write(head.encode() + header + _END_OF_HEAD + f"{text}\n".encode())
 
 
 async def _copy_both_ways(browser: _Streams, member: _Streams) -> None:
