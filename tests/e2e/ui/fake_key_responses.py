@@ -146,7 +146,12 @@ PERMISSIONS_RESPONSE: Json = {
             "mara", "ALL", "NOTHING", "prod-read", last_seen=make_timestamp("17:02", 18)
         ),
         _make_permission_row(
-            "app", "PART", "NOTHING", "flags-read", reads_below=[encode_base64("/prod/flags/")]
+            "app",
+            "PART",
+            "NOTHING",
+            "flags-read",
+            reads_below=[encode_base64("/prod/flags/")],
+            reads_until=[encode_base64("/prod/flags0")],
         ),
     ],
     "users": "9",

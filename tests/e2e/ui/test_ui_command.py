@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import re
 import socket
 import subprocess
 import sys
@@ -24,7 +25,7 @@ from kvorum import Client, embed
 from kvorum.cli.ctl import ui
 from kvorum.cli.framework.errors import CommandError
 from kvorum.testing import Factory, Member
-from tests.e2e.ui.gateway_client import PASSWORD, enable_auth
+from tests.e2e.ui.gateway_client import PASSWORD, call_gateway, enable_auth
 from tests.harness.free_ports import find_free_port_range
 from tests.harness.polling import wait_for
 
@@ -98,6 +99,10 @@ def test_local_store_shows_lock_holder_and_no_cluster(open_tab: TabFactory, tmp_
         opened.value.on("framereceived", lambda frame: frames.append(frame))
         db.put("theme", "light")
         wait_for(lambda: page.title() and "events" in str(frames), "the change over the WebSocket")
+
+        expect(page.get_by_text("Revision")).to_be_visible()
+        expect(page.get_by_role("link", name="Who has access")).to_have_count(0)
+        expect(tab.open("#/users").locator("h1")).to_have_text("A local store has no users")
 
 
 def test_cluster_with_tls_needs_no_login(open_tab: TabFactory, tmp_path: Path) -> None:
@@ -191,6 +196,40 @@ def test_page_knows_user_also_without_majority(
             expect(page.locator(".refused").first).to_contain_text("majority", timeout=WAIT_MS)
             expect(page.get_by_role("button", name="root")).to_be_disabled()
             expect(page.get_by_label("Password")).to_have_count(0)
+
+
+@pytest.mark.parametrize("cause", ["signal", "password", "member"])
+def test_page_tells_end_of_command_from_failure_of_member(
+    open_tab: TabFactory, kvorum_factory: Factory, cause: str
+) -> None:
+    with kvorum_factory.member(bcrypt_cost=4) as member, ExitStack() as command:
+        enable_auth(member)
+        link = command.enter_context(run_ui(f"--endpoints={member.url}", f"--user=root:{PASSWORD}"))
+        page = open_tab(link).open("#/keys?below=a")
+        expect(page.get_by_text("No keys have this prefix")).to_be_visible()
+        if cause == "signal":
+            command.close()
+            expected = "kvorumctl ui has ended.*Run kvorumctl ui again"
+        elif cause == "password":
+            with Client(member.url, user="root", password=PASSWORD) as db:
+                db.auth.change_password("root", "another")
+            expected = "password is no longer valid.*Run kvorumctl ui again"
+        else:
+            member.kill()
+            expected = f"{member.name} is not responding"
+        page.get_by_role("link", name="Size").click()  # this sends a request at once
+        expect(page.locator(".notice")).to_contain_text(re.compile(expected))
+
+
+def test_login_in_page_replaces_expired_token(kvorum_factory: Factory) -> None:
+    with kvorum_factory.member(bcrypt_cost=4) as member:
+        token = enable_auth(member)
+        with run_ui(f"--endpoints={member.url}", f"--auth-jwt-token={token}") as link:
+            login = {"name": "root", "password": PASSWORD}
+            call_gateway(member, "auth/user/changepw", login, token=token)  # this ends the token
+            assert fetch_status(link) == 401
+            token = call_gateway(member, "auth/authenticate", login)["token"]
+            assert fetch_status(link, Authorization=token) == 200
 
 
 def test_command_exits_once_password_is_wrong(kvorum_factory: Factory) -> None:

@@ -2,10 +2,12 @@
 
 import { signal } from "@preact/signals";
 import { render } from "preact";
-import { useEffect } from "preact/hooks";
+import { useEffect, useState } from "preact/hooks";
 
 import { clock, getCachedResponse, lastResponseTime, outage } from "./queries.js";
-import { isLoginRequired, serverInfo, user } from "./gateway.js";
+import { Unknown } from "./data_state.js";
+import { useDiagnosis } from "./findings.js";
+import { isLocalStore, isLoginRequired, serverInfo, user } from "./gateway.js";
 import { helpDialog } from "./help.js";
 import { Command, Notice, SeverityIcon, html } from "./components.js";
 import { installShortcuts } from "./keyboard.js";
@@ -20,6 +22,9 @@ import { formatAge, formatTimeOfDay } from "./format.js";
 
 /** The pages that have been loaded, by path. @type {import("@preact/signals").Signal<Record<string, import("preact").ComponentType>>} */
 const loadedPages = signal({});
+
+/** Milliseconds after which a page that is still loading says so. */
+const SLOW_LOAD_MS = 2000;
 
 const SEARCH_ICON = html`<svg class="icon" viewBox="0 0 14 14" width="14" height="14" aria-hidden="true"
   ><circle cx="6" cy="6" r="4.6" /><path d="m9.5 9.5 3.7 3.7"
@@ -85,7 +90,7 @@ function Clock() {
 
 /** What to do if this member is not responding. The other members serve the same page. */
 function OutageNotice() {
-  const { since = 0, retry = 0 } = outage.value ?? {};
+  const { since = 0, retry = 0, error } = outage.value ?? {};
   const secondsLeft = Math.max(0, Math.ceil((retry - Date.now()) / 1000));
   const others = (getCachedResponse("insight/diagnose")?.members ?? []).filter(({ name }) => name !== serverInfo.member);
   const links = others.flatMap(({ name, client_urls: urls = [] }) => {
@@ -93,7 +98,9 @@ function OutageNotice() {
     return url ? [html`<a href="${url.replace(/\/$/, "")}/ui/${location.hash}">Open ${name}</a> `] : [];
   });
   const dataAgeText = lastResponseTime.value ? `This page shows data from ${formatTimeOfDay(lastResponseTime.value)}.` : `Since ${formatTimeOfDay(since)}.`;
-  return html`<${Notice} severity="UNKNOWN" title="${serverInfo.member} is not responding" explanation="${dataAgeText} Retrying in ${secondsLeft} s.">
+  if (error?.isProxyGone) return html`<${ProxyGoneNotice} error=${error} dataAgeText=${dataAgeText} />`;
+  return html`<${Notice} severity="UNKNOWN" title=${error?.message} explanation="${dataAgeText} Retrying in ${secondsLeft} s.">
+    ${error?.detail && html`<${Unknown}>${error.detail}<//>`}
     <section class="part">
       <header><h2>What to do</h2></header>
       <ul class="steps">
@@ -107,8 +114,24 @@ function OutageNotice() {
   <//>`;
 }
 
+/** @param {{ error: import("./gateway.js").NoResponseError, dataAgeText: string }} props */
+function ProxyGoneNotice({ error, dataAgeText }) {
+  return html`<${Notice} severity="UNKNOWN" title=${error.message} explanation="${error.detail} ${dataAgeText} The store's current state is unknown.">
+    <section class="part">
+      <header><h2>What to do</h2></header>
+      <ul class="steps">
+        <li>
+          <span><b>Run kvorumctl ui again,</b> with the same flags. It opens a new link.</span>
+          <${Command} text="kvorumctl ui" />
+        </li>
+      </ul>
+    </section>
+  <//>`;
+}
+
 /** @param {{ page: PageInfo }} props */
 function LazyPage({ page }) {
+  const [isLate, setIsLate] = useState(false);
   useEffect(() => {
     page.load().then(
       ({ Page }) => {
@@ -116,34 +139,38 @@ function LazyPage({ page }) {
         // Everything has loaded, so reset the counter of `reload_on_error.js`.
         if (history.state?.tried) history.replaceState(null, "");
       },
-      async () => {
-        // A browser may remember that a module failed, so only a reload helps. Until the member responds, this page
-        // with its old data is more useful than none.
-        while (!(await isServed())) await new Promise((resolve) => setTimeout(resolve, 1000));
+      () => {
+        setIsLate(true);
+        // A browser may remember that a module failed, so only a reload helps.
         dispatchEvent(new Event("incomplete"));
       },
     );
+    const timer = setTimeout(() => setIsLate(true), SLOW_LOAD_MS);
+    return () => clearTimeout(timer);
   }, [page]);
   const Page = loadedPages.value[page.path];
+  if (!Page) return isLate && html`<${LatePage} />`;
   // The overview has its own heading: whether writes work.
-  return Page && html`${page.path && html`<h1 class="unseen">${page.name}</h1>`}<${Page} />`;
+  return html`${page.path && html`<h1 class="unseen">${page.name}</h1>`}<${Page} />`;
+}
+
+function LatePage() {
+  // Without a query, nothing would notice an outage.
+  useDiagnosis();
+  return html`<${Unknown}>This page has not loaded yet.<//>`;
 }
 
 function NotFoundNotice() {
-  return html`<${Notice} severity="UNKNOWN" title="Page not found" explanation="This release may not have this page.">
+  const hasNoUsers = isLocalStore && route.value.page === "users";
+  const [title, explanation] = hasNoUsers
+    ? ["A local store has no users", "The permissions of its directory decide who can access it."]
+    : ["Page not found", "This release may not have this page."];
+  return html`<${Notice} severity="UNKNOWN" title=${title} explanation=${explanation}>
     <p class="part"><a href="#/">Go to the overview</a></p>
   <//>`;
 }
 
-/** Whether the member serves the dashboard. */
-async function isServed() {
-  try {
-    return (await fetch(location.pathname)).ok;
-  } catch {
-    return false;
-  }
-}
-
 applyTheme();
 installShortcuts();
+document.getElementById("loading")?.remove();
 render(html`<${App} />`, document.body);

@@ -7,7 +7,7 @@ import { useLayoutEffect, useRef } from "preact/hooks";
 
 import { clock } from "./queries.js";
 import { isLocalStore, serverInfo } from "./gateway.js";
-import { decodeKey, formatShortTime, formatTimestamp } from "./format.js";
+import { decodeKey, formatShortTime, formatTimestamp, revealSpaces } from "./format.js";
 
 export const html = htm.bind(h);
 
@@ -16,7 +16,7 @@ export const html = htm.bind(h);
 
 /** A prefix of keys, given in base64. The empty prefix has a name, because a blank looks like an error. @param {{ of?: string }} props */
 export function Prefix({ of }) {
-  return of ? html`<span class="key">${decodeKey(of)}</span>` : html`<span class="quiet">all keys</span>`;
+  return of ? html`<span class="key">${revealSpaces(decodeKey(of))}</span>` : html`<span class="quiet">all keys</span>`;
 }
 
 /** Text in a table. Only words that are longer than an IPv4 address may be split across lines. @param {{ text?: string }} props */

@@ -7,6 +7,7 @@
 // cut off      a list has more rows than it shows
 
 import { serverInfo, user } from "./gateway.js";
+import { outage, useQuery } from "./queries.js";
 import { SeverityIcon, Time, html } from "./components.js";
 import { formatCount } from "./format.js";
 
@@ -30,7 +31,8 @@ export function DataState({ state, children }) {
     return html`<${Unknown}>${rpcError.isUnimplemented ? `The release on ${serverInfo.member} does not provide this information.` : rpcError.message}<//>`;
   }
   const silent = /** @type {{ silent?: pb.Silence[] } | undefined} */ (response)?.silent ?? [];
-  return html`${rpcError && at && html`<${Unknown}>This is from <${Time} at=${at} />, and could not be updated: ${rpcError.message}<//>`}
+  // During an outage, the notice at the top says how old the whole page is.
+  return html`${rpcError && at && !outage.value && html`<${Unknown}>This is from <${Time} at=${at} />, and could not be updated: ${rpcError.message}<//>`}
     ${silent.length > 0 && html`<${Unknown}>The data of ${silent.map(({ name }) => name).join(" and ")} is missing, because ${silent.length > 1 ? "they do" : "it does"} not respond.<//>`}
     ${children}`;
 }
@@ -47,4 +49,11 @@ export function Unknown({ children }) {
 export function CutOff({ shown, total, moreUrl }) {
   if (shown >= total) return null;
   return html`<p class="refused">${formatCount(shown)} of ${formatCount(total)} are shown. ${moreUrl && html`<a href=${moreUrl}>Show more</a>`}</p>`;
+}
+
+/** For pages that show the member's own copy of the store, which falls behind while the member is cut off. */
+export function StaleCopyNotice() {
+  const member = useQuery("insight/members", { local: true }, 10).response?.members?.[0];
+  if (!member || member.leader || outage.value) return null;
+  return html`<${Unknown}>${member.name} has no leader, so this page may lack the latest changes.<//>`;
 }

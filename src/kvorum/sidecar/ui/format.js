@@ -160,6 +160,15 @@ function decodeVisibleChar(sign) {
   }
 }
 
+/**
+ * Escape the spaces that a reader would miss: at either end of a key or of one of its parts, repeated ones, and unusual ones.
+ * @param {string} key as `decodeKey` returns it
+ */
+export function revealSpaces(key) {
+  const escape = (/** @type {string} */ spaces) => String.fromCharCode(...new TextEncoder().encode(spaces)).replace(/[^]/g, escapeByte);
+  return key.replace(/(?<=^|\/)\s+|\s+(?=$|\/)|\s{2,}|[^\S ]/g, escape);
+}
+
 /** Encode a text for a field of type bytes. @param {string} keyText */
 export function encodeKey(keyText) {
   const encoder = new TextEncoder();

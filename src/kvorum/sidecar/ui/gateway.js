@@ -1,7 +1,7 @@
 // Requests to the member's JSON gateway. All requests pass through this module, and only it has the user's token, in
 // memory.
 
-import { signal } from "@preact/signals";
+import { batch, signal } from "@preact/signals";
 
 /** Timeout of a request in seconds. */
 const REQUEST_TIMEOUT_SECONDS = 10;
@@ -15,9 +15,9 @@ export const serverInfo = /** @type {{ cluster: string, member: string, mode: "r
 /** Whether this is a store of `embed.local`, which has no peers, certificates, users or archive. */
 export const isLocalStore = Boolean(serverInfo.directory);
 
-const StatusCode = { invalid: 3, deadline: 4, notFound: 5, denied: 7, precondition: 9, unimplemented: 12, unavailable: 14, unauthenticated: 16 };
+const StatusCode = { invalid: 3, deadline: 4, notFound: 5, denied: 7, precondition: 9, outOfRange: 11, unimplemented: 12, unavailable: 14, unauthenticated: 16 };
 
-/** The member refused a request. `code` is the gRPC status code. */
+/** A request has failed. `code` is the gRPC status code. */
 export class RpcError extends Error {
   /** @param {number} code @param {string} message */
   constructor(code, message) {
@@ -47,10 +47,24 @@ export class RpcError extends Error {
   get isTransient() {
     return this.code === StatusCode.deadline || this.code === StatusCode.unavailable;
   }
+
+  /** Whether a write certainly had no effect. After a timeout it may have, and so may one that crosses the quota. */
+  get wasNotApplied() {
+    const { invalid, notFound, denied, precondition, outOfRange, unimplemented, unauthenticated } = StatusCode;
+    const refusals = [invalid, notFound, denied, precondition, outOfRange, unimplemented, unauthenticated];
+    return refusals.includes(this.code) || /: no leader$|too many requests|proposal dropped/.test(this.message);
+  }
 }
 
-/** The member did not respond. */
-export class NoResponseError extends Error {}
+/** There was no response from the member. The message says who has failed. */
+export class NoResponseError extends RpcError {
+  /** @param {string} message @param {{ isProxyGone?: boolean, detail?: string }} [cause] `isProxyGone`: `kvorumctl ui` may be at fault */
+  constructor(message, { isProxyGone = false, detail = "" } = {}) {
+    super(StatusCode.unavailable, message);
+    this.isProxyGone = isProxyGone;
+    this.detail = detail;
+  }
+}
 
 /**
  * The current user. With `isGuest`, the member has checked the password itself because there was no quorum. It then shows
@@ -61,7 +75,14 @@ export const user = signal(undefined);
 /** Whether the user must log in to continue. */
 export const isLoginRequired = signal(false);
 
+/** Changes with each login and logout. Whatever has been received before must then be forgotten. */
+export const sessionNumber = signal(0);
+
 let token = "";
+/** Whether the requests pass through `kvorumctl ui`. */
+let hasProxy = false;
+/** Why `kvorumctl ui` has ended, if it has said so. */
+let proxyEndReason = "";
 /** The member's clock minus that of the browser, in milliseconds. */
 let clockOffsetMs = 0;
 
@@ -77,7 +98,7 @@ export function getMemberTime() {
  * @param {pb.Calls[M][0]} [request]
  * @param {{ timeoutSeconds?: number }} [how]
  * @returns {Promise<pb.Calls[M][1]>}
- * @throws {RpcError | NoResponseError}
+ * @throws {RpcError}
  */
 export async function callRpc(method, request = {}, { timeoutSeconds = REQUEST_TIMEOUT_SECONDS } = {}) {
   /** @type {Response} */ let response;
@@ -95,24 +116,38 @@ export async function callRpc(method, request = {}, { timeoutSeconds = REQUEST_T
     });
     text = await response.text();
   } catch (error) {
-    throw new NoResponseError(String(error));
+    throw explainFailedFetch(error);
   }
   syncClock(response.headers.get("Date"));
-  syncProxyUser(response.headers);
+  syncProxy(response.headers);
   const body = parseJson(text);
   if (response.ok && body) return /** @type {pb.Calls[M][1]} */ (body);
-  if (response.status > 500 && !body) throw new NoResponseError(`status ${response.status}`);
+  if (response.status > 500 && !body) throw explainBadGateway(response.headers, text);
   const rpcError = new RpcError(Number(body?.code ?? -1), String(body?.message ?? text.trim()));
   // The member treats a guest's requests as anonymous, and refuses some of them. Logging in again would not help.
   if (user.value?.isGuest && rpcError.code === StatusCode.invalid) {
     throw new RpcError(StatusCode.unavailable, "You can see this once the cluster has a majority again.");
   }
   // This may be the response to a request from before the login.
-  if (rpcError.isLoginRequired && sentToken === token) {
-    clearSession();
-    isLoginRequired.value = true;
-  }
+  if (rpcError.isLoginRequired && sentToken === token && !isLoginRequired.peek()) logOut();
   throw rpcError;
+}
+
+/** Behind `kvorumctl ui`, a broken connection says nothing about the member. @param {unknown} error */
+function explainFailedFetch(error) {
+  if (!hasProxy) return new NoResponseError(`${serverInfo.member} is not responding`);
+  const isTimeout = error instanceof DOMException && error.name === "TimeoutError";
+  const message = isTimeout ? `kvorumctl ui or ${serverInfo.member} is not responding` : "kvorumctl ui has ended, or cannot be reached";
+  return new NoResponseError(message, { isProxyGone: true, detail: proxyEndReason });
+}
+
+/** @param {Headers} headers of a proxy's own response @param {string} text its body */
+function explainBadGateway(headers, text) {
+  if (headers.get("Kvorum-Proxy") !== "ending") {
+    return new NoResponseError(`${serverInfo.member} is not responding`, { detail: hasProxy ? `kvorumctl ui reports: ${text.trim()}` : "" });
+  }
+  proxyEndReason = "Its user's password is no longer valid.";
+  return explainFailedFetch(undefined);
 }
 
 /**
@@ -153,8 +188,9 @@ function syncClock(date) {
   if (Math.abs(measuredOffsetMs - clockOffsetMs) > 1500) clockOffsetMs = measuredOffsetMs;
 }
 
-/** Follow the login of `kvorumctl ui`. @param {Headers} headers of a response */
-function syncProxyUser(headers) {
+/** Notice `kvorumctl ui`, and follow its login. @param {Headers} headers of a response */
+function syncProxy(headers) {
+  hasProxy = headers.has("Kvorum-Proxy");
   const isGuest = headers.has("Kvorum-Guest");
   const name = headers.get(isGuest ? "Kvorum-Guest" : "Kvorum-User");
   if (name && user.value?.isGuest !== isGuest) user.value = { name: decodeURIComponent(name), isGuest, isProxied: true };
@@ -172,8 +208,7 @@ export async function logIn(name, password) {
   try {
     body = await callRpc("auth/authenticate", credentials, { timeoutSeconds: LOGIN_TIMEOUT_SECONDS });
   } catch (error) {
-    const isTransient = error instanceof NoResponseError || (error instanceof RpcError && error.isTransient);
-    if (!isTransient) throw error;
+    if (!(error instanceof RpcError && error.isTransient)) throw error;
     try {
       body = await callRpc("insight/visit", credentials);
       isGuest = true;
@@ -183,17 +218,19 @@ export async function logIn(name, password) {
       body = await callRpc("auth/authenticate", credentials);
     }
   }
-  token = body.token ?? "";
-  user.value = { name, isGuest };
-  isLoginRequired.value = false;
+  switchSession(body.token ?? "", { name, isGuest });
 }
 
 export function logOut() {
-  clearSession();
-  isLoginRequired.value = true;
+  switchSession("", undefined);
 }
 
-function clearSession() {
-  token = "";
-  user.value = undefined;
+/** @param {string} newToken @param {typeof user.value} newUser */
+function switchSession(newToken, newUser) {
+  token = newToken;
+  batch(() => {
+    sessionNumber.value += 1;
+    user.value = newUser;
+    isLoginRequired.value = !newUser;
+  });
 }

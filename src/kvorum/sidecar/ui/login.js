@@ -1,14 +1,16 @@
 // The login form. The password and the token are kept only until the page is closed or reloaded.
 
-import { useState } from "preact/hooks";
+import { useLayoutEffect, useRef, useState } from "preact/hooks";
 
-import { invalidateQueries } from "./queries.js";
-import { RpcError, logIn, serverInfo } from "./gateway.js";
+import { NoResponseError, RpcError, logIn, serverInfo } from "./gateway.js";
 import { SeverityIcon, html } from "./components.js";
 
 export function LoginForm() {
   const [errorMessage, setErrorMessage] = useState("");
   const [isPending, setIsPending] = useState(false);
+  const userField = useRef(/** @type {HTMLInputElement | null} */ (null));
+  // `autofocus` works only once per page load.
+  useLayoutEffect(() => userField.current?.focus(), []);
   /** @param {SubmitEvent} event */
   const submit = async (event) => {
     event.preventDefault();
@@ -18,7 +20,6 @@ export function LoginForm() {
     setErrorMessage("");
     try {
       await logIn(String(formData.get("user")), String(formData.get("password")));
-      invalidateQueries();
     } catch (error) {
       setErrorMessage(describeLoginError(error));
       setIsPending(false);
@@ -29,7 +30,7 @@ export function LoginForm() {
   };
   return html`<form class="login" onSubmit=${submit}>
     <h1>Log in to ${serverInfo.cluster}</h1>
-    <label>User<input type="text" name="user" autocomplete="username" autocapitalize="none" spellcheck=${false} required autofocus /></label>
+    <label>User<input type="text" name="user" autocomplete="username" autocapitalize="none" spellcheck=${false} required ref=${userField} /></label>
     <label
       >Password<input
         type="password"
@@ -46,7 +47,8 @@ export function LoginForm() {
 
 /** @param {unknown} error */
 function describeLoginError(error) {
-  if (!(error instanceof RpcError)) return `${serverInfo.member} is not responding.`;
+  if (!(error instanceof RpcError)) return String(error);
+  if (error instanceof NoResponseError) return `${error.message}.`;
   if (/authentication failed/.test(error.message)) return "Wrong user name or password.";
   return error.isTransient ? "The cluster cannot check your password at the moment. Try again." : error.message;
 }

@@ -5,6 +5,7 @@ import { useEffect, useMemo, useRef, useState } from "preact/hooks";
 
 import { RESULT_PROVIDERS } from "./palette_providers.js";
 import { Dialog, copyToClipboard, html } from "./components.js";
+import { sessionNumber } from "./gateway.js";
 import { navigate } from "./route.js";
 
 /** @typedef {import("./palette_providers.js").PaletteResult} PaletteResult */
@@ -18,6 +19,9 @@ const paletteText = signal(undefined);
 export function openPalette(text = "") {
   paletteText.value = text;
 }
+
+// What one user has typed and found is not for the next.
+sessionNumber.subscribe(close);
 
 export function Palette() {
   return paletteText.value === undefined ? null : html`<${PaletteDialog} initialText=${paletteText.value} />`;
@@ -42,8 +46,16 @@ function activateResult(found, inTab) {
 /** @param {{ initialText: string }} props */
 function PaletteDialog({ initialText }) {
   const [text, setText] = useState(initialText);
-  const [position, setPosition] = useState(0);
-  const found = useResults(text);
+  const { found, isSearching } = useResults(text);
+  // A result and not a position, because keys are inserted at the top when they arrive.
+  const [picked, setPicked] = useState(/** @type {PaletteResult | undefined} */ (undefined));
+  const selected = picked ?? (isSearching ? undefined : found[0]);
+  const position = selected ? found.indexOf(selected) : -1;
+  // A key that was pressed before there was a first result.
+  const [earlyKey, setEarlyKey] = useState(/** @type {KeyboardEvent | undefined} */ (undefined));
+  useEffect(() => {
+    if (earlyKey && !isSearching) applyKey(earlyKey);
+  }, [earlyKey, isSearching]);
   const list = useRef(/** @type {HTMLElement | null} */ (null));
   useEffect(() => {
     list.current?.querySelector("[aria-selected=true]")?.scrollIntoView({ block: "nearest" });
@@ -52,15 +64,20 @@ function PaletteDialog({ initialText }) {
   /** @param {string} value */
   const handleInput = (value) => {
     setText(value);
-    setPosition(0);
+    setPicked(undefined);
+    setEarlyKey(undefined);
+  };
+  /** Complete or activate the selected result. @param {KeyboardEvent} event */
+  const applyKey = (event) => {
+    if (!selected) setEarlyKey(isSearching ? event : undefined);
+    else if (event.key === "Tab") handleInput(selected.text);
+    else activateResult(selected, event.ctrlKey || event.metaKey);
   };
   /** @param {KeyboardEvent} event */
   const handleKeyDown = (event) => {
-    const selected = found[position];
-    const step = { ArrowDown: 1, ArrowUp: -1 }[event.key];
-    if (step) setPosition((position + step + found.length) % Math.max(1, found.length));
-    else if (event.key === "Tab" && selected) handleInput(selected.text);
-    else if (event.key === "Enter" && selected) activateResult(selected, event.ctrlKey || event.metaKey);
+    if (event.key === "ArrowDown") setPicked(found[position + 1] ?? found[0]);
+    else if (event.key === "ArrowUp") setPicked(found[position - 1] ?? found.at(-1));
+    else if (event.key === "Enter" || event.key === "Tab") applyKey(event);
     else return;
     event.preventDefault();
   };
@@ -71,7 +88,7 @@ function PaletteDialog({ initialText }) {
       aria-label="Find or run"
       aria-expanded="true"
       aria-controls="found"
-      aria-activedescendant=${found.length ? `found-${position}` : undefined}
+      aria-activedescendant=${position >= 0 ? `found-${position}` : undefined}
       autocomplete="off"
       autocapitalize="none"
       spellcheck=${false}
@@ -91,7 +108,7 @@ function PaletteDialog({ initialText }) {
         `,
       )}
     </div>
-    ${!found.length && html`<p class="quiet">No results for “${text}”.</p>`}
+    ${!found.length && html`<p class="quiet">${isSearching ? "Searching for keys." : `No results for “${text}”.`}</p>`}
     <footer class="quiet"><span><kbd>↑ ↓</kbd> select</span><span><kbd>Tab</kbd> complete</span><span><kbd>Ctrl Enter</kbd> new tab</span><span><kbd>Esc</kbd> close</span></footer>
   <//>`;
 }
@@ -106,11 +123,13 @@ function useResults(text) {
   useEffect(() => {
     for (const batch of batches) {
       if (batch instanceof Promise) {
-        batch.then((found) => setResolved((before) => new Map(before).set(batch, found)), () => {});
+        batch.then((found) => setResolved((before) => new Map(before).set(batch, found)));
       }
     }
   }, [batches]);
-  return batches.flatMap((batch) => (batch instanceof Promise ? (resolved.get(batch) ?? []) : batch)).slice(0, MAX_RESULTS);
+  const all = batches.flatMap((batch) => (batch instanceof Promise ? (resolved.get(batch) ?? []) : batch));
+  const found = [...all.filter(({ isLastResort }) => !isLastResort), ...all.filter(({ isLastResort }) => isLastResort)];
+  return { found: found.slice(0, MAX_RESULTS), isSearching: batches.some((batch) => batch instanceof Promise && !resolved.has(batch)) };
 }
 
 /** Highlight what was typed in a result. @param {string} text @param {string} typed */

@@ -1,12 +1,12 @@
 // What "Find or run" finds. To add something, add a function to RESULT_PROVIDERS.
 
-import { clearResponses, getCachedResponse } from "./queries.js";
-import { callRpc, logOut, serverInfo, user } from "./gateway.js";
+import { getCachedResponse } from "./queries.js";
+import { RpcError, callRpc, isLocalStore, logOut, serverInfo, user } from "./gateway.js";
 import { hasLetterShortcuts, showShortcutHelp, toggleLetterShortcuts } from "./help.js";
 import { applyTheme, saveSetting } from "./theme.js";
 import { PAGES } from "./pages.js";
 import { buildUrl } from "./route.js";
-import { decodeKey, encodeKey, formatCount, formatSize, shellQuote } from "./format.js";
+import { decodeKey, encodeKey, formatCount, formatSize, revealSpaces, shellQuote } from "./format.js";
 
 /**
  * @typedef {object} PaletteResult has one of `to`, `copy` and `run`
@@ -16,6 +16,7 @@ import { decodeKey, encodeKey, formatCount, formatSize, shellQuote } from "./for
  * @property {string} [to] an address to go to
  * @property {string} [copy] a command
  * @property {() => void} [run]
+ * @property {boolean} [isLastResort] whether to list it after all others
  */
 
 /** @typedef {(text: string) => PaletteResult[] | Promise<PaletteResult[]>} ResultProvider gets what was typed */
@@ -39,25 +40,41 @@ function findPagesAndMembers(text) {
 const DEBOUNCE_MS = 200;
 /** Maximum number of keys among the results. */
 const MAX_KEY_RESULTS = 5;
+/** Timeout of the search for keys in seconds. It is short, because Enter waits for it. */
+const SEARCH_TIMEOUT_SECONDS = 3;
 let latestSearchId = 0;
 
 /** @type {ResultProvider} */
-async function findKeys(text) {
-  const searchId = ++latestSearchId;
-  if (text.length < 2) return [];
+function findKeys(text) {
+  latestSearchId += 1;
+  return text.length < 2 ? [] : searchKeys(text, latestSearchId);
+}
+
+/** @param {string} text @param {number} searchId @returns {Promise<PaletteResult[]>} */
+async function searchKeys(text, searchId) {
   await new Promise((resolve) => setTimeout(resolve, DEBOUNCE_MS));
   if (searchId !== latestSearchId) return [];
-  const { nodes = [] } = await callRpc("insight/tree", { prefix: encodeKey(text), limit: String(MAX_KEY_RESULTS) });
-  return nodes.map(({ name, is_key: isKey, keys: keyCount, value_size: bytes }) => {
-    const key = decodeKey(name);
-    const to = isKey ? buildUrl("keys", { k: key }) : buildUrl("keys", { below: key });
-    return { group: "Keys", text: key, note: isKey ? formatSize(bytes ?? 0) : `${formatCount(keyCount ?? 0)} keys`, to };
-  });
+  const request = { prefix: encodeKey(text), limit: String(MAX_KEY_RESULTS) };
+  const allKeys = { group: "Keys", text, to: buildUrl("keys", { below: text }) };
+  try {
+    const { nodes = [], more, keys = 0 } = await callRpc("insight/tree", request, { timeoutSeconds: SEARCH_TIMEOUT_SECONDS });
+    return [...nodes.map(describeNode), ...(more ? [{ ...allKeys, note: `all ${formatCount(keys)} keys with this prefix` }] : [])];
+  } catch (error) {
+    if (!(error instanceof RpcError)) throw error;
+    return error.isDenied ? [] : [{ ...allKeys, note: "the search has failed: try it on the page Keys", isLastResort: true }];
+  }
+}
+
+/** @param {pb.TreeNode} node @returns {PaletteResult} */
+function describeNode({ name, is_key: isKey, keys = "0", value_size: bytes = "0" }) {
+  const key = decodeKey(name);
+  const note = isKey ? formatSize(bytes) : `${formatCount(keys)} ${keys === "1" ? "key" : "keys"}`;
+  return { group: "Keys", text: revealSpaces(key), note, to: buildUrl("keys", isKey ? { k: key } : { below: key }) };
 }
 
 /** @type {ResultProvider} */
 function findPermissionLinks(text) {
-  if (!text.startsWith("/")) return [];
+  if (isLocalStore || !text.startsWith("/")) return [];
   return [{ group: "Go to", text: `Who can access ${text}`, to: buildUrl("users", { prefix: text }) }];
 }
 
@@ -81,17 +98,13 @@ function findActions(text) {
     saveSetting("theme", name);
     applyTheme(name);
   };
-  const handleLogout = () => {
-    clearResponses();
-    logOut();
-  };
   return filterResults(text, [
     { group, text: "Show keyboard shortcuts", note: "?", run: showShortcutHelp },
     { group, text: "Dark", note: "theme", run: makeThemeSetter("dark") },
     { group, text: "Light", note: "theme", run: makeThemeSetter("light") },
     { group, text: "Use the system's theme", note: "light or dark", run: makeThemeSetter("") },
     { group, text: `Turn single-letter shortcuts ${hasLetterShortcuts() ? "off" : "on"}`, note: "", run: toggleLetterShortcuts },
-    ...(user.value && !user.value.isProxied ? [{ group, text: "Log out", note: `${user.value.name} on ${serverInfo.cluster}`, run: handleLogout }] : []),
+    ...(user.value && !user.value.isProxied ? [{ group, text: "Log out", note: `${user.value.name} on ${serverInfo.cluster}`, run: logOut }] : []),
   ]);
 }
 

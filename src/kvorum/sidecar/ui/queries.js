@@ -4,9 +4,9 @@
 import { signal } from "@preact/signals";
 import { useEffect, useMemo } from "preact/hooks";
 
-import { NoResponseError, RpcError, callRpc, getMemberTime, isLoginRequired } from "./gateway.js";
+import { NoResponseError, RpcError, callRpc, getMemberTime, isLoginRequired, sessionNumber } from "./gateway.js";
 
-/** Seconds between retries if the member is not responding. */
+/** Seconds between retries if a query fails. */
 const RETRY_INTERVAL_SECONDS = 5;
 /** Milliseconds by which a query may be early. Without this, a query that is due every 3 s would run every 4 s. */
 const DUE_TOLERANCE_MS = 500;
@@ -46,18 +46,22 @@ class PolledQuery {
       this.state.value = { response, at: lastResponseTime.value };
       outage.value = undefined;
     } catch (error) {
-      if (error instanceof NoResponseError) {
-        const since = outage.peek()?.since ?? getMemberTime();
-        outage.value = { since, retry: Date.now() + RETRY_INTERVAL_SECONDS * 1000 };
-      } else if (error instanceof RpcError) {
-        outage.value = undefined;
-        if (!error.isLoginRequired) this.state.value = { ...this.state.peek(), rpcError: error };
-      } else {
-        throw error;
-      }
+      if (!(error instanceof RpcError)) throw error;
+      this.recordFailure(error);
     } finally {
       this.isPending = false;
     }
+  }
+
+  /** @param {RpcError} rpcError */
+  recordFailure(rpcError) {
+    const retry = Date.now() + RETRY_INTERVAL_SECONDS * 1000;
+    const since = outage.peek()?.since ?? getMemberTime();
+    outage.value = rpcError instanceof NoResponseError ? { since, retry, error: rpcError } : undefined;
+    if (rpcError.isLoginRequired) return;
+    // A user who has lost a permission does not keep what it has shown.
+    this.state.value = rpcError.isDenied ? { rpcError } : { ...this.state.peek(), rpcError };
+    if (!rpcError.isDenied) this.due = Math.min(this.due, retry);
   }
 }
 
@@ -67,8 +71,8 @@ const queryCache = new Map();
 let requestBudget = 1;
 
 /**
- * Since when the member has not responded, by its clock, and when to retry, by the browser's clock.
- * @type {import("@preact/signals").Signal<{ since: number, retry: number } | undefined>}
+ * Since when the member has not responded, by its clock, when to retry, by the browser's clock, and the last error.
+ * @type {import("@preact/signals").Signal<{ since: number, retry: number, error: NoResponseError } | undefined>}
  */
 export const outage = signal(undefined);
 /** When the member last responded, by its clock, or 0 if it has not responded yet. */
@@ -80,37 +84,54 @@ export const clock = signal(getMemberTime());
  * Return the response to a query, and keep it up to date while the component is mounted.
  * @template {keyof pb.Calls} M
  * @param {M} method
- * @param {pb.Calls[M][0]} request
+ * @param {pb.Calls[M][0] | undefined} request undefined if there is nothing to ask
  * @param {number} intervalSeconds seconds between requests, or Infinity if the response cannot change
  * @returns {QueryState<M>}
  */
 export function useQuery(method, request, intervalSeconds) {
-  const cacheKey = method + JSON.stringify(request);
-  const query = useMemo(() => getOrCreateQuery(cacheKey, method, request, intervalSeconds), [cacheKey]);
+  return useQueries(method, request ? [request] : [], intervalSeconds)[0] ?? {};
+}
+
+/**
+ * The same for any number of requests.
+ * @template {keyof pb.Calls} M
+ * @param {M} method @param {pb.Calls[M][0][]} requests @param {number} intervalSeconds
+ * @returns {QueryState<M>[]}
+ */
+export function useQueries(method, requests, intervalSeconds) {
+  const identity = [method, JSON.stringify(requests), sessionNumber.value];
+  const queries = useMemo(() => requests.map((request) => getOrCreateQuery(method, request, intervalSeconds)), identity);
   useEffect(() => {
-    query.watchers += 1;
-    if (!query.state.peek().response && !query.isPending) query.send();
+    for (const query of queries) {
+      query.watchers += 1;
+      // A cached response may be hours old.
+      if (!query.isPending && (!query.state.peek().response || query.due < Date.now())) query.send();
+    }
     return () => {
-      query.watchers -= 1;
+      for (const query of queries) query.watchers -= 1;
     };
-  }, [query]);
-  return query.state.value;
+  }, [queries]);
+  return queries.map(({ state }) => state.value);
 }
 
 /**
  * @template {keyof pb.Calls} M
- * @param {string} cacheKey @param {M} method @param {pb.Calls[M][0]} request @param {number} intervalSeconds
+ * @param {M} method @param {pb.Calls[M][0]} request @param {number} intervalSeconds
  * @returns {PolledQuery<M>}
  */
-function getOrCreateQuery(cacheKey, method, request, intervalSeconds) {
+function getOrCreateQuery(method, request, intervalSeconds) {
+  const cacheKey = method + JSON.stringify(request);
   const query = queryCache.get(cacheKey) ?? new PolledQuery(method, request, intervalSeconds);
   queryCache.delete(cacheKey); // the oldest are first
   queryCache.set(cacheKey, query);
-  for (const [oldKey, { watchers }] of queryCache) {
-    if (queryCache.size <= MAX_CACHED_QUERIES) break;
-    if (!watchers) queryCache.delete(oldKey);
-  }
   return query;
+}
+
+function evictUnusedQueries() {
+  for (const [cacheKey, { watchers }] of queryCache) {
+    if (queryCache.size <= MAX_CACHED_QUERIES) break;
+    if (!watchers) queryCache.delete(cacheKey);
+  }
 }
 
 /**
@@ -137,20 +158,11 @@ export function refetchQuery(method, request) {
   else query.send();
 }
 
-/** Repeat all queries, after a change or a login. */
-export function invalidateQueries() {
-  for (const query of queryCache.values()) query.due = 0;
-}
-
-/** Delete all responses, after a logout. */
-export function clearResponses() {
-  for (const query of queryCache.values()) query.state.value = {};
-}
-
 function pollNextQuery() {
   clock.value = getMemberTime();
   requestBudget = Math.min(requestBudget + 1, 1);
   const time = Date.now();
+  evictUnusedQueries();
   if (document.hidden || isLoginRequired.peek() || time < (outage.peek()?.retry ?? 0)) return;
   if (requestBudget < 1) return;
   const waiting = [...queryCache.values()].filter((item) => item.watchers && !item.isPending);
@@ -158,4 +170,6 @@ function pollNextQuery() {
   if (next && (next.due <= time + DUE_TOLERANCE_MS || outage.peek())) next.send();
 }
 
+// The next user starts with new queries, so responses that are still under way reach nobody either.
+sessionNumber.subscribe(() => queryCache.clear());
 setInterval(pollNextQuery, 1000);

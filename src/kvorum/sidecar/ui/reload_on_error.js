@@ -6,14 +6,27 @@
   /** Number of automatic reloads. */
   const MAX_RELOADS = 5;
   const reloadCount = history.state?.tried ?? 0;
+  let isScheduled = false;
 
-  const scheduleReload = () => {
+  /** Replace the text that stands in for the dashboard, unless that has started. @param {string} text */
+  const showProgress = (text) => document.getElementById("loading")?.replaceChildren(text);
+
+  const isServed = () => fetch(location.pathname).then(({ ok }) => ok, () => false);
+
+  const scheduleReload = async () => {
+    if (isScheduled) return;
+    isScheduled = true;
     if (reloadCount === MAX_RELOADS) {
       document.body.textContent = "Part of this page failed to load. Check that the member is running, then reload the page.";
       return;
     }
+    // A reload without a response would end on the browser's error page, which never tries again.
+    do {
+      showProgress(`Part of this page failed to load. It reloads as soon as ${document.documentElement.dataset["member"]} responds.`);
+      await new Promise((resolve) => setTimeout(resolve, 1000));
+    } while (!(await isServed()));
     history.replaceState({ tried: reloadCount + 1 }, "");
-    setTimeout(() => location.reload(), 1000);
+    location.reload();
   };
 
   // Error events of elements do not bubble, so capture them.

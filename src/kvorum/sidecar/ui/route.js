@@ -41,8 +41,8 @@ addEventListener("hashchange", () => {
 export function buildUrl(path, params = {}) {
   const nonEmpty = Object.entries(params).filter(([, value]) => value !== undefined && value !== "");
   const query = new URLSearchParams(nonEmpty.map(([name, value]) => [name, String(value)]));
-  // Slashes do not need to be escaped, and keys often contain them.
-  const text = query.toString().replaceAll("%2F", "/");
+  // These do not need to be escaped, and keys and versions often contain them.
+  const text = query.toString().replaceAll("%2F", "/").replaceAll("%40", "@");
   const parts = [path].flat().map(encodeURIComponent).join("/");
   return `#/${parts}${text && `?${text}`}`;
 }

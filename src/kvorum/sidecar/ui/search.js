@@ -31,6 +31,8 @@ export function SearchField({ label, hint = label, text, onText, onEnter }) {
     if (text !== lastSubmitted.current) setTyped(text);
     lastSubmitted.current = text;
   }, [text]);
+  // Otherwise, the search would change the address of the next page.
+  useEffect(() => () => clearTimeout(timer.current), []);
   /** @param {string} value */
   const submitText = (value) => {
     clearTimeout(timer.current);

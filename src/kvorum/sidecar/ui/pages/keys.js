@@ -1,33 +1,41 @@
 // Keys: a tree on the left, and the selected key on the right.
 
 import { useQuery } from "../queries.js";
+import { callRpc } from "../gateway.js";
 import { useDiagnosis } from "../findings.js";
 import { ChoiceLinks, Command, Notice, html } from "../components.js";
+import { DataState, StaleCopyNotice } from "../data_state.js";
 import { buildUrlWithParams, navigate, route } from "../route.js";
 import { SearchField } from "../search.js";
-import { encodeKey, formatCount } from "../format.js";
+import { decodeKey, encodeKey, formatCount } from "../format.js";
 import { KeyDetails } from "./keys/key.js";
-import { PermissionDeniedNotice } from "./keys/permission_denied.js";
+import { ReadableKeys } from "./keys/permission_denied.js";
 import { INITIAL_NAME_COUNT, KeyTree } from "./keys/tree.js";
+import { buildKeyUrl } from "./keys/address.js";
 
 /** @typedef {NonNullable<pb.TreeRequest["order"]>} Order */
 
 export function Page() {
+  return html`<${StaleCopyNotice} /><${KeyBrowser} />`;
+}
+
+function KeyBrowser() {
   const { k: key, below = "", sort = "NAME" } = route.value.params;
   const order = /** @type {Order} */ (sort);
   const root = useQuery("insight/tree", { prefix: encodeKey(below), limit: INITIAL_NAME_COUNT, order }, 10);
   const { response, rpcError } = root;
-  if (rpcError?.isDenied && key === undefined) return html`<${PermissionDeniedNotice} prefix=${below} />`;
-  if (response && !Number(response.keys) && !below && key === undefined) return html`<${NoKeysNotice} />`;
+  if (response && !Number(response.keys) && !below && key === undefined) return html`<${DataState} state=${root}><${NoKeysNotice} /><//>`;
+  // The same key can be typed with or without escapes.
+  const prefix = decodeKey(encodeKey(below));
   return html`<div class="two keys-page ${key === undefined ? "" : "has-key"}">
     <div class="all-keys">
       <div class="tools">
         <${SearchField}
           label="Key or prefix"
-          hint=${response && !below ? `Key or prefix (${formatCount(response.keys ?? 0)} keys)` : undefined}
+          hint=${response && !below ? `Key or prefix (${formatCount(response.keys ?? 0)} ${response.keys === "1" ? "key" : "keys"})` : undefined}
           text=${below}
           onText=${search}
-          onEnter=${(/** @type {string} */ text) => (!text || text.endsWith("/") ? search(text) : navigate(buildUrlWithParams({ k: text, v: undefined, vs: undefined, below: undefined })))}
+          onEnter=${openKeyOrPrefix}
         />
         <span class="quiet wide">Sort by</span>
         <${ChoiceLinks}
@@ -40,7 +48,9 @@ export function Page() {
           ]}
         />
       </div>
-      ${rpcError?.isDenied ? html`<p class="refused">You have permission to read this key, but not to list the keys next to it.</p>` : html`<${KeyTree} below=${below} order=${order} all=${response ? sumSizes(response) : 0} />`}
+      ${rpcError?.isDenied
+        ? html`<${ReadableKeys} below=${prefix} order=${order} />`
+        : html`<${KeyTree} below=${prefix} order=${order} all=${response ? sumSizes(response) : 0} />`}
     </div>
     <div class="one-key">
       ${key === undefined
@@ -55,6 +65,19 @@ function search(text) {
   navigate(buildUrlWithParams({ below: text, open: undefined, from: undefined }), { replace: true });
 }
 
+/** Open the key with this name, unless it is only the start of other keys. @param {string} text */
+async function openKeyOrPrefix(text) {
+  search(text);
+  if (!text || text.endsWith("/")) return;
+  const view = route.value;
+  const prefix = encodeKey(text);
+  // If this fails, the key's own view says why. A user may also have permission for that key alone.
+  const listing = await callRpc("insight/tree", { prefix, limit: "1" }).catch(() => undefined);
+  const first = listing?.nodes?.[0];
+  const isOnlyPrefix = first && !(first.is_key && first.name === prefix);
+  if (!isOnlyPrefix && route.value === view) navigate(buildKeyUrl(decodeKey(prefix), { below: undefined }));
+}
+
 /** The total size of all keys in bytes, as far as it is known. @param {pb.TreeResponse} response */
 function sumSizes({ nodes = [] }) {
   return nodes.reduce((sum, { size }) => sum + Number(size?.live ?? 0) + Number(size?.history ?? 0), 0);
@@ -62,7 +85,8 @@ function sumSizes({ nodes = [] }) {
 
 function NoKeysNotice() {
   const members = useDiagnosis().response?.members;
-  const isAuthDisabled = !useQuery("auth/status", {}, 10).response?.enabled;
+  const { response: status } = useQuery("auth/status", {}, 10);
+  const isAuthDisabled = status && !status.enabled;
   const size = members && (members.length === 1 ? "one member" : `${members.length} members`);
   return html`<${Notice} severity="SOUND" title="No keys yet" explanation="The cluster is running${size ? `: ${size}${isAuthDisabled ? ", no users" : ""}` : ""}.">
     <section class="part">

@@ -2,11 +2,12 @@
 
 import { useQuery } from "../queries.js";
 import { Command, Notice, Section, Time, html } from "../components.js";
-import { DataState } from "../data_state.js";
+import { CutOff, DataState, StaleCopyNotice } from "../data_state.js";
 import { buildUrlWithParams, navigate, route } from "../route.js";
 import { SearchField } from "../search.js";
 import { Table } from "../table.js";
-import { decodeKey, encodeKey, formatRate, toNumber } from "../format.js";
+import { encodeKey, formatCount, formatRate, revealSpaces, toNumber } from "../format.js";
+import { KeyRangeText } from "./keys/range.js";
 
 /** Maximum number of users whose traffic is requested. */
 const MAX_TRAFFIC_USERS = 100;
@@ -20,33 +21,49 @@ export function Page() {
   const { response: status } = useQuery("auth/status", {}, 30);
   const state = useQuery("insight/rights", { prefix: encodeKey(prefix) }, 15);
   const { response } = state;
-  if (status && !status.enabled) return html`<${AuthDisabledNotice} users=${response?.users} />`;
+  const trafficRequest = { range: "3600", limit: String(MAX_TRAFFIC_USERS), average: true };
+  const traffic = useQuery("insight/traffic", status?.enabled ? trafficRequest : undefined, 30);
+  if (status && !status.enabled) {
+    return html`<${DataState} state=${state}>${response && html`<${AuthDisabledNotice} users=${response.users} />`}<//>`;
+  }
   const permissions = response && (response.rights ?? []);
-  const traffic = useQuery("insight/traffic", { range: "3600", limit: String(MAX_TRAFFIC_USERS), average: true }, 30).response;
   /** @param {string} text */
   const search = (text) => navigate(buildUrlWithParams({ prefix: text }), { replace: true });
   return html`<div class="tools"><${SearchField} label="Key or prefix" text=${prefix} onText=${search} /></div>
+    <${StaleCopyNotice} />
     <${Section}
-      title=${html`Who can access ${prefix ? html`<span class="key">${prefix}</span>` : "any key"}`}
+      title=${html`Who can access ${prefix ? html`<span class="key">${revealSpaces(prefix)}</span>` : "any key"}`}
       note=${permissions && `${permissions.length} of ${response.users ?? 0} users`}
     >
-      <${DataState} state=${state}><${PermissionTable} permissions=${permissions} now=${state.at ?? 0} senders=${traffic && (traffic.users ?? [])} /><//>
+      <${DataState} state=${state}><${PermissionTable} permissions=${permissions} now=${state.at ?? 0} traffic=${traffic.response} /><//>
+      ${response && html`<${DataState} state=${traffic} />`}
     <//>`;
 }
 
-/** How much of the prefix a user can read, or write. @param {pb.Right["reads"]} extent @param {string[]} [below] */
-function formatAccess(extent = "NOTHING", below = []) {
+/**
+ * How much of the prefix a user can read, or write.
+ * @param {{ extent: pb.Right["reads"], starts?: string[], ends?: string[], count?: string }} props
+ */
+function Access({ extent = "NOTHING", starts = [], ends = [], count }) {
   if (extent === "ALL") return "all";
   if (extent === "NOTHING") return html`<span class="quiet">no</span>`;
-  const named = below.slice(0, MAX_NAMES_PER_ROW).map(decodeKey).join(", ");
-  return html`<span class="key">${named}</span>${below.length > MAX_NAMES_PER_ROW && ` and ${below.length - MAX_NAMES_PER_ROW} more`}`;
+  const ranges = starts.map((key, index) => html`<div><${KeyRangeText} range=${{ key, range_end: ends[index] }} /></div>`);
+  const total = toNumber(count ?? starts.length);
+  return html`${ranges.slice(0, MAX_NAMES_PER_ROW)}
+  ${total > MAX_NAMES_PER_ROW &&
+  html`<details>
+    <summary>${formatCount(total - MAX_NAMES_PER_ROW)} more</summary>
+    ${ranges.slice(MAX_NAMES_PER_ROW)}<${CutOff} shown=${ranges.length} total=${total} />
+  </details>`}`;
 }
 
-/** How much a user has sent in the last hour. @param {string} name @param {pb.Load[]} [senders] */
-function formatRequestRate(name, senders) {
-  const load = senders?.find(({ user }) => user === name);
+/** How much a user has sent in the last hour. @param {string} name @param {pb.TrafficResponse} [traffic] */
+function formatRequestRate(name, traffic) {
+  const senders = traffic?.users ?? [];
+  const load = senders.find(({ user }) => user === name);
   if (load) return formatRate(load.calls ?? 0);
-  return senders && senders.length < MAX_TRAFFIC_USERS ? "0" : undefined;
+  const isComplete = traffic && !traffic.silent && senders.length < MAX_TRAFFIC_USERS;
+  return isComplete ? "0" : undefined;
 }
 
 /** When a user last sent a request. Members forget this when they restart. @param {pb.Right} right @param {number} now */
@@ -55,16 +72,16 @@ function formatLastSeen({ last_seen: time }, now) {
   return now - toNumber(time) < ACTIVE_WINDOW_MS ? "now" : html`<${Time} at=${toNumber(time)} />`;
 }
 
-/** @param {{ permissions?: pb.Right[], now: number, senders?: pb.Load[] }} props */
-function PermissionTable({ permissions, now, senders }) {
+/** @param {{ permissions?: pb.Right[], now: number, traffic?: pb.TrafficResponse }} props */
+function PermissionTable({ permissions, now, traffic }) {
   /** @type {import("../table.js").Column<pb.Right>[]} */
   const columns = [
     { header: "User", width: 84, cell: ({ user }) => user },
-    { header: "Reads", width: 142, cell: ({ reads, reads_below: below }) => formatAccess(reads, below) },
-    { header: "Writes", width: 142, cell: ({ writes, writes_below: below }) => formatAccess(writes, below) },
+    { header: "Reads", width: 142, cell: (row) => html`<${Access} extent=${row.reads} starts=${row.reads_below} ends=${row.reads_until} count=${row.read_ranges} />` },
+    { header: "Writes", width: 142, cell: (row) => html`<${Access} extent=${row.writes} starts=${row.writes_below} ends=${row.writes_until} count=${row.write_ranges} />` },
     { header: "Roles", width: 120, cell: ({ roles = [] }) => roles.join(", ") },
     { header: "Last seen", width: 100, isWideOnly: true, cell: (permission) => formatLastSeen(permission, now) },
-    { header: "Requests/s", width: 90, isNumeric: true, isWideOnly: true, cell: ({ user = "" }) => formatRequestRate(user, senders) },
+    { header: "Requests/s", width: 90, isNumeric: true, isWideOnly: true, cell: ({ user = "" }) => formatRequestRate(user, traffic) },
   ];
   return html`<${Table} label="Permissions" columns=${columns} rows=${permissions} empty="No user has access." id=${(/** @type {pb.Right} */ { user }) => user ?? ""} />`;
 }

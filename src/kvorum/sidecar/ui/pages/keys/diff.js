@@ -3,6 +3,7 @@
 import { diffArrays } from "diff";
 
 import { html } from "../../components.js";
+import { CutOff } from "../../data_state.js";
 import { formatCount } from "../../format.js";
 
 /**
@@ -43,7 +44,8 @@ export function diffLines(before, after) {
     }));
     if (added) partLines.forEach((line, index) => markChangedRange(deletions[index], line));
     deletions = removed ? partLines : [];
-    lines.push(...partLines);
+    // One by one, because a call cannot have a million arguments.
+    for (const line of partLines) lines.push(line);
   }
   return lines;
 }
@@ -110,9 +112,10 @@ export function DiffView({ lines }) {
         ? html`<p class="quiet">${formatCount(line)} unchanged line${line === 1 ? "" : "s"}</p>`
         : html`<div class="line ${{ "+": "new", "−": "gone", "": "" }[line.sign]}">
             <span class="no">${line.before}</span><span class="no">${line.after}</span><span class="sign">${line.sign}</span
-            ><code>${highlightChange(line)}</code>
+            ><code>${highlightChange(line)}${line.sign && line.text.endsWith("\r") && html`<span class="quiet" title="Carriage return">\\r</span>`}</code>
           </div>`,
     )}
+    <${CutOff} shown=${MAX_LINES} total=${visible.length} />
     ${!lines.some(({ sign }) => sign) && html`<p class="quiet">No differences.</p>`}
   </div>`;
 }

@@ -1,28 +1,61 @@
-// What the page shows to a user who has no permission to read a prefix: the reason, how to get permission, and what the
-// user can read.
+// What the page shows to a user who has no permission to read a prefix: the keys in it that the user can read, or else
+// the reason and how to get permission.
 
-import { useQuery } from "../../queries.js";
+import { useQueries, useQuery } from "../../queries.js";
 import { user } from "../../gateway.js";
-import { Command, Notice, html } from "../../components.js";
+import { Command, Notice, SeverityIcon, html } from "../../components.js";
+import { DataState } from "../../data_state.js";
 import { buildUrl } from "../../route.js";
-import { decodeKey, formatList, shellQuote } from "../../format.js";
+import { decodeKey, formatList, revealSpaces, shellQuote } from "../../format.js";
+import { KeyRangeText, classifyRange, overlapsPrefix } from "./range.js";
+import { KeyTree } from "./tree.js";
 
-/** Maximum number of roles whose permissions are listed. */
-const MAX_ROLES = 5;
+/** @typedef {import("./range.js").KeyRange} KeyRange */
 
-/** @param {{ prefix: string }} props */
-export function PermissionDeniedNotice({ prefix }) {
+/** Seconds between two requests for the user's roles, and for each role. */
+const POLL_INTERVAL_SECONDS = 60;
+
+/** @param {{ below: string, order: import("../keys.js").Order }} props */
+export function ReadableKeys({ below, order }) {
+  const state = useOwnPermissions();
+  if (!state.response) return html`<${DataState} state=${state}><p class="refused">–</p><//>`;
+  const { roles, readable } = state.response;
+  const ranges = readable.filter((range) => overlapsPrefix(range, below));
+  const [first] = ranges;
+  if (!first) return html`<${PermissionDeniedNotice} prefix=${below} roles=${roles} readable=${readable} />`;
+  const isOnePrefix = ranges.length === 1 && classifyRange(first) === "prefix";
+  return html`<p class="refused">
+      <${SeverityIcon} severity="LOCK" /> ${below ? "Here, user" : "User"} ${user.value?.name} can read only ${isOnePrefix ? html`<${KeyRangeText} range=${first} />` : "these keys"}
+    </p>
+    <${KeyTree} below=${isOnePrefix ? decodeKey(first.key) : below} ranges=${isOnePrefix ? undefined : ranges} order=${order} all=${0} />`;
+}
+
+/**
+ * Return the user's roles, and the ranges that they allow reading.
+ * @returns {{ response?: { roles: string[], readable: KeyRange[] }, rpcError?: import("../../gateway.js").RpcError }}
+ */
+function useOwnPermissions() {
+  const account = useQuery("auth/user/get", { name: user.value?.name ?? "" }, POLL_INTERVAL_SECONDS);
+  const roles = account.response?.roles ?? [];
+  const states = useQueries("auth/role/get", roles.map((role) => ({ role })), POLL_INTERVAL_SECONDS);
+  const missing = [account, ...states].find(({ response }) => !response);
+  if (missing) return { rpcError: missing.rpcError };
+  const permissions = states.flatMap(({ response }) => response?.perm ?? []).filter(({ permType: kind }) => kind !== "WRITE");
+  const distinct = new Map(permissions.map(({ key, range_end: end }) => [`${key} ${end}`, { key, range_end: end }]));
+  return { response: { roles, readable: [...distinct.values()] } };
+}
+
+/** @param {{ prefix: string, roles: string[], readable: KeyRange[] }} props */
+function PermissionDeniedNotice({ prefix, roles, readable }) {
   const name = user.value?.name ?? "";
-  const { response } = useQuery("auth/user/get", { name }, Infinity);
-  const roles = response?.roles ?? [];
-  const what = prefix || "all keys";
+  const what = revealSpaces(prefix) || "all keys";
   const command = `kvorumctl role grant-permission ${shellQuote(roles[0] ?? name)} read ${prefix ? `${shellQuote(prefix)} --prefix` : "'' --prefix"}`;
-  return html`<${Notice} severity="LOCK" title="You do not have permission to read ${what}" explanation=${response && explainDenial(name, roles, prefix)}>
+  return html`<${Notice} severity="LOCK" title="You do not have permission to read ${what}" explanation=${explainDenial(name, roles, prefix)}>
     <section class="part">
       <header><h2>To get access</h2></header>
       <p class="step"><b>Ask a user with the role root</b> to run:</p>
       <${Command} text=${command} />
-      ${roles.slice(0, MAX_ROLES).map((role) => html`<${ReadableRanges} key=${role} role=${role} />`)}
+      ${readable.map((range) => html`<p class="step"><a href=${buildRangeUrl(range)}>Go to <${KeyRangeText} range=${range} /></a>, which you can read</p>`)}
     </section>
   <//>`;
 }
@@ -35,14 +68,9 @@ function explainDenial(name, roles, prefix) {
   return `User ${name} has the roles ${formatList(roles)}. ${roles.length === 2 ? "Neither" : "None"} of them includes ${what}.`;
 }
 
-/** @param {{ role: string }} props */
-function ReadableRanges({ role }) {
-  const { response } = useQuery("auth/role/get", { role }, Infinity);
-  const readable = (response?.perm ?? []).filter(({ permType: kind = "READ" }) => kind !== "WRITE");
-  return readable.map(({ key, range_end: end }) => {
-    const name = decodeKey(key);
-    const to = end ? buildUrl("keys", { below: name }) : buildUrl("keys", { k: name });
-    return html`<p class="step"><a href=${to}>Go to ${name}</a>, which you can read</p>`;
-  });
+/** @param {KeyRange} range */
+function buildRangeUrl(range) {
+  const kind = classifyRange(range);
+  const name = decodeKey(range.key);
+  return buildUrl("keys", { k: kind === "key" ? name : undefined, below: kind === "prefix" ? name : undefined });
 }
-

@@ -4,12 +4,16 @@
 import { Fragment } from "preact";
 import { useEffect, useRef, useState } from "preact/hooks";
 
-import { useQuery } from "../../queries.js";
+import { outage, useQuery } from "../../queries.js";
 import { GrowthBars, Meter, html } from "../../components.js";
+import { CutOff, DataState } from "../../data_state.js";
 import { buildUrlWithParams, navigate, route } from "../../route.js";
-import { decodeKey, encodeKey, formatCount, formatGrowth, formatPercent, formatSize, toNumber } from "../../format.js";
+import { decodeKey, encodeKey, formatCount, formatGrowth, formatPercent, formatSize, revealSpaces, toNumber } from "../../format.js";
+import { buildKeyUrl } from "./address.js";
+import { KeyRangeText, classifyRange } from "./range.js";
 
 /** @typedef {import("../keys.js").Order} Order */
+/** @typedef {import("./range.js").KeyRange} KeyRange */
 
 /** Number of names to request at first. */
 export const INITIAL_NAME_COUNT = "100";
@@ -43,8 +47,11 @@ function buildToggleUrl(name, parent) {
   return buildUrlWithParams({ open: all.join("\n") || ALL_COLLAPSED });
 }
 
-/** @param {{ below: string, order: Order, all: number }} props `all` is the total size */
-export function KeyTree({ below, order, all }) {
+/**
+ * @param {{ below: string, order: Order, all: number, ranges?: KeyRange[] }} props
+ *   `all` is the total size. `ranges` replace the first level, for a user who cannot list it
+ */
+export function KeyTree({ below, order, all, ranges }) {
   const { from } = route.value.params;
   return html`<table class="picked tree" aria-label="Keys">
     <thead>
@@ -57,8 +64,10 @@ export function KeyTree({ below, order, all }) {
       </tr>
     </thead>
     <tbody onKeyDown=${handleKeyDown}>
-      ${from && html`<tr><td colspan="5"><a data-row href=${buildUrlWithParams({ from: undefined })}>Before ${from}</a></td></tr>`}
-      <${TreeLevel} key=${`${below}\n${from}\n${order}`} prefix=${below} from=${from} parent="" depth=${0} order=${order} all=${all} />
+      ${from && html`<tr><td colspan="5"><a data-row href=${buildUrlWithParams({ from: undefined })}>Before ${revealSpaces(from)}</a></td></tr>`}
+      ${ranges
+        ? ranges.map((range) => html`<${RangeRows} key=${`${range.key} ${range.range_end}`} range=${range} order=${order} />`)
+        : html`<${TreeLevel} key=${`${below}\n${from}\n${order}`} prefix=${below} from=${from} parent="" depth=${0} order=${order} all=${all} />`}
     </tbody>
   </table>`;
 }
@@ -98,15 +107,17 @@ function TreeLevel({ prefix, parent, from, depth, order, all }) {
   const hasSelectedKey = key.slice(0, key.lastIndexOf("/") + 1) === prefix;
   const [limit, setLimit] = useState(depth && !hasSelectedKey ? INITIAL_NESTED_NAME_COUNT : Number(INITIAL_NAME_COUNT));
   const request = { prefix: encodeKey(prefix), limit: String(limit), order, ...(from && { after: encodeKey(from) }) };
-  const { response, rpcError } = useQuery("insight/tree", request, depth ? POLL_INTERVAL_SECONDS : 10);
+  const state = useQuery("insight/tree", request, depth ? POLL_INTERVAL_SECONDS : 10);
+  const { response, rpcError } = state;
   const last = useRef(response);
   // Keep showing the old names while more are loading.
   if (response) last.current = response;
   const { nodes = [], more, keys } = last.current ?? {};
-  if (rpcError) return html`<${MessageRow} depth=${depth}>${rpcError.isDenied ? "You do not have permission to see these keys." : formatSentence(rpcError.message)}<//>`;
+  if (rpcError && !response) return html`<${MessageRow} depth=${depth}>${rpcError.isDenied ? "You do not have permission to see these keys." : formatSentence(rpcError.message)}<//>`;
   if (!last.current) return html`<${MessageRow} depth=${depth}>–<//>`;
   const rest = toNumber(keys) - nodes.reduce((sum, node) => sum + toNumber(node.keys), 0);
   return html`<${Fragment}>
+    ${rpcError && !outage.value && html`<${MessageRow} depth=${depth}><${DataState} state=${state} /><//>`}
     ${nodes.map((node) => html`<${TreeNode} key=${node.name} node=${node} prefix=${prefix} parent=${parent} depth=${depth} order=${order} all=${all} />`)}
     ${!nodes.length && html`<${MessageRow} depth=${depth}>No keys have this prefix.<//>`}
     ${more &&
@@ -121,10 +132,27 @@ function TreeLevel({ prefix, parent, from, depth, order, all }) {
   <//>`;
 }
 
+/** The keys that one permission covers. Only prefixes have levels and sizes. @param {{ range: KeyRange, order: Order }} props */
+function RangeRows({ range, order }) {
+  const kind = classifyRange(range);
+  const isPlainRange = kind !== "key" && kind !== "prefix";
+  const request = { ...range, keys_only: true, serializable: true, limit: INITIAL_NAME_COUNT };
+  const state = useQuery("kv/range", isPlainRange ? request : undefined, POLL_INTERVAL_SECONDS);
+  /** @param {pb.TreeNode} node @param {number} depth */
+  const renderNode = (node, depth) => html`<${TreeNode} key=${node.name} node=${node} prefix="" parent="" depth=${depth} order=${order} all=${0} isNameOnly />`;
+  if (!isPlainRange) return renderNode({ name: range.key, is_key: kind === "key" }, 0);
+  const { kvs = [], more, count } = state.response ?? {};
+  return html`<${MessageRow} depth=${0}><${KeyRangeText} range=${range} /><${DataState} state=${state} /><//>
+    ${kvs.map(({ key }) => renderNode({ name: key, is_key: true }, 1))}
+    ${state.response && !kvs.length && html`<${MessageRow} depth=${1}>No keys are in this range.<//>`}
+    ${more && html`<${MessageRow} depth=${1}><${CutOff} shown=${kvs.length} total=${toNumber(count)} />Search for a prefix to see others.<//>`}`;
+}
+
 /** A message from the member, as a sentence. @param {string} message */
 function formatSentence(message) {
   const text = message.replace("kvorum: ", "");
-  return `${text.charAt(0).toUpperCase()}${text.slice(1)}.`;
+  // Other messages start with a name, or are sentences already.
+  return text === message ? text : `${text.charAt(0).toUpperCase()}${text.slice(1)}.`;
 }
 
 /** @param {{ depth: number, children?: import("../../components.js").Children }} props */
@@ -152,13 +180,13 @@ function LoadMoreRow({ depth, text, loadsOnScroll, to, onMore }) {
 
 const CHEVRON_ICON = html`<svg class="icon" viewBox="0 0 14 14" width="12" height="12" aria-hidden="true"><path d="m5 3 4 4-4 4" /></svg>`;
 
-/** @param {Omit<LevelProps, "from"> & { node: pb.TreeNode }} props */
-function TreeNode({ node, prefix, parent, depth, order, all }) {
+/** @param {Omit<LevelProps, "from"> & { node: pb.TreeNode, isNameOnly?: boolean }} props */
+function TreeNode({ node, prefix, parent, depth, order, all, isNameOnly }) {
   const name = decodeKey(node.name);
-  const label = name.slice(getLevelPrefix(prefix).length) || name;
+  const label = revealSpaces(name.slice(getLevelPrefix(prefix).length) || name);
   const isOpen = !node.is_key && getOpenPrefixes().some((item) => item.startsWith(name));
   const isSelected = node.is_key && route.value.params["k"] === name;
-  const to = node.is_key ? buildUrlWithParams({ k: name, v: undefined, vs: undefined, edit: undefined }) : buildToggleUrl(name, parent);
+  const to = node.is_key ? buildKeyUrl(name) : buildToggleUrl(name, parent);
   return html`<${Fragment}>
     <tr class="leads ${isSelected ? "chosen" : ""}">
       <th scope="row" style=${{ "--depth": depth }}>
@@ -167,15 +195,16 @@ function TreeNode({ node, prefix, parent, depth, order, all }) {
           class="key"
           data-row
           data-depth=${depth}
-          title=${name}
+          title=${revealSpaces(name)}
           aria-expanded=${node.is_key ? undefined : String(isOpen)}
           aria-current=${isSelected ? "true" : undefined}
           onClick=${(/** @type {MouseEvent} */ event) => handleLinkClick(event, to)}
           >${!node.is_key && CHEVRON_ICON}${label}</a
         >
       </th>
-      <td class="figure">${!node.is_key && formatCount(node.keys ?? 0)}</td>
-      <${SizeCells} node=${node} all=${all} />
+      ${isNameOnly
+        ? html`<td></td><td class="figure quiet">–</td><td class="wide"></td><td class="wide"></td>`
+        : html`<td class="figure">${!node.is_key && formatCount(node.keys ?? 0)}</td><${SizeCells} node=${node} all=${all} />`}
     </tr>
     ${isOpen && html`<${TreeLevel} prefix=${name} parent=${name} depth=${depth + 1} order=${order} all=${all} />`}
   <//>`;
