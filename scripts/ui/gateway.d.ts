@@ -933,6 +933,7 @@ interface SpaceResponse {
   estimated?: boolean;
   largest?: (PrefixSize)[];
   users?: (UserSize)[];
+  size?: string;
 }
 
 interface Step {

@@ -1745,6 +1745,7 @@ class SpaceResponse(_message.Message):
     ESTIMATED_FIELD_NUMBER: _builtins.int
     LARGEST_FIELD_NUMBER: _builtins.int
     USERS_FIELD_NUMBER: _builtins.int
+    SIZE_FIELD_NUMBER: _builtins.int
     live: _builtins.int
     """bytes of the newest version of each key"""
     history: _builtins.int
@@ -1763,6 +1764,8 @@ class SpaceResponse(_message.Message):
     """Whether live, history and prefixes are estimates, because writes were sampled or history was
     compacted since they were counted.
     """
+    size: _builtins.int
+    """bytes of the database file, to which the quota applies"""
     @_builtins.property
     def header(self) -> _etcdserverpb_pb2.ResponseHeader: ...
     @_builtins.property
@@ -1792,10 +1795,11 @@ class SpaceResponse(_message.Message):
         estimated: _builtins.bool = ...,
         largest: _abc.Iterable[Global___PrefixSize] | None = ...,
         users: _abc.Iterable[Global___UserSize] | None = ...,
+        size: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_counted", b"_counted", "_full_in", b"_full_in", "_growth", b"_growth", "_since", b"_since", "counted", b"counted", "full_in", b"full_in", "growth", b"growth", "header", b"header", "since", b"since"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_counted", b"_counted", "_full_in", b"_full_in", "_growth", b"_growth", "_since", b"_since", "counted", b"counted", "estimated", b"estimated", "free", b"free", "full_in", b"full_in", "growth", b"growth", "header", b"header", "history", b"history", "largest", b"largest", "live", b"live", "prefixes", b"prefixes", "quota", b"quota", "retentions", b"retentions", "since", b"since", "users", b"users"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_counted", b"_counted", "_full_in", b"_full_in", "_growth", b"_growth", "_since", b"_since", "counted", b"counted", "estimated", b"estimated", "free", b"free", "full_in", b"full_in", "growth", b"growth", "header", b"header", "history", b"history", "largest", b"largest", "live", b"live", "prefixes", b"prefixes", "quota", b"quota", "retentions", b"retentions", "since", b"since", "size", b"size", "users", b"users"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__counted: _TypeAlias = _typing.Literal["counted"]  # noqa: Y015
     _WhichOneofArgType__counted: _TypeAlias = _typing.Literal["_counted", b"_counted"]  # noqa: Y015
@@ -1881,7 +1885,7 @@ Global___PrefixSize: _TypeAlias = PrefixSize  # noqa: Y015
 
 @_typing.final
 class Retention(_message.Message):
-    """How much space a compaction at this revision would free."""
+    """How much space a compaction at this revision would free. Only those that are worthwhile are listed."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -1889,7 +1893,7 @@ class Retention(_message.Message):
     REVISION_FIELD_NUMBER: _builtins.int
     FREED_FIELD_NUMBER: _builtins.int
     seconds: _builtins.int
-    """the history that would be kept"""
+    """the history that would be kept; 0 is none"""
     revision: _builtins.int
     freed: _builtins.int
     def __init__(

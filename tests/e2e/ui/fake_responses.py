@@ -60,6 +60,7 @@ def make_members_response(now: datetime, *, degraded: bool) -> Json:
                 "id": str(number),
                 "name": f"n{number}",
                 "client_urls": [f"https://10.0.0.{number}:2379"],
+                "peer_urls": [f"https://10.0.0.{number}:2380"],
                 "state": "LEADER" if number == 1 else "FOLLOWER",
                 "version": "3.7.0",
                 "release": "kvorum 0.9.2",
@@ -390,6 +391,7 @@ def make_prefix_usage(name: str, total_bytes: float, history_percent: int, growt
 
 
 SPACE_RESPONSE: Json = {
+    "size": str(5 * GIB),
     "live": str(int(1.5 * GIB)),
     "history": str(3 * GIB),
     "free": str(int(0.4 * GIB)),

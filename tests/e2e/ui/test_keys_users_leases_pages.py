@@ -118,7 +118,7 @@ def test_keys_and_values_are_displayed_but_never_executed(
     assert "run" not in page.title()
     page.get_by_role("link", name="\\xff\\x00\\x5cx41").click()
     page.get_by_text("00 01 74 65 78 74").wait_for()
-    assert "$'/x/\\xff\\x00\\x5cx41'" in page.locator(".versions .command").inner_text()
+    assert "a name with a zero byte" in page.locator(".versions .command").inner_text()
     page.get_by_role("link", name="y.yaml").click()
     page.get_by_text("13 B, YAML").wait_for()
 

@@ -110,7 +110,7 @@ def wait_for_advice(member_dir: MemberDir, pattern: str) -> re.Match[str]:
 def raise_quota_as_advised(member_dir: MemberDir) -> None:
     advice = wait_for_advice(
         member_dir,
-        r"database is full.* under /uploads/.* user kvorum wrote.*do: (kvorumctl config .*?)\n",
+        r"database is full.* under /uploads/.* user kvorum wrote.*do: \S+ (kvorumctl config .*?)\n",
     )
     run_ctl(member_dir, advice[1])
 

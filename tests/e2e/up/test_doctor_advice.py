@@ -88,7 +88,9 @@ def test_doctor_advice_replaces_corrupt_member(cluster: ThreeMachines) -> None:
         alarm = pb.AlarmRequest(action=pb.AlarmRequest.ACTIVATE, memberID=old_id, alarm=pb.CORRUPT)
         client.cluster._call(ALARM, alarm)
     assert "the CORRUPT alarm is not for n2" in first.run_ctl("member", "replace", "n2", code=1)
-    output = first.run_ctl(*get_doctor_findings(first)["corrupt"]["command"].split()[1:])
+    output = first.run_ctl(
+        *get_doctor_findings(first)["corrupt"]["command"].partition("kvorumctl ")[2].split()
+    )
     second.run_ctl("put", "works", "again")
     first.wait_for_line("This member was removed")
 

@@ -155,13 +155,16 @@ def _format_commands(
 def _confirm_restore(point: RestorePoint, data_dir: Path, *, assume_yes: bool) -> None:
     """Describe what will be restored, and ask for confirmation in a terminal."""
     chain = point.chain
-    newest = format_time(chain.end_time)
+    # The last file may have changes after the revision, which are not restored.
+    end = f"{format_time(chain.end_time)} UTC" if point.is_newest else "that revision"
     size = sum(backup.size for backup in (chain.full, *chain.changes))
     sys.stderr.write(
         f"Restoring revision {point.revision} of cluster {point.timeline.cluster:x} to {data_dir},"
         f" from the full backup of {format_time(chain.full.time)} UTC and {len(chain.changes)}"
-        f" files with changes up to {newest} UTC. Download size: {format_byte_size(size)}\n"
+        f" files with changes up to {end}. Download size: {format_byte_size(size)}\n"
     )
+    if (last := point.timeline.last_revision) > point.revision:
+        sys.stderr.write(f"The later writes, up to revision {last}, are left out\n")
     # Scripts do not have to confirm this, because nothing is overwritten.
     if assume_yes or not sys.stdin.isatty():
         return

@@ -94,7 +94,7 @@ class MemberBackupService:
         self._writer = self._scheduler.writer
         self._polled_at, self._listed_at = -POLL_INTERVAL_SECONDS, -LISTING_CACHE_SECONDS
         self._cached_timelines: Sequence[pb.BackupTimeline] = ()
-        self._corruption_at_listing = ""
+        self._state_at_listing: tuple[object, ...] = ()
         self._is_elected = False
         self._active_member_report = pb.BackupReport()
         self._active_member_seen_at = 0.0
@@ -276,12 +276,9 @@ class MemberBackupService:
 
     async def list_archive(self) -> pb.BackupsResponse:
         cluster, now = self._context.cluster_id, self._context.loop.time()
-        # A listing cached before a test would still offer the backups that the test found corrupt.
-        corruption = self._scheduler.state.corruption
-        if (
-            now >= self._listed_at + LISTING_CACHE_SECONDS
-            or corruption != self._corruption_at_listing
-        ):
+        # A cached listing would lack a new full backup, or offer one that a test has found corrupt.
+        state = self._scheduler.state.corruption, self._writer.usable_full_name
+        if now >= self._listed_at + LISTING_CACHE_SECONDS or state != self._state_at_listing:
             try:
                 keys = {self._archive.key, *self._writer.recorder.lineage.keys}
                 listing = await list_backups(self._archive, cluster, keys)
@@ -290,5 +287,5 @@ class MemberBackupService:
             self._cached_timelines = await asyncio.to_thread(
                 summarize_timelines, listing, self._unix_time()
             )
-            self._listed_at, self._corruption_at_listing = now, corruption
+            self._listed_at, self._state_at_listing = now, state
         return pb.BackupsResponse(timelines=self._cached_timelines)

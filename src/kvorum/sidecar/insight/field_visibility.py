@@ -108,7 +108,7 @@ FIELD_VISIBILITY: Final[Mapping[str, _FieldVisibility]] = {
     ),
     "insightpb.Step": _FieldVisibility("name seconds"),
     "insightpb.SpaceResponse": _FieldVisibility(
-        "header live history free quota full_in growth counted retentions since estimated",
+        "header live history free quota full_in growth counted retentions since estimated size",
         readers="prefixes largest",
         root="users",
     ),

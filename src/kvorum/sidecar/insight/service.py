@@ -82,6 +82,7 @@ class InsightService:
     async def poll_sizes(self) -> None:
         """Record the database's size, and update the other statistics if the budget allows it."""
         status = await self.context.fetch_status()
+        self.sizes.quota = max(0, status.quota)
         self.sizes.record_db_size(status.used, status.revision)
         await self.space_scheduler.update_within_budget(status.revision, status.compacted)
         if self._requests_in_flight:

@@ -38,6 +38,7 @@ FIRST_SCAN_DELAY_SECONDS: Final = 10.0
 IDLE_FACTOR: Final = 200.0
 """Minimum pause after a scan, as a multiple of the time that its steps took."""
 MIN_SCAN_INTERVAL_SECONDS: Final = 60.0
+"""Minimum pause after a scan, unless history has been compacted since."""
 
 MAX_SAMPLED_PREFIXES: Final = 128
 """Maximum number of prefixes whose earlier sizes are kept."""
@@ -83,7 +84,7 @@ class SpaceUsageTracker:
     ``sizes`` has the sizes by prefix, and ``scanned_at`` is the time of the last scan, or None if
     there was none. ``minute_samples`` has the database's size for each minute of the last day, and
     ``recent_samples`` has it in finer steps for the last two minutes. ``prefix_samples`` has the
-    sizes of prefixes for the last day.
+    sizes of prefixes for the last day. ``quota`` is in bytes, or 0 if there is none.
     """
 
     def __init__(
@@ -103,6 +104,7 @@ class SpaceUsageTracker:
         self.prefix_samples: deque[PrefixSizeSample] = deque(
             maxlen=SECONDS_PER_DAY // PREFIX_SAMPLE_INTERVAL_SECONDS + 1
         )
+        self.quota = 0
         self._clock = clock
         self._processed_at = self._retry_at = 0.0
         self._reset()
@@ -116,7 +118,7 @@ class SpaceUsageTracker:
         self._scan_seconds, self._has_failed = 0.0, False
         self._sampled_revision = 0
         """The newest revision that was added as part of a sample."""
-        self._next_scan_at = self._clock() + FIRST_SCAN_DELAY_SECONDS
+        self._next_scan_at = self._rested_at = self._clock() + FIRST_SCAN_DELAY_SECONDS
         self._revision = 0
         """What was written up to this revision is in the sizes, or will be counted."""
         self.prefix_samples.clear()
@@ -236,13 +238,17 @@ class SpaceUsageTracker:
 
     def _is_scan_due(self, revision: int, compacted: int) -> bool:
         last = self.last_scan
-        has_changed = last is None or (last.revision, last.compacted) != (revision, compacted)
+        # Writes are added as they happen, but only a scan shows what a compaction has removed.
+        if last is not None and last.compacted != compacted:
+            return self._clock() >= min(self._rested_at, self._next_scan_at)
+        has_changed = last is None or last.revision != revision
         return has_changed and self._clock() >= self._next_scan_at
 
     def abort_scan(self) -> None:
         """Abort the scan, and schedule another one for later."""
         self._scan, self._has_failed = None, True
         self._next_scan_at = self._retry_at = self._clock() + MIN_SCAN_INTERVAL_SECONDS
+        self._rested_at = self._retry_at
         self._sampled_revision = self._revision  # some writes may have been skipped
 
     def skip_first_scan_delay(self) -> None:
@@ -264,7 +270,8 @@ class SpaceUsageTracker:
 
     def _finish_scan(self, scan: SpaceUsageScan) -> None:
         now = self._clock()
-        self._next_scan_at = now + max(MIN_SCAN_INTERVAL_SECONDS, IDLE_FACTOR * self._scan_seconds)
+        self._rested_at = now + IDLE_FACTOR * self._scan_seconds
+        self._next_scan_at = max(self._rested_at, now + MIN_SCAN_INTERVAL_SECONDS)
         self._scan, self.last_scan = None, scan
         self.sizes, self.sample = scan.sizes, scan.sample
         is_first = self.scanned_at is None

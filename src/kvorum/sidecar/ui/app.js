@@ -7,6 +7,7 @@ import { useEffect } from "preact/hooks";
 import { clock, getCachedResponse, lastResponseTime, outage } from "./queries.js";
 import { isLoginRequired, serverInfo, user } from "./gateway.js";
 import { helpDialog } from "./help.js";
+import { commands, useMemberDirectories } from "./commands.js";
 import { Command, Notice, SeverityIcon, html } from "./components.js";
 import { installShortcuts } from "./keyboard.js";
 import { LoginForm } from "./login.js";
@@ -29,6 +30,7 @@ const CHEVRON_ICON = html`<svg class="icon chevron" viewBox="0 0 14 14" width="1
 /></svg>`;
 
 function App() {
+  useMemberDirectories();
   const page = PAGES.find(({ path }) => path === route.value.page);
   const title = [page?.name ?? "Page not found", serverInfo.cluster].join(" – ");
   useEffect(() => {
@@ -100,7 +102,7 @@ function OutageNotice() {
         ${links.length > 0 && html`<li><span><b>Open another member.</b> It serves the same page.</span><span>${links}</span></li>`}
         <li>
           <span><b>Find out why.</b> This also works while ${serverInfo.member} is down.</span>
-          <${Command} text="kvorumctl doctor" on=${serverInfo.member} />
+          <${Command} text=${commands.doctor()} on=${serverInfo.member} />
         </li>
       </ul>
     </section>

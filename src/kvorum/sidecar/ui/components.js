@@ -6,7 +6,9 @@ import { h } from "preact";
 import { useLayoutEffect, useRef } from "preact/hooks";
 
 import { clock } from "./queries.js";
-import { isLocalStore, serverInfo } from "./gateway.js";
+import { addDirectory } from "./commands.js";
+import { isLocalStore } from "./gateway.js";
+import { hasZeroByte } from "./shell.js";
 import { decodeKey, formatShortTime, formatTimestamp } from "./format.js";
 
 export const html = htm.bind(h);
@@ -144,11 +146,12 @@ export async function copyToClipboard(text) {
 const MAX_UNSCROLLED_CHARS = 40;
 
 /**
- * A command with a button to copy it. `on` is the machine on which to run it.
+ * A command from commands.js or from a finding, with a button to copy it. `on` is the machine on which to run it.
  * @param {{ text: string, on?: string }} props
  */
 export function Command({ text: command, on: machine }) {
-  const text = isLocalStore && command.startsWith("kvorumctl ") ? `KVORUM_DIR=${serverInfo.directory} ${command}` : command;
+  if (hasZeroByte(command)) return html`<span class="command"><code class="quiet">No command can take a name with a zero byte.</code></span>`;
+  const text = addDirectory(command, machine);
   const on = !isLocalStore && machine;
   const isCopied = copiedText.value === text;
   return html`<span class="command">
@@ -161,7 +164,7 @@ export function Command({ text: command, on: machine }) {
 
 /** Advice from a member, in which backticks enclose commands and file names. @param {{ text?: string }} props */
 export function AdviceText({ text = "" }) {
-  return text.split(/`([^`]+)`/).map((part, index) => (index % 2 ? html`<code class="inline">${part}</code>` : part));
+  return text.split(/`([^`]+)`/).map((part, index) => (index % 2 ? html`<code class="inline">${addDirectory(part)}</code>` : part));
 }
 
 // ---- Inline charts ----

@@ -177,16 +177,6 @@ export function encodeBase64(data) {
   return btoa(binary);
 }
 
-/** Quote a key for the shell. @param {string} key as `decodeKey` returns it */
-export function shellQuote(key) {
-  if (/^[\w/.:@%+,=-]+$/.test(key)) return key;
-  if (/\\x[0-9a-f]{2}/.test(key)) {
-    // Bash decodes \x and two digits, but also other backslash sequences, so escape those.
-    return `$'${key.replace(/\\(?!x[0-9a-f]{2})/g, "\\\\").replaceAll("'", "\\'")}'`;
-  }
-  return `'${key.replaceAll("'", `'\\''`)}'`;
-}
-
 /** "n1, n2 and n3" @param {string[]} names */
 export function formatList(names) {
   return names.length < 2 ? names.join("") : `${names.slice(0, -1).join(", ")} and ${names.at(-1)}`;

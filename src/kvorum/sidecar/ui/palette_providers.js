@@ -4,9 +4,11 @@ import { clearResponses, getCachedResponse } from "./queries.js";
 import { callRpc, logOut, serverInfo, user } from "./gateway.js";
 import { hasLetterShortcuts, showShortcutHelp, toggleLetterShortcuts } from "./help.js";
 import { applyTheme, saveSetting } from "./theme.js";
+import { commands } from "./commands.js";
+import { hasZeroByte } from "./shell.js";
 import { PAGES } from "./pages.js";
 import { buildUrl } from "./route.js";
-import { decodeKey, encodeKey, formatCount, formatSize, shellQuote } from "./format.js";
+import { decodeKey, encodeKey, formatCount, formatSize } from "./format.js";
 
 /**
  * @typedef {object} PaletteResult has one of `to`, `copy` and `run`
@@ -63,13 +65,12 @@ function findPermissionLinks(text) {
 
 /** @type {ResultProvider} */
 function findCommands(text) {
-  if (!text.startsWith("/")) return [];
-  const key = shellQuote(text);
+  if (!text.startsWith("/") || hasZeroByte(text)) return [];
   const group = "Copy a command";
   return [
-    { group, text: `kvorumctl get ${key} --prefix`, note: "all keys with this prefix" },
-    { group, text: `kvorumctl watch ${key} --prefix`, note: "show changes as they happen" },
-    { group, text: `kvorumctl export ${key}`, note: "save as JSON or YAML" },
+    { group, text: commands.getPrefix(text), note: "all keys with this prefix" },
+    { group, text: commands.watchPrefix(text), note: "show changes as they happen" },
+    { group, text: commands.exportPrefix(text), note: "save as JSON or YAML" },
   ].map((item) => ({ ...item, copy: item.text }));
 }
 

@@ -98,7 +98,7 @@ def test_summary_shows_space_usage() -> None:
         == "The database is full"
     )
     defragmented = make_report("n1", alarms=["NOSPACE"])
-    assert summarize_space(defragmented)[::2] == ("The database has free space again", pb.SOUND)
+    assert summarize_space(defragmented)[::2] == ("The NOSPACE alarm is still active", pb.FAILING)
     no_quota = pb.MemberReport(id=1, name="n1", leader=1, db_size=GIB)
     assert summarize_space(no_quota)[:2] == ("Database uses 1 GiB", "no quota")
 

@@ -99,7 +99,9 @@ def test_full_database_is_diagnosed(kvorum_factory: Factory) -> None:
         # The reported size is from the last commit, when the database may still have had free
         # space.
         def is_full() -> bool:
-            return wait_for_finding(member, "full").command.startswith("kvorumctl compaction ")
+            finding = wait_for_finding(member, "full")
+            assert "compaction" not in finding.command  # there is no history
+            return "Current keys take up this space" in finding.figures
 
         wait_for(is_full, "advice on what to do with a full database")
 

@@ -14,8 +14,8 @@ from kvorum.member.backend import Backend, Bucket
 from kvorum.member.mvcc.kv_codec import decode_key
 from kvorum.member.mvcc.store import Store
 from kvorum.sidecar.in_process import InProcessStoreReader
-from kvorum.sidecar.insight.handlers.space_usage import SECONDS_PER_HOUR, estimate_growth_rate
 from kvorum.sidecar.insight.prefix_sizes import MAX_PREFIXES, estimate_size_on_disk
+from kvorum.sidecar.insight.space_growth import SECONDS_PER_HOUR, estimate_growth_rate
 from kvorum.sidecar.insight.space_tracker import (
     MAX_EXACT_REVISIONS,
     SECONDS_PER_DAY,

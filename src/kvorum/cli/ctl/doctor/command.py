@@ -13,6 +13,7 @@ from typing import Final
 
 from kvorum.cli.ctl.cluster_events import OUTPUT_FORMATS
 from kvorum.cli.ctl.connection import require_args
+from kvorum.cli.ctl.doctor.command_target import add_target_to_commands
 from kvorum.cli.ctl.doctor.diagnosis_collector import EXIT_UNKNOWN, collect_diagnosis
 from kvorum.cli.ctl.doctor.local_member_files import add_local_exit_reports, add_wait_reason
 from kvorum.cli.ctl.insight_client import format_short_time, message_to_dict
@@ -58,6 +59,7 @@ def run_doctor(invocation: Invocation) -> int:
         raise
     add_local_exit_reports(response, os.environ)
     add_wait_reason(response, wait_reason)
+    add_target_to_commands(response, invocation, os.environ)
     if output_format == "json":
         print_json(message_to_dict(response))
     else:

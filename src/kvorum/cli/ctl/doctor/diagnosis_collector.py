@@ -34,6 +34,7 @@ from kvorum.cli.ctl.local_member_defaults import OTHER_MEMBERS_KEY
 from kvorum.cli.framework.argparser import Invocation
 from kvorum.client.errors import AccessDenied, Error
 from kvorum.pb import insightpb as pb
+from kvorum.sidecar.insight.rules import commands
 from kvorum.sidecar.insight.rules.cluster_state import (
     ClusterState,
     WriteAvailability,
@@ -65,7 +66,7 @@ _INCOMPLETE_FINDING: Final = pb.Finding(
     severity=pb.WARNING,
     fault="Some checks were skipped, because no member's sidecar process responded in time.",
     figures="This does not affect clients. The machines may be very busy.",
-    command="kvorumctl doctor --command-timeout=30s",
+    command=commands.PATIENT_DOCTOR,
 )
 _WRITABILITY_RANKS: Final = {
     WriteAvailability.UNKNOWN: 0,

@@ -19,6 +19,7 @@ from kvorum.pb import insightpb as pb
 from kvorum.provisioning.change_address import has_lost_address, uses_default_route
 from kvorum.provisioning.member_dir import MemberDir, find_local_member_dir
 from kvorum.sidecar.insight.exit_reports import exit_report_to_proto
+from kvorum.sidecar.insight.rules import commands
 from kvorum.sidecar.insight.rules.formatting import format_as_sentence
 from kvorum.sidecar.insight.rules.member_exit_reasons import (
     add_exit_reasons_to_findings,
@@ -119,8 +120,8 @@ def _describe_lost_address(member_dir: MemberDir) -> str:
         return ""
     lost = f" This machine no longer has the address {host}."
     if uses_default_route(member_dir):
-        return f"{lost} `kvorum up` moves the member to the new one."
-    return f"{lost} If it has a new one, start the member with `kvorum up --advertise NEW_ADDRESS`."
+        return f"{lost} `{commands.START_MEMBER}` moves the member to the new one."
+    return f"{lost} If it has a new one, start the member with `{commands.START_AT_ANY_ADDRESS}`."
 
 
 def _matches_identity(member: pb.MemberReport, identity: LastKnownMemberIdentity) -> bool:

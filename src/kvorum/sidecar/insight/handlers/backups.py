@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from itertools import chain
-from typing import Any, Protocol
+from typing import Any, Protocol, cast
 
+from kvorum.common.types import MemberID
 from kvorum.member.ipc.sidecar_messages import ServerStatus
 from kvorum.pb import insightpb as pb
 from kvorum.sidecar.insight.handlers.base import FanOutHandler
@@ -26,10 +27,30 @@ class BackupProvider(Protocol):
 
 class BackupsHandler(FanOutHandler):
     """Each member reports the state of its backups. The one that receives the request also lists
-    the archive."""
+    the archive, or has another one list it."""
 
     method = "Backups"
     request_type = pb.BackupsRequest
+
+    async def handle(self, request: pb.BackupsRequest) -> pb.BackupsResponse:
+        response = cast("pb.BackupsResponse", await super().handle(request))
+        if request.contents and response.reports and self.insight.backups is None:
+            response.MergeFrom(await self._fetch_listing(response.reports))
+        return response
+
+    async def _fetch_listing(self, reports: Sequence[pb.BackupReport]) -> pb.BackupsResponse:
+        """Ask a member that has access to the archive."""
+        peer = max(reports, key=lambda report: (report.taking, bool(report.archive)))
+        result = await self.insight.peers.query_peer(
+            MemberID(peer.member), self.method, pb.BackupsRequest(contents=True), pb.BackupsResponse
+        )
+        listing = result and result.response
+        if not listing:
+            return pb.BackupsResponse(
+                unlisted=f"{self.context.config.name} has no --backup-to, and {peer.name} has not"
+                f" sent its list in time. Ask {peer.name} directly"
+            )
+        return pb.BackupsResponse(timelines=listing.timelines, unlisted=listing.unlisted)
 
     async def handle_local(self, request: pb.BackupsRequest) -> pb.BackupsResponse:
         provider = self.insight.backups

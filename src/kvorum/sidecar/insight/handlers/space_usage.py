@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from math import inf
 from typing import Any, Final
 
@@ -16,11 +16,10 @@ from kvorum.sidecar.insight.key_prefix_totals import (
     sum_under_prefixes,
 )
 from kvorum.sidecar.insight.prefix_sizes import PrefixStorageUsage
-from kvorum.sidecar.insight.rules.quota import QUOTA_WARNING_FRACTION
+from kvorum.sidecar.insight.rules.quota import MIN_HISTORY_FRACTION, QUOTA_WARNING_FRACTION
+from kvorum.sidecar.insight.space_growth import SECONDS_PER_HOUR, estimate_growth_rate
 from kvorum.sidecar.insight.space_tracker import (
-    MIN_GROWTH_WINDOW_SECONDS,
     SECONDS_PER_DAY,
-    SECONDS_PER_MINUTE,
     DbSizeSample,
     PrefixSizeSample,
     SpaceUsageTracker,
@@ -29,34 +28,28 @@ from kvorum.sidecar.insight.space_tracker import (
 DEFAULT_ROWS: Final = 10
 MAX_ROWS: Final = 100
 LARGEST_ROWS: Final = 3
-SECONDS_PER_HOUR: Final = 3600
-GROWTH_WINDOWS_SECONDS: Final = (
-    MIN_GROWTH_WINDOW_SECONDS,
-    SECONDS_PER_MINUTE,
-    600,
-    SECONDS_PER_HOUR,
-    SECONDS_PER_DAY,
-)
-"""The current size is compared to the sizes this many seconds ago."""
-EXTRAPOLATION_FACTOR: Final = 10
-"""Growth is assumed to continue for this many times as long as it has lasted. So fast growth is
-reported quickly, and growth that every compaction reverses is ignored."""
-MIN_EXTRAPOLATION_SECONDS: Final = 600
-"""Growth over fewer seconds than this is not extrapolated to a day."""
 MIN_SIZE_TO_ERROR_RATIO: Final = 8
 """A size is shown only if it exceeds this multiple of its maximum error."""
 
+PrefixSizes = Mapping[Prefix, PrefixStorageUsage]
+
 
 class PrefixGrowthView:
-    """The sizes and their growth at this moment."""
+    """The sizes and their growth at this moment. Both agree with those of the whole database."""
 
     def __init__(self, tracker: SpaceUsageTracker) -> None:
         self._now = now = tracker.unix_time()
         self._tracker = tracker
+        used = tracker.files.get_used_bytes()
+        self.usage: PrefixSizes = (
+            _fit_sizes(tracker.sizes, used) if tracker.is_estimated else tracker.sizes
+        )
         # Sizes are estimates, so more may seem to have been deleted than there was.
-        self.sizes = {name: max(0.0, usage.size) for name, usage in tracker.sizes.items()}
+        self.sizes = {name: max(0.0, usage.size) for name, usage in self.usage.items()}
+        self.total_growth = _estimate_total_growth(tracker, used)
         self._samples = self._select_hourly_samples(tracker.prefix_samples, now)
         self._subtree_sizes = compute_subtree_sizes(self.sizes)
+        self._largest_gain = max(map(self._get_gain, self._subtree_sizes), default=0.0)
 
     @staticmethod
     def _select_hourly_samples(
@@ -73,12 +66,16 @@ class PrefixGrowthView:
         return selected or list(samples)[:1]
 
     def estimate_daily_growth(self, prefix: bytes) -> float | None:
-        """Return the growth in bytes per day, based on the last hour, or None if unknown."""
-        if not self._samples:
+        """Return a prefix's share of `total_growth`, or None if it is unknown."""
+        if self.total_growth is None or (self.total_growth > 0 and not self._largest_gain):
             return None
-        time = self._samples[0].time
-        growth = self._subtree_sizes.get(prefix, 0.0) - self._get_past_size(prefix, 0)
-        return growth * SECONDS_PER_DAY / max(MIN_EXTRAPOLATION_SECONDS, self._now - time)
+        return max(0.0, self.total_growth) * self._get_gain(prefix) / (self._largest_gain or 1)
+
+    def _get_gain(self, prefix: bytes) -> float:
+        """Return the bytes by which a prefix has grown in the last hour."""
+        if not self._samples:
+            return 0.0
+        return max(0.0, self._subtree_sizes.get(prefix, 0.0) - self._get_past_size(prefix, 0))
 
     def _get_past_size(self, prefix: bytes, hours: int) -> float:
         sample = self._samples[hours]
@@ -95,9 +92,8 @@ class PrefixGrowthView:
 
     def find_fastest_growing(self, limit: int) -> list[Prefix]:
         """Return the prefixes that grow the most."""
-        growth = {name: max(0.0, self.estimate_daily_growth(name) or 0.0) for name in self.sizes}
-        selected = select_top_prefixes(growth, limit)
-        return sorted(selected, key=lambda name: -(self.estimate_daily_growth(name) or 0.0))
+        gains = {name: self._get_gain(name) for name in self.sizes}
+        return sorted(select_top_prefixes(gains, limit), key=lambda name: -self._get_gain(name))
 
     def is_size_accurate(self, prefix: bytes) -> bool:
         """Whether the size of a prefix is accurate enough to be shown."""
@@ -110,9 +106,7 @@ class PrefixGrowthView:
 
     def iter_prefix_sizes(self, prefixes: Iterable[bytes]) -> Iterator[pb.PrefixSize]:
         """Yield a message for each of these prefixes."""
-        for prefix, size in sum_under_prefixes(
-            self._tracker.sizes, prefixes, PrefixStorageUsage
-        ).items():
+        for prefix, size in sum_under_prefixes(self.usage, prefixes, PrefixStorageUsage).items():
             yield pb.PrefixSize(
                 prefix=prefix,
                 keys=max(0, round(size.keys)),
@@ -123,26 +117,35 @@ class PrefixGrowthView:
             )
 
 
-def estimate_growth_rate(
-    samples: Sequence[DbSizeSample], current: DbSizeSample, available: float
-) -> float | None:
-    """Return the growth of the database in bytes per second, or None if it is not known yet. Short
-    bursts count only if they could fill the ``available`` bytes."""
-    rate = None
-    for window in GROWTH_WINDOWS_SECONDS:
-        older = [sample for sample in samples if sample.time <= current.time - window] or samples[
-            :1
-        ]
-        if not older:
-            return None
-        elapsed = current.time - older[-1].time
-        if elapsed < MIN_GROWTH_WINDOW_SECONDS:
-            continue
-        growth = (current.used - older[-1].used) / elapsed
-        if growth > 0 and available <= growth * elapsed * EXTRAPOLATION_FACTOR:
-            return growth
-        rate = growth if elapsed >= MIN_EXTRAPOLATION_SECONDS else rate
-    return rate
+def _fit_sizes(sizes: Mapping[Prefix, PrefixStorageUsage], used: int) -> PrefixSizes:
+    """Scale estimates down to the ``used`` bytes that the database has. History goes first, because
+    what was compacted is still counted until the next scan."""
+    live = sum(usage.live for usage in sizes.values())
+    history = sum(usage.history for usage in sizes.values())
+    live_scale = min(1.0, used / max(1.0, live))
+    history_scale = min(1.0, max(0.0, used - live) / max(1.0, history))
+    return {
+        name: PrefixStorageUsage(usage.keys, live_scale * usage.live, history_scale * usage.history)
+        for name, usage in sizes.items()
+    }
+
+
+def _estimate_total_growth(tracker: SpaceUsageTracker, used: int) -> float | None:
+    """Return the growth of the database in bytes per day, or None if it is not known yet."""
+    samples = sorted((*tracker.minute_samples, *tracker.recent_samples))
+    current = DbSizeSample(tracker.unix_time(), used, 0)
+    rate = estimate_growth_rate(samples, current, max(0, (tracker.quota or inf) - used))
+    return None if rate is None else rate * SECONDS_PER_DAY
+
+
+def _set_time_until_full(response: pb.SpaceResponse) -> None:
+    response.ClearField("full_in")
+    # New data goes to free pages first, but the quota applies to the whole file.
+    if 0 < response.quota <= response.size:
+        response.full_in = 0
+    elif response.quota and response.growth > 0:
+        available = response.quota - response.size + response.free
+        response.full_in = SECONDS_PER_DAY * available / response.growth
 
 
 class SpaceUsageHandler(FanOutHandler):
@@ -156,37 +159,25 @@ class SpaceUsageHandler(FanOutHandler):
         tracker = self.insight.sizes
         await self.insight.space_scheduler.update_for_request()
         status = await self.context.fetch_status()
-        response = pb.SpaceResponse(free=status.size - status.used, quota=max(0, status.quota))
-        self._add_growth_forecast(
-            response, DbSizeSample(tracker.unix_time(), status.used, status.revision)
+        tracker.quota = max(0, status.quota)
+        view = PrefixGrowthView(tracker)
+        response = pb.SpaceResponse(
+            size=status.size,
+            free=status.size - status.used,
+            quota=tracker.quota,
+            growth=view.total_growth,
         )
+        _set_time_until_full(response)
         if tracker.minute_samples:
             response.since = int(tracker.minute_samples[0].time * 1000)
         if tracker.scanned_at is not None:
             response.counted = int(tracker.scanned_at * 1000)
             response.estimated = tracker.is_estimated
-            view = PrefixGrowthView(tracker)
             self._add_prefix_sizes(response, request, view)
+            self._add_retentions(response)
             if status.alarms or 0 < QUOTA_WARNING_FRACTION * status.quota <= status.size:
                 self._add_largest(response, view)
-            if response.estimated:  # compacted history is still counted until the next scan
-                response.history = min(response.history, max(0, status.used - response.live))
         return response
-
-    def _add_growth_forecast(self, response: pb.SpaceResponse, current: DbSizeSample) -> None:
-        tracker = self.insight.sizes
-        quota = response.quota or inf
-        # New data goes to free pages first, but the quota applies to the whole file.
-        is_full = quota <= current.used + response.free
-        available = 0 if is_full else quota - current.used
-        samples = sorted((*tracker.minute_samples, *tracker.recent_samples))
-        rate = estimate_growth_rate(samples, current, available)
-        if rate is not None:
-            response.growth = rate * SECONDS_PER_DAY
-        if is_full:
-            response.full_in = 0
-        elif response.quota and rate is not None and rate > 0:
-            response.full_in = available / rate
 
     def _add_largest(self, response: pb.SpaceResponse, view: PrefixGrowthView) -> None:
         sample, authors = self.insight.sizes.sample, self.insight.authors
@@ -194,15 +185,17 @@ class SpaceUsageHandler(FanOutHandler):
             view.iter_prefix_sizes(select_top_prefixes(view.sizes, LARGEST_ROWS))
         )
         users = Counter(filter(None, (authors.get(revision).user for revision in sample.revisions)))
+        # The sample may include versions that have been compacted since.
+        total = response.live + response.history
+        step = min(sample.step, total / max(1, len(sample.revisions)))
         for user, count in users.most_common(LARGEST_ROWS):
-            response.users.add(user=user, size=round(count * sample.step))
+            response.users.add(user=user, size=round(count * step))
 
     def _add_prefix_sizes(
         self, response: pb.SpaceResponse, request: pb.SpaceRequest, view: PrefixGrowthView
     ) -> None:
-        tracker = self.insight.sizes
-        response.live = max(0, round(sum(usage.live for usage in tracker.sizes.values())))
-        response.history = max(0, round(sum(usage.history for usage in tracker.sizes.values())))
+        response.live = max(0, round(sum(usage.live for usage in view.usage.values())))
+        response.history = max(0, round(sum(usage.history for usage in view.usage.values())))
         rows = min(request.limit, MAX_ROWS) if request.limit > 0 else DEFAULT_ROWS
         names = (
             view.find_fastest_growing(rows)
@@ -210,12 +203,20 @@ class SpaceUsageHandler(FanOutHandler):
             else select_top_prefixes(view.sizes, rows)
         )
         response.prefixes.extend(view.iter_prefix_sizes(names))
-        last_scan = tracker.last_scan
-        for seconds, revision in last_scan.revisions.items() if last_scan else ():
-            # If history has been compacted up to this revision since the scan, it is already free.
-            if last_scan and revision > tracker.files.store.compact_rev:
-                freed = last_scan.freed[seconds]
+
+    def _add_retentions(self, response: pb.SpaceResponse) -> None:
+        """Add the compactions that are worthwhile, starting with the one that keeps the most."""
+        store, scan = self.insight.sizes.files.store, self.insight.sizes.last_scan
+        assert scan is not None
+        # What the scan has found out about older history ends with the next compaction.
+        revisions = scan.revisions if scan.compacted == store.compact_rev else {}
+        options = [(seconds, rev, scan.freed[seconds]) for seconds, rev in revisions.items()]
+        previous = 0
+        for seconds, revision, freed in (*options, (0, store.rev, response.history)):
+            is_worthwhile = freed - previous >= MIN_HISTORY_FRACTION * response.size
+            if is_worthwhile and revision > store.compact_rev:
                 response.retentions.add(seconds=seconds, revision=revision, freed=freed)
+                previous = freed
 
     def merge_responses(
         self, request: Any, responses: Sequence[pb.SpaceResponse]
@@ -223,7 +224,9 @@ class SpaceUsageHandler(FanOutHandler):
         local_response = responses[0]
         scanned = [response for response in responses if response.HasField("counted")]
         best = min(scanned, key=lambda response: response.since or inf, default=local_response)
-        # Each member has its own file, and these two values are about the one that received the
+        # Each member has its own file, and these values are about the one that received the
         # request.
         best.free, best.quota = local_response.free, local_response.quota
+        best.size = local_response.size
+        _set_time_until_full(best)
         return best

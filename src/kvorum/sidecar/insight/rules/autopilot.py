@@ -17,6 +17,7 @@ from kvorum.member.ipc.autopilot_action import (
     AutopilotAction,
 )
 from kvorum.pb import insightpb as pb
+from kvorum.sidecar.insight.rules import commands
 from kvorum.sidecar.insight.rules.cluster_state import ClusterState
 from kvorum.sidecar.insight.rules.formatting import (
     format_duration,
@@ -53,11 +54,11 @@ LAST_DELETION: Final = "the last deletion takes up space until there is a later 
 RECENT_HISTORY: Final = "the history is not yet known to be older than --autopilot-min-history"
 UNARCHIVED_HISTORY: Final = "the backups still need the history"
 _REMEDIES: Final = {
-    PAUSED: "Run `kvorumctl autopilot resume`.",
-    LIVE_DATA: "Delete some with `kvorumctl del --prefix`, or {raise_quota}.",
+    PAUSED: f"Run `{commands.RESUME_AUTOPILOT}`.",
+    LIVE_DATA: f"Delete some with `{commands.DELETE_ANY_PREFIX}`, or {{raise_quota}}.",
     LAST_DELETION: "Write or delete any key, or {raise_quota}.",
     RECENT_HISTORY: "Wait, lower that setting, or {raise_quota}.",
-    UNARCHIVED_HISTORY: "Check them with `kvorumctl backup list`.",
+    UNARCHIVED_HISTORY: f"Check them with `{commands.LIST_BACKUPS}`.",
 }
 
 
@@ -302,7 +303,7 @@ def check_autopilot_blocked(cluster: ClusterState) -> Iterator[pb.Finding]:
             severity=pb.LATER,
             fault="The autopilot is paused.",
             figures="It will not free space until you resume it.",
-            command="kvorumctl autopilot resume",
+            command=commands.RESUME_AUTOPILOT,
         )
     elif obstacle and is_space_needed(cluster):
         yield pb.Finding(
@@ -315,11 +316,12 @@ def check_autopilot_blocked(cluster: ClusterState) -> Iterator[pb.Finding]:
 
 def check_slow_leader(cluster: ClusterState) -> Iterator[pb.Finding]:
     """Report that a follower would be a much faster leader."""
-    if transfer := plan_leader_transfer(cluster):
+    if cluster.leader and (transfer := plan_leader_transfer(cluster)):
         yield pb.Finding(
             severity=pb.WARNING,
             fault="The leader's disk slows down all writes.",
             figures=describe_status(cluster),
-            command=f"kvorumctl move-leader {transfer.target:x}",
+            command=commands.move_leader(transfer.target),
+            on=cluster.leader.name,
             link="#/members",
         )

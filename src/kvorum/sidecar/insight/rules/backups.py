@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from typing import Final
 
 from kvorum.pb import insightpb as pb
+from kvorum.sidecar.insight.rules import commands
 from kvorum.sidecar.insight.rules.cluster_state import ClusterState
 from kvorum.sidecar.insight.rules.formatting import format_age, format_as_sentence
 
@@ -73,7 +74,7 @@ def check_backup_errors(cluster: ClusterState) -> Iterator[pb.Finding]:
             severity=pb.WARNING,
             fault="A backup operation is failing.",
             figures=format_as_sentence(errors[0]),
-            command="kvorumctl backup list",
+            command=commands.LIST_BACKUPS,
             link=_DASHBOARD_LINK,
         )
 
@@ -87,7 +88,7 @@ def check_backup_fork(cluster: ClusterState) -> Iterator[pb.Finding]:
             severity=pb.FAILING,
             fault="The archive has several lines of history.",
             figures="A restore will not return this cluster's writes unless you choose its line.",
-            command="kvorumctl backup list",
+            command=commands.LIST_BACKUPS,
             link=_DASHBOARD_LINK,
         )
 
@@ -101,7 +102,7 @@ def check_backup_restorable(cluster: ClusterState) -> Iterator[pb.Finding]:
                 severity=pb.FAILING,
                 fault="The newest backup cannot be restored.",
                 figures=format_as_sentence(report.damage) + location,
-                command="kvorumctl backup now",
+                command=commands.BACK_UP_NOW,
                 link=_DASHBOARD_LINK,
             )
 

@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from typing import Final, NamedTuple
 
 from kvorum.pb import insightpb as pb
+from kvorum.sidecar.insight.rules import commands
 from kvorum.sidecar.insight.rules.cluster_state import ClusterState
 from kvorum.sidecar.insight.rules.formatting import format_as_sentence, join_names
 
@@ -131,7 +132,7 @@ def _has_tls_error(failures: list[LinkFailure]) -> bool:
 
 def _suggest_firewall_list_command(failures: list[LinkFailure]) -> str:
     """Return the command that shows a machine's firewall, if that may be the cause."""
-    return "" if _has_tls_error(failures) else "nft list ruleset || iptables-save"
+    return "" if _has_tls_error(failures) else commands.LIST_FIREWALL_RULES
 
 
 def _build_troubleshooting_hint(failures: list[LinkFailure]) -> str:
@@ -177,7 +178,7 @@ def check_certificates_not_yet_valid(cluster: ClusterState) -> Iterator[pb.Findi
             figures=f"{sources} {rejects} the {certificates} of {join_names(targets)} as not yet"
             " valid."
             + (" Correct the clock, then renew its certificate." if name in targets else ""),
-            command="timedatectl set-ntp true",
+            command=commands.SYNCHRONIZE_CLOCK,
             on=name,
             member=name,
             column="clock_offset",
@@ -197,7 +198,7 @@ def _infer_clock_skew_from_tls_rejections(cluster: ClusterState) -> Iterator[pb.
             severity=pb.FAILING,
             fault="This machine's clock is probably wrong.",
             figures=f"It rejects the certificates of {join_names(not_yet_valid)} as not yet valid.",
-            command="timedatectl set-ntp true",
+            command=commands.SYNCHRONIZE_CLOCK,
             on="this machine",
         )
     rejected = [
@@ -216,7 +217,7 @@ def _infer_clock_skew_from_tls_rejections(cluster: ClusterState) -> Iterator[pb.
                 fault=f"{member.name}'s clock is probably wrong.",
                 figures=f"It rejects the certificates of {join_names(sources)}, so it cannot work"
                 " with them. If a clock is far behind, certificates appear to be not yet valid.",
-                command="timedatectl set-ntp true",
+                command=commands.SYNCHRONIZE_CLOCK,
                 on=member.name,
                 member=member.name,
                 column="clock_offset",

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from typing import Final
 
 from kvorum.pb import insightpb as pb
-from kvorum.sidecar.insight.rules import remediation
+from kvorum.sidecar.insight.rules import commands
 from kvorum.sidecar.insight.rules.cluster_state import ClusterState
 from kvorum.sidecar.insight.rules.formatting import format_age, join_names
 from kvorum.sidecar.insight.rules.space_and_alarms import (
@@ -68,7 +68,7 @@ def check_data_divergence(cluster: ClusterState) -> Iterator[pb.Finding]:
             fault="The members' data differs, and no majority has the same data.",
             figures=f"Requests for keys are refused on {join_names(disputed)}. If a member is down,"
             " start it, so that it can decide who is right.",
-            command="kvorumctl endpoint hashkv --cluster",
+            command=commands.COMPARE_HASHES,
         )
     for member in cluster.diverged_members:
         # The finding about a stopped member has its own reason and command.
@@ -82,7 +82,7 @@ def check_data_divergence(cluster: ClusterState) -> Iterator[pb.Finding]:
             if is_etcd
             else "It stops serving, and copies the database of another member.",
             member=member.name,
-            command=remediation.build_replace_command(member) if is_etcd else "",
+            command=commands.replace_member(member) if is_etcd else "",
         )
 
 

@@ -213,8 +213,8 @@ def summarize_database_space(cluster: ClusterState) -> pb.Fact:
         return pb.Fact(answer=f"Database uses {format_size(fullest.db_size)}", detail="no quota")
     used = f"{format_percent(get_quota_usage(fullest))} of {format_size(fullest.quota)} used"
     if cluster.get_members_with_alarm("NOSPACE") and has_quota_headroom(cluster):
-        return pb.Fact(answer="The database has free space again", detail=used)
-    if cluster.get_members_with_alarm("NOSPACE"):
+        return pb.Fact(severity=pb.FAILING, answer="The NOSPACE alarm is still active", detail=used)
+    if cluster.get_members_with_alarm("NOSPACE") or get_quota_usage(fullest) >= 1:
         return pb.Fact(severity=pb.FAILING, answer="The database is full", detail=used)
     remaining = inf if is_growth_handled_by_autopilot(cluster) else full_in
     severity = pb.SOUND

@@ -5,12 +5,10 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Sequence
 from typing import Final
 
-from kvorum.common.shell_commands import format_command
 from kvorum.pb import insightpb as pb
+from kvorum.sidecar.insight.rules import commands
 from kvorum.sidecar.insight.rules.remediation import (
     START_ADVICE,
-    build_disk_usage_command,
-    build_replace_command,
     find_join_token_issuer,
 )
 
@@ -47,7 +45,7 @@ def add_exit_reasons_to_findings(
             finding.fault = f"{member.name} stopped because {describe_exit_cause(exit_report)}."
             finding.figures = f"Error: {exit_report.error.rstrip('.')}."
             finding.figures += f" {suggest_fix_for_exit(exit_report)}"
-            usage_command = build_disk_usage_command(exit_report.place)
+            usage_command = commands.show_disk_usage(exit_report.place)
             if exit_report.cause == pb.LastWords.DISK_FULL and usage_command:
                 finding.figures += f" To find the largest files, run `{usage_command}`."
             finding.since = exit_report.time
@@ -58,14 +56,12 @@ def add_exit_reasons_to_findings(
             )
         if exit_report.cause == pb.LastWords.DAMAGED:
             if has_majority:
-                finding.command = build_replace_command(member)
+                finding.command = commands.replace_member(member)
                 finding.on = find_join_token_issuer(members)
             else:
                 finding.on = member.name
                 finding.command = (
-                    format_command("kvorumutl", "verify", exit_report.place)
-                    if exit_report.place
-                    else ""
+                    commands.verify_files(exit_report.place) if exit_report.place else ""
                 )
 
 

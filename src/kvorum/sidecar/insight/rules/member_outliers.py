@@ -6,9 +6,9 @@ from collections import Counter
 from collections.abc import Iterator, Sequence
 from typing import Final
 
-from kvorum.compiled_modules import COMPILE_ADVICE, get_compile_command
+from kvorum.compiled_modules import COMPILE_ADVICE
 from kvorum.pb import insightpb as pb
-from kvorum.sidecar.insight.rules import remediation
+from kvorum.sidecar.insight.rules import commands, remediation
 from kvorum.sidecar.insight.rules.cluster_state import ClusterState
 from kvorum.sidecar.insight.rules.formatting import (
     format_duration,
@@ -67,7 +67,7 @@ def check_slow_disks(cluster: ClusterState) -> Iterator[pb.Finding]:
                 cluster, member, f"{member.name}'s disk is slow.", comparison
             )
             finding.command, finding.on = (
-                remediation.build_replace_command(member),
+                commands.replace_member(member),
                 remediation.find_join_token_issuer(cluster.members),
             )
             yield finding
@@ -84,7 +84,7 @@ def check_disk_corruption(cluster: ClusterState) -> Iterator[pb.Finding]:
                 fault=f"{member.name}'s disk damages data.",
                 figures=f"{member.repaired:,} {records} repaired with the other members' copies.",
                 member=member.name,
-                command=remediation.build_replace_command(member),
+                command=commands.replace_member(member),
                 on=remediation.find_join_token_issuer(cluster.members),
             )
 
@@ -160,9 +160,9 @@ def check_slow_requests(cluster: ClusterState) -> Iterator[pb.Finding]:
             severity=pb.WARNING,
             fault=f"Requests to {member.name} are slow.",
             figures=f"Their p99 latency is {format_duration(member.call_p99)}{comparison}. Resolve"
-            " any other problems first. If there are none, run `kvorumctl top` to find the clients"
-            f" that cause the load, and check whether other programs keep {member.name}'s machine"
-            " busy.",
+            f" any other problems first. If there are none, run `{commands.TOP}` to find the"
+            f" clients that cause the load, and check whether other programs keep {member.name}'s"
+            " machine busy.",
             link="#/traffic",
             member=member.name,
             column="call_p99",
@@ -200,7 +200,7 @@ def check_clock_skew(cluster: ClusterState) -> Iterator[pb.Finding]:
                 fault=f"{member.name}'s clock is wrong.",
                 figures=f"It is {format_duration(abs(skew))} {direction} the other members'"
                 " clocks.",
-                command="timedatectl set-ntp true",
+                command=commands.SYNCHRONIZE_CLOCK,
                 on=member.name,
                 member=member.name,
                 column="clock_offset",
@@ -232,7 +232,7 @@ def check_uncompiled_members(cluster: ClusterState) -> Iterator[pb.Finding]:
             severity=pb.NOTE,
             fault=f"{names} {'is' if len(members) == 1 else 'are'} not compiled.",
             figures=COMPILE_ADVICE,
-            command=get_compile_command(from_wheel=members[0].from_wheel),
+            command=commands.compile_server(members[0]),
             on=members[0].name,
         )
 

@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from typing import Final
 
 from kvorum.pb import insightpb as pb
+from kvorum.sidecar.insight.rules import commands
 from kvorum.sidecar.insight.rules.cluster_state import ClusterState, WriteAvailability, has_stopped
 from kvorum.sidecar.insight.rules.formatting import (
     format_as_sentence,
@@ -46,7 +47,7 @@ def check_quorum_lost(cluster: ClusterState) -> Iterator[pb.Finding]:
         details = (
             f"Either they are down, or {responsive_names}"
             f" {is_or_are(len(cluster.responsive_voters))} cut off while the cluster works. To find"
-            f" out, run kvorumctl doctor on {join_names(names, 'or')}."
+            f" out, run `{commands.DOCTOR}` on {join_names(names, 'or')}."
         )
     elif not is_confirmed:
         fault = "No member can be reached from this machine."
@@ -73,11 +74,11 @@ def _make_force_new_cluster_finding(
     best = max(survivors, key=lambda member: (member.log_term, member.log_index))
     reason = ", which has the most recent log" if len(survivors) > 1 else ""
     subject = "that machine is" if len(lost) == 1 else "those machines are"
-    steps = f"run `kvorumctl recover` on {best.name}, which shows what may be lost."
+    steps = f"run `{commands.RECOVER}` on {best.name}, which shows what may be lost."
     if not best.has_tokens:
         steps = (
             f"stop all members, start {best.name} once with --force-new-cluster, and add new"
-            " members. The latest writes may be lost. With embed.join, run `kvorumctl recover`"
+            f" members. The latest writes may be lost. With embed.join, run `{commands.RECOVER}`"
             " there instead."
         )
     return pb.Finding(
@@ -172,7 +173,7 @@ def check_orphaned_alarms(cluster: ClusterState) -> Iterator[pb.Finding]:
                 severity=pb.FAILING,
                 fault=f"Writes are refused because of a leftover {alarm.name} alarm.",
                 figures=f"It belongs to member {alarm.member:x}, which was removed.",
-                command="kvorumctl alarm disarm",
+                command=commands.DISARM_ALARMS,
             )
             return
 
@@ -208,7 +209,7 @@ def check_unpromoted_learners(cluster: ClusterState) -> Iterator[pb.Finding]:
                 severity=pb.LATER,
                 fault=f"{member.name} is still a learner.",
                 figures="It has copied all data, but cannot vote until it is promoted.",
-                command=f"kvorumctl member promote {member.id:x}",
+                command=commands.promote_member(member),
                 member=member.name,
                 column="state",
             )

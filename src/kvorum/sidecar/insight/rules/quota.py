@@ -7,12 +7,15 @@ from typing import Final
 
 from kvorum.config.cluster_settings import QUOTA
 from kvorum.pb import insightpb as pb
+from kvorum.sidecar.insight.rules import commands
 from kvorum.sidecar.insight.rules.cluster_state import ClusterState
 from kvorum.sidecar.insight.rules.formatting import format_size, join_names
 
 QUOTA_WARNING_FRACTION: Final = 0.8
 """Share of the quota that is used."""
 QUOTA_CRITICAL_FRACTION: Final = 0.95
+MIN_HISTORY_FRACTION: Final = 0.02
+"""A compaction is not worthwhile if it frees less than this share of the database."""
 
 
 def get_quota_usage(member: pb.MemberReport) -> float:
@@ -52,8 +55,7 @@ def suggest_larger_quota(cluster: ClusterState) -> tuple[str, str]:
     for member in members:
         if member.disk_size and member.db_size + member.disk_free < size:
             return "", f"enlarge {member.name}'s disk, so that the quota can be doubled"
-    unit, shift = ("GiB", 30) if size >> 30 > 1 else ("MiB", 20)
-    return f"kvorumctl config set {QUOTA} {-(-size >> shift)}{unit}", "double the quota"
+    return commands.set_quota(size), "double the quota"
 
 
 def check_quotas_differ(cluster: ClusterState) -> Iterator[pb.Finding]:

@@ -1,7 +1,7 @@
 """Sanitizes member reports, so that a forged one cannot choose the operator's next command.
 
 Any process that listens on a member's port can supply its report. So a report only contributes
-values of a known form, from which `remediation` builds commands.
+values of a known form, from which `commands` builds them.
 """
 
 from __future__ import annotations

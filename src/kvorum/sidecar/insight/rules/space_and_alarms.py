@@ -7,7 +7,7 @@ from math import inf
 from typing import Final
 
 from kvorum.pb import insightpb as pb
-from kvorum.sidecar.insight.rules import autopilot, remediation
+from kvorum.sidecar.insight.rules import autopilot, commands
 from kvorum.sidecar.insight.rules.cluster_state import ClusterState
 from kvorum.sidecar.insight.rules.formatting import (
     format_age,
@@ -19,6 +19,7 @@ from kvorum.sidecar.insight.rules.formatting import (
     join_names,
 )
 from kvorum.sidecar.insight.rules.quota import (
+    MIN_HISTORY_FRACTION,
     QUOTA_CRITICAL_FRACTION,
     QUOTA_WARNING_FRACTION,
     get_data_bytes,
@@ -30,8 +31,6 @@ from kvorum.sidecar.insight.rules.report_sanitizer import is_safe_name
 
 MIN_RECLAIMABLE_FRACTION: Final = 0.2
 """Minimum share of free pages in the database at which defragmentation is worthwhile."""
-MIN_HISTORY_FRACTION: Final = 0.02
-"""A compaction is not worthwhile if the history is less than this share of the database."""
 LOW_DISK_THRESHOLDS: Final = (0.1, 20 << 30)
 """A disk is low on space if less than this share of it and fewer than this many bytes are free."""
 CRITICAL_DISK_THRESHOLDS: Final = (0.05, 1 << 30)
@@ -44,7 +43,7 @@ MIN_NAMED_FRACTION: Final = 0.1
 SECONDS_PER_WEEK: Final = 7 * 86400
 SECONDS_PER_DAY: Final = 86400
 _CORRUPT_ALARM_TEXT: Final = "Reads and writes are refused until the CORRUPT alarm is cleared."
-_RERUN_DOCTOR_TEXT: Final = "then run `kvorumctl doctor` again."
+_RERUN_DOCTOR_TEXT: Final = f"then run `{commands.DOCTOR}` again."
 
 
 def check_nospace_alarm(cluster: ClusterState) -> Iterator[pb.Finding]:
@@ -57,7 +56,7 @@ def check_nospace_alarm(cluster: ClusterState) -> Iterator[pb.Finding]:
     used = f"It uses {format_size(fullest.db_size)} of its {format_size(fullest.quota)} quota."
     command, step = suggest_space_reclaim_step(cluster, fullest)
     if not is_still_full:
-        command, step = "kvorumctl alarm disarm", "The NOSPACE alarm is still active."
+        command, step = commands.DISARM_ALARMS, "The NOSPACE alarm is still active."
     # That alarm refuses compactions, and `alarm disarm` would clear it, too.
     if get_corrupt_alarm_member_ids(cluster):
         command, step = "", "Resolve the CORRUPT alarm first."
@@ -90,15 +89,16 @@ def suggest_space_reclaim_step(cluster: ClusterState, member: pb.MemberReport) -
         return _suggest_step_with_autopilot(cluster)
     free = member.db_size - get_data_bytes(member)
     defrag = (
-        "kvorumctl defrag --cluster",
+        commands.DEFRAGMENT,
         f"Release {format_size(free)} of unused space, {_RERUN_DOCTOR_TEXT}",
     )
     if free >= MIN_RECLAIMABLE_FRACTION * member.db_size:
         return defrag
+    if _is_counting_history(cluster, member):
+        return "", f"Wait until the keys and their history have been counted, {_RERUN_DOCTOR_TEXT}"
     if revision := _choose_compaction_revision(cluster, member):
-        # Without the flag, the command returns before the space is free.
         return (
-            f"kvorumctl compaction {revision} --physical",
+            commands.compact(revision),
             f"Delete the history before revision {revision}, {_RERUN_DOCTOR_TEXT} All current"
             " values are kept, but that history is lost for good.",
         )
@@ -140,7 +140,7 @@ def _suggest_step_with_autopilot(cluster: ClusterState) -> tuple[str, str]:
     is_held_back = decision.obstacle not in ("", autopilot.LIVE_DATA, autopilot.LAST_DELETION)
     has_alarm = bool(cluster.get_members_with_alarm("NOSPACE"))
     if (is_held_back and has_alarm) or autopilot.find_safety_obstacle(cluster):
-        return "kvorumctl autopilot pause", (
+        return commands.PAUSE_AUTOPILOT, (
             f"{decision.describe()}. To free space yourself, pause it, {_RERUN_DOCTOR_TEXT}"
         )
     needs_quota = decision.obstacle in (autopilot.LIVE_DATA, autopilot.LAST_DELETION)
@@ -158,6 +158,8 @@ def _choose_compaction_revision(cluster: ClusterState, member: pb.MemberReport) 
     """Return the revision up to which to compact, or 0 if that would free next to nothing."""
     compacted = max((report.compacted for report in cluster.responsive_members), default=0)
     space = cluster.space or pb.SpaceResponse()
+    if cluster.revision <= compacted:
+        return 0
     # Keep as much history as possible: choose the longest retention that frees enough space.
     for retention in sorted(space.retentions, key=lambda retention: -retention.seconds):
         if (
@@ -165,15 +167,25 @@ def _choose_compaction_revision(cluster: ClusterState, member: pb.MemberReport) 
             and retention.revision > compacted
         ):
             return retention.revision
-    # While clients write, there is always some history. Once writes are refused, all of it counts.
-    has_little_history = (
-        space.HasField("counted") and space.history < MIN_HISTORY_FRACTION * member.db_size
-    )
-    if cluster.revision <= compacted or (
-        has_little_history and not cluster.get_members_with_alarm("NOSPACE")
-    ):
-        return 0
-    return cluster.revision
+    is_worthwhile = not space.HasField("counted") or _is_compaction_worthwhile(cluster, member)
+    return cluster.revision if is_worthwhile else 0
+
+
+def _is_compaction_worthwhile(cluster: ClusterState, member: pb.MemberReport) -> bool:
+    """Whether deleting all history helps. Once writes are refused, it must let them continue."""
+    space = cluster.space or pb.SpaceResponse()
+    if space.history < MIN_HISTORY_FRACTION * member.db_size:
+        return False
+    # A share, because the overhead of the pages shrinks with their contents.
+    remaining = get_data_bytes(member) * space.live / max(1, space.live + space.history)
+    is_enough = remaining < QUOTA_WARNING_FRACTION * member.quota
+    return is_enough or not cluster.get_members_with_alarm("NOSPACE")
+
+
+def _is_counting_history(cluster: ClusterState, member: pb.MemberReport) -> bool:
+    """Whether the size of the history is unknown, but will be known soon."""
+    has_sidecar = member.HasField("integrity")
+    return has_sidecar and not (cluster.space and cluster.space.HasField("counted"))
 
 
 def check_database_nearly_full(cluster: ClusterState) -> Iterator[pb.Finding]:
@@ -200,9 +212,7 @@ def check_database_nearly_full(cluster: ClusterState) -> Iterator[pb.Finding]:
     command, step = suggest_space_reclaim_step(cluster, fullest)
     yield pb.Finding(
         severity=pb.FAILING if urgent else pb.WARNING,
-        fault="The database is nearly full."
-        if remaining is None
-        else f"The database will be full in {format_age(remaining)}.",
+        fault=_describe_fullness(fullest, remaining),
         figures=" ".join(filter(None, (used, growth_text, describe_contents(cluster), step))),
         command=command,
         link="#/space",
@@ -212,6 +222,14 @@ def check_database_nearly_full(cluster: ClusterState) -> Iterator[pb.Finding]:
         column="db_size",
         prefix=prefix,
     )
+
+
+def _describe_fullness(member: pb.MemberReport, remaining_seconds: float | None) -> str:
+    if get_quota_usage(member) >= 1:
+        return "The database is full."
+    if remaining_seconds is None:
+        return "The database is nearly full."
+    return f"The database will be full in {format_age(remaining_seconds)}."
 
 
 def describe_database_growth(cluster: ClusterState) -> tuple[str, bytes]:
@@ -262,7 +280,7 @@ def check_low_disk_space(cluster: ClusterState) -> Iterator[pb.Finding]:
                 fault=f"{member.name}'s {disk} is nearly full.",
                 figures=f"{format_size(free)} of {format_size(size)} is free. If the disk fills up,"
                 " the member stops. Delete other files on it, or enlarge it.",
-                command=remediation.build_disk_usage_command(path),
+                command=commands.show_disk_usage(path),
                 on=member.name,
                 link=f"#/members/{member.name}",
                 member=member.name,
@@ -343,7 +361,7 @@ def check_corrupt_alarm(cluster: ClusterState) -> Iterator[pb.Finding]:
             step = (
                 f"This command removes {member.name}, clears the alarm, and shows how it rejoins."
             )
-            finding.command = remediation.build_replace_command(member)
+            finding.command = commands.replace_member(member)
         finding.figures = f"{_CORRUPT_ALARM_TEXT} {step}"
         yield finding
     if alarmed or not ids:
@@ -353,13 +371,13 @@ def check_corrupt_alarm(cluster: ClusterState) -> Iterator[pb.Finding]:
             severity=pb.FAILING,
             fault="The members' data differs, and no majority has the same data.",
             figures=f"{_CORRUPT_ALARM_TEXT} Compare their hashes, and decide which member to trust."
-            " Then run `kvorumctl member replace NAME` for each member with a different hash.",
-            command="kvorumctl endpoint hashkv --cluster",
+            f" Then run `{commands.REPLACE_ANY_MEMBER}` for each member with a different hash.",
+            command=commands.COMPARE_HASHES,
         )
     else:
         yield pb.Finding(
             severity=pb.FAILING,
             fault="The CORRUPT alarm is still active for a member that was removed.",
             figures=_CORRUPT_ALARM_TEXT,
-            command="kvorumctl alarm disarm",
+            command=commands.DISARM_ALARMS,
         )

@@ -1,15 +1,19 @@
-// The times that can be restored, and the command to do it.
+// The backups in the archive, or how to get some.
 
-import { useState } from "preact/hooks";
+import { useEffect } from "preact/hooks";
 
-import { clock, useQuery } from "../queries.js";
-import { Command, Notice, Section, SeverityIcon, Time, html } from "../components.js";
-import { DataState } from "../data_state.js";
+import { clock, refetchQuery, useQuery } from "../queries.js";
+import { useDiagnosis } from "../findings.js";
+import { commands } from "../commands.js";
+import { AdviceText, Command, Notice, Section, SeverityIcon, Time, html } from "../components.js";
+import { DataState, Unknown } from "../data_state.js";
 import { serverInfo } from "../gateway.js";
 import { Table } from "../table.js";
-import { formatAge, formatShortTime, formatSize, formatTimestamp, toNumber } from "../format.js";
+import { formatAge, formatSize, formatTimestamp, toNumber } from "../format.js";
+import { RestoreForm } from "./backups/restore_form.js";
 
 const POLL_INTERVAL_SECONDS = 30;
+const REQUEST = { contents: true };
 
 /**
  * A full backup, and the changes after it. Without `to`, only the moment of the full backup can be restored.
@@ -24,49 +28,69 @@ const POLL_INTERVAL_SECONDS = 30;
  */
 
 export function Page() {
-  const state = useQuery("insight/backups", { contents: true }, POLL_INTERVAL_SECONDS);
-  const { reports = [], timelines = [], unlisted } = state.response ?? {};
+  const state = useQuery("insight/backups", REQUEST, POLL_INTERVAL_SECONDS);
+  const members = useDiagnosis().response?.members ?? [];
+  const { response } = state;
+  const { reports = [], silent = [] } = response ?? {};
+  // The diagnosis is more recent, because listing the archive is too expensive to repeat often.
+  const latestReports = [...reports, ...members.map(({ backup = {} }) => backup)];
+  const newestFull = Math.max(0, ...latestReports.map(({ full }) => toNumber(full)));
+  const lacksNewestFull = response && reports.every(({ full }) => toNumber(full) < newestFull);
+  useEffect(() => {
+    if (lacksNewestFull && newestFull) refetchQuery("insight/backups", REQUEST);
+  }, [lacksNewestFull, newestFull]);
+  if (response && !reports.length) return html`<${DataState} state=${state}><${Advice} isPartial=${silent.length > 0} /><//>`;
   const activeReport = reports.find((report) => report.taking) ?? reports[0];
-  const rows = state.response && timelines.flatMap(buildRows);
-  if (state.response && !activeReport) return html`<${Advice} />`;
-  const newest = toNumber(activeReport?.newest);
-  const newestTimeline = timelines.find(({ begun }) => toNumber(begun));
-  const first = toNumber(newestTimeline?.begun);
-  const isCurrent = !newestTimeline?.broken && newestTimeline === timelines[0];
-  const until = isCurrent ? "" : ` until ${formatShortTime(toNumber(newestTimeline?.ended), clock.peek())}`;
-  const note = newestTimeline && `you can restore any second ${isCurrent ? "since" : "from"} ${formatShortTime(first, clock.peek())}${until}`;
+  const newest = Math.max(0, ...latestReports.map((report) => toNumber(report.newest)));
+  const timelines = extendCurrent(response?.timelines ?? [], newest);
   const title = newest ? `Last backup ${formatAge(Math.max(0, clock.value - newest) / 1000)} ago` : "Backups";
   return html`<h1 class="unseen">Backups</h1>
     <${DataState} state=${state}>
-      <${Section} title=${title} note=${note}>
-        ${newestTimeline && html`<${RestoreForm} archive=${activeReport?.archive ?? ""} last=${toNumber(newestTimeline.ended)} />`}
-        ${unlisted ? html`<p><${SeverityIcon} severity="WARNING" /> ${unlisted}</p>` : html`<${BackupTable} rows=${rows} />`}
+      <${Section} title=${title}>
+        ${activeReport?.damage && html`<p class="step"><${SeverityIcon} severity="FAILING" /> The newest backup cannot be restored: ${activeReport.damage}</p>`}
+        ${reports.flatMap(({ name, errors = [] }) => errors.map((error) => html`<p class="step"><${SeverityIcon} severity="WARNING" /> ${name}: <${AdviceText} text=${error} /></p>`))}
+        ${timelines.some(({ begun }) => toNumber(begun)) && html`<${RestoreForm} reports=${reports} timelines=${timelines} members=${members} />`}
       <//>
-      ${activeReport?.damage && html`<p><${SeverityIcon} severity="FAILING" /> The newest backup cannot be restored: ${activeReport.damage}</p>`}
-      ${reports.flatMap(({ name, errors = [] }) => errors.map((error) => html`<p><${SeverityIcon} severity="WARNING" /> ${name}: ${error}</p>`))}
+      <${Section} title="Full backups"><${ArchiveContents} response=${response && { ...response, timelines }} hasFull=${newestFull > 0} /><//>
     <//>`;
 }
 
-/** How to get backups, which depends on what runs the member. */
-function Advice() {
+/**
+ * The current timeline also covers the time since its last object, up to `newest`, before which all writes are in the archive.
+ * @param {pb.BackupTimeline[]} timelines @param {number} newest
+ */
+function extendCurrent(timelines, newest) {
+  return timelines.map((timeline, index) => (index || timeline.broken ? timeline : { ...timeline, ended: String(Math.max(toNumber(timeline.ended), newest)) }));
+}
+
+/** @param {{ response?: pb.BackupsResponse, hasFull: boolean }} props */
+function ArchiveContents({ response, hasFull }) {
+  if (response?.unlisted) return html`<${Unknown}>The archive cannot be listed: ${response.unlisted}<//>`;
+  if (response && !response.reports?.some(({ archive }) => archive)) return html`<${Unknown}>Only users with the role root can see the backups.<//>`;
+  if (response && hasFull && !response.timelines?.length) return html`<${Unknown}>A member has written a full backup, but the archive does not list it.<//>`;
+  return html`<${BackupTable} rows=${response && (response.timelines ?? []).flatMap(buildRows)} />`;
+}
+
+/** How to get backups, which depends on what runs the member. @param {{ isPartial: boolean }} props */
+function Advice({ isPartial }) {
   const { manager } = serverInfo;
   const archive = "s3://bucket/prefix";
-  const [explanation, ...commands] = {
+  const [explanation, ...steps] = {
     local: [
       "Take snapshots regularly, for example with cron. To restore one, stop the store, and turn the snapshot into a new directory.",
-      "kvorumctl snapshot save backup.db",
-      "kvorumutl restore-local backup.db --data-dir new",
+      commands.saveSnapshot(),
+      commands.restoreSnapshot(),
     ],
     join: [
       "If all instances pass these arguments to embed.join, one of them writes every change to an archive. With kvorum up --instances, they are --backup-to and --restore-from.",
       `backup_to="${archive}", restore_from="${archive}"`,
     ],
-    up: ["If you start all members with --backup-to, one of them writes every change to an archive.", `kvorum up --backup-to ${archive}`],
+    up: ["If you start all members with --backup-to, one of them writes every change to an archive.", commands.startWithBackups(archive)],
     "": ["If you add this flag to all members, one of them writes every change to an archive.", `--backup-to ${archive}`],
   }[manager];
-  const title = manager === "local" ? "This store takes no backups by itself" : "No member takes backups";
+  const title = manager === "local" ? "This store takes no backups by itself" : `No member ${isPartial ? "that responds " : ""}takes backups`;
   return html`<${Notice} severity="UNKNOWN" title=${title} explanation=${explanation}>
-    ${commands.map((text) => html`<p><${Command} text=${text} /></p>`)}
+    ${steps.map((text) => html`<p><${Command} text=${text} /></p>`)}
   <//>`;
 }
 
@@ -84,13 +108,13 @@ function buildRows({ fulls = [], begun, ended }) {
 function BackupTable({ rows }) {
   /** @type {import("../table.js").Column<Row>[]} */
   const columns = [
-    { header: "Full backup", width: 128, cell: ({ from }) => html`<${Time} at=${from} />` },
+    { header: "Full backup", width: 160, cell: ({ from }) => html`<${Time} at=${from} text=${formatTimestamp(from)} />` },
     {
       header: "Restorable until",
-      width: 128,
+      width: 160,
       cell: ({ to, damaged }) => {
         if (damaged) return html`<${SeverityIcon} severity="FAILING" /> damaged`;
-        return to ? html`<${Time} at=${to} />` : html`<span class="quiet">not kept</span>`;
+        return to ? html`<${Time} at=${to} text=${formatTimestamp(to)} />` : html`<span class="quiet">not kept</span>`;
       },
     },
     { header: "Size", width: 90, isNumeric: true, cell: (row) => formatSize(toNumber(row.size)) },
@@ -114,24 +138,4 @@ function BackupTable({ rows }) {
     empty="There are no full backups yet."
     id=${(/** @type {Row} */ { id }) => id}
   />`;
-}
-
-/** @param {{ archive: string, last: number }} props */
-function RestoreForm({ archive, last }) {
-  const [targetTime, setTargetTime] = useState("");
-  const at = targetTime || new Date(last).toISOString().slice(0, 19).replace("T", " ");
-  // embed.join cannot use the result of a plain restore, but it can grow from a local store.
-  const command = serverInfo.manager === "join" ? "restore-local" : "restore";
-  return html`<div class="tools">
-    <label
-      >Restore to${" "}
-      <input
-        type="text"
-        style=${{ width: "186px" }}
-        value=${at}
-        title=${formatTimestamp(last)}
-        onInput=${(/** @type {InputEvent} */ event) => setTargetTime(/** @type {HTMLInputElement} */ (event.target).value)}
-    /></label>
-    <${Command} text="kvorumutl ${command} ${archive} --at '${at.replaceAll("'", "")}' --data-dir new" />
-  </div>`;
 }

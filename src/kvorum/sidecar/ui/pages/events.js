@@ -4,6 +4,7 @@ import { useMemo, useState } from "preact/hooks";
 
 import { clock, useQuery } from "../queries.js";
 import { EventList } from "../events.js";
+import { commands } from "../commands.js";
 import { ChoiceLinks, Command, html } from "../components.js";
 import { DataState } from "../data_state.js";
 import { buildUrlWithParams, route } from "../route.js";
@@ -59,6 +60,6 @@ export function Page() {
       ${matches.length > visible.length && html`<p><button type="button" class="button" onClick=${() => setShowsAll(true)}>${matches.length - visible.length} more</button></p>`}
       ${offlineMembers.length > 0 && html`<p class="quiet">No events from ${offlineMembers.map(({ name: who, reason }) => `${who} (${reason})`).join(", ")}.</p>`}
     <//>
-    <p class="part"><${Command} text="kvorumctl events --since ${name}" /></p>
+    <p class="part"><${Command} text=${commands.listEvents(name)} /></p>
   `;
 }

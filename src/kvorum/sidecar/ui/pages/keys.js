@@ -2,6 +2,7 @@
 
 import { useQuery } from "../queries.js";
 import { useDiagnosis } from "../findings.js";
+import { commands } from "../commands.js";
 import { ChoiceLinks, Command, Notice, html } from "../components.js";
 import { buildUrlWithParams, navigate, route } from "../route.js";
 import { SearchField } from "../search.js";
@@ -68,9 +69,9 @@ function NoKeysNotice() {
     <section class="part">
       <header><h2>Get started</h2></header>
       <ul class="steps columns">
-        <li><span><b>Write a key.</b> It appears here immediately.</span><${Command} text="kvorumctl put /hello world" /></li>
-        <li><span><b>Import keys from a file.</b></span><${Command} text="kvorumctl import keys.yaml" /></li>
-        ${members?.length === 1 && html`<li><span><b>Add two members</b> for fault tolerance.</span><${Command} text="kvorumctl member token" /></li>`}
+        <li><span><b>Write a key.</b> It appears here immediately.</span><${Command} text=${commands.putExample()} /></li>
+        <li><span><b>Import keys from a file.</b></span><${Command} text=${commands.importKeys()} /></li>
+        ${members?.length === 1 && members[0]?.has_tokens && html`<li><span><b>Add two members</b> for fault tolerance.</span><${Command} text=${commands.createJoinToken()} /></li>`}
       </ul>
     </section>
   <//>`;

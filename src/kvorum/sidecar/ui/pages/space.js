@@ -1,30 +1,72 @@
 // What fills the database, what grows, and how to free space.
 
 import { useQuery } from "../queries.js";
-import { useDiagnosis } from "../findings.js";
-import { AdviceText, ChoiceLinks, Command, GrowthBars, Prefix, Section, html } from "../components.js";
-import { DataState } from "../data_state.js";
+import { useDiagnosis, useFindings } from "../findings.js";
+import { commands } from "../commands.js";
+import { AdviceText, ChoiceLinks, Command, GrowthBars, Prefix, Section, SeverityIcon, html } from "../components.js";
+import { DataState, Unknown } from "../data_state.js";
 import { buildUrl, buildUrlWithParams, route } from "../route.js";
 import { Table } from "../table.js";
 import { decodeKey, formatAge, formatCount, formatGrowth, formatPercent, formatSize, toNumber } from "../format.js";
 
 const POLL_INTERVAL_SECONDS = 6;
-const MAX_ROWS = "50";
+const MAX_ROWS = 50;
 
 /**
  * @typedef {object} UsageCategory
  * @property {string} name
  * @property {string} kind a CSS class, for its color
  * @property {number} [bytes] undefined while the keys are counted for the first time
- * @property {string} [how]
- * @property {string} [command]
+ * @property {string} [contents]
  */
 
 export function Page() {
   const bySize = route.value.params["sort"] !== "growth";
-  const state = useQuery("insight/space", { limit: MAX_ROWS, by_growth: !bySize }, POLL_INTERVAL_SECONDS);
+  const state = useQuery("insight/space", { limit: String(MAX_ROWS), by_growth: !bySize }, POLL_INTERVAL_SECONDS);
   const { response } = state;
-  return html`<${DataState} state=${state}><${SpaceUsage} response=${response} /><${AutopilotStatus} /><${PrefixTable} response=${response} bySize=${bySize} /><//>`;
+  return html`<${SpaceFindings} />
+    <${DataState} state=${state}>
+      <${SpaceUsage} response=${response} /><${WaysToFreeSpace} response=${response} /><${AutopilotStatus} /><${PrefixTable} response=${response} bySize=${bySize} />
+    <//>`;
+}
+
+/** Only the findings know whether writes are refused, and which step comes next. */
+function SpaceFindings() {
+  const findings = useFindings().filter(({ link, rule }) => link === "#/space" || rule === "stray-alarm");
+  if (!findings.length) return null;
+  return html`<${Section} title="Do now">
+    <ul class="steps">
+      ${findings.map(
+        ({ severity, fault, figures, command, on }) => html`<li>
+          <span><${SeverityIcon} severity=${severity} /> <b>${fault}</b> <${AdviceText} text=${figures} /></span>
+          ${command && html`<${Command} text=${command} on=${on} />`}
+        </li>`,
+      )}
+    </ul>
+  <//>`;
+}
+
+/** @param {{ response?: pb.SpaceResponse }} props */
+function WaysToFreeSpace({ response }) {
+  if (!response) return null;
+  return html`<${Section} title="How to free space">
+    <ul class="steps">
+      ${response.retentions?.map((retention) => html`<${CompactionStep} retention=${retention} />`)}
+      <li>
+        <span><b>Defragment.</b> The free pages count toward the quota until then.</span>
+        <${Command} text=${commands.defragment()} />
+      </li>
+    </ul>
+  <//>`;
+}
+
+/** @param {{ retention: pb.Retention }} props */
+function CompactionStep({ retention: { seconds, freed = "0", revision = "" } }) {
+  const action = toNumber(seconds) ? `Keep ${formatAge(toNumber(seconds))} of history.` : "Delete all history.";
+  return html`<li>
+    <span><b>${action}</b> This turns ${formatSize(freed)} into free pages, and cannot be undone.</span>
+    <${Command} text=${commands.compact(revision)} />
+  </li>`;
 }
 
 function AutopilotStatus() {
@@ -34,43 +76,53 @@ function AutopilotStatus() {
   return html`<${Section} title="Autopilot" more=${link}><p><${AdviceText} text=${status} /></p><//>`;
 }
 
-/** @param {{ response?: pb.SpaceResponse }} props */
-function SpaceUsage({ response = {} }) {
-  const spaceFact = useDiagnosis().response?.facts?.find(({ question }) => question === "SPACE");
-  const { live, history, free, quota, growth: dailyGrowth, full_in: secondsUntilFull } = response;
-  const [liveBytes, historyBytes, freeBytes, quotaBytes] = [live, history, free, quota].map(toNumber);
-  const used = (liveBytes ?? 0) + (historyBytes ?? 0) + (freeBytes ?? 0);
-  const retention = response.retentions?.[0];
-  /** @param {number} [bytes] */
-  const ifCounted = (bytes = 0) => (response.counted === undefined ? undefined : bytes);
-  /** @type {UsageCategory[]} */
-  const parts = [
-    { name: "Live keys", kind: "live", bytes: ifCounted(liveBytes), how: "Delete keys" },
-    {
-      name: "History",
-      kind: "history",
-      bytes: ifCounted(historyBytes),
-      how: retention && `Keep ${formatAge(toNumber(retention.seconds))} (−${formatSize(toNumber(retention.freed))})`,
-      command: retention && `kvorumctl compaction ${retention.revision}`,
-    },
-    { name: "Free pages", kind: "free", bytes: freeBytes ?? 0, how: "Defragment", command: "kvorumctl defrag --cluster" },
-    { name: "Available", kind: "left", bytes: ifCounted(Math.max(0, (quotaBytes ?? 0) - used)) },
+/** @param {pb.SpaceResponse} response @returns {UsageCategory[]} */
+function listCategories(response) {
+  const [live = 0, history = 0, free = 0, size = 0, quota = 0] = [response.live, response.history, response.free, response.size, response.quota].map(toNumber);
+  /** @param {number} bytes */
+  const ifCounted = (bytes) => (response.counted === undefined ? undefined : bytes);
+  return [
+    { name: "Live keys", kind: "live", bytes: ifCounted(live), contents: "Current values. A deletion turns them into history" },
+    { name: "History", kind: "history", bytes: ifCounted(history), contents: "Earlier values and deletions" },
+    { name: "Overhead", kind: "overhead", bytes: ifCounted(Math.max(0, size - live - history - free)), contents: "Partly filled pages, leases and users" },
+    { name: "Free pages", kind: "free", bytes: free, contents: "Unused parts of the file" },
+    ...(quota ? [{ name: "Available", kind: "left", bytes: Math.max(0, quota - size) }] : []),
   ];
+}
+
+/** "4.9 GiB of 8 GiB, +78 MiB per day" @param {pb.SpaceResponse} response */
+function summarizeUsage({ size = "0", quota, growth, estimated }) {
+  const used = `${formatSize(size)} ${quota ? `of ${formatSize(quota).replace(".0", "")}` : "without a quota"}`;
+  return `${used}${growth === undefined ? "" : `, ${formatGrowth(growth)} per day`}${estimated ? ". The parts are estimated" : ""}`;
+}
+
+/** @param {{ response?: pb.SpaceResponse }} props */
+function SpaceUsage({ response }) {
+  const spaceFact = useDiagnosis().response?.facts?.find(({ question }) => question === "SPACE");
+  const parts = response && listCategories(response);
+  const total = Math.max(1, toNumber(response?.quota), toNumber(response?.size));
   /** @type {import("../table.js").Column<UsageCategory>[]} */
   const columns = [
-    { header: "Part", width: 110, cell: ({ name, kind }) => html`<span class="swatch ${kind}"></span>${name}` },
+    { header: "Part", width: 110, cell: ({ name, kind }) => html`<span class="nowrap"><span class="swatch ${kind}"></span>${name}</span>` },
     { header: "Size", width: 80, isNumeric: true, cell: ({ bytes }) => (bytes === undefined ? undefined : formatSize(bytes)) },
-    { header: "How to free it", width: 220, cell: ({ how }) => how ?? "" },
-    { header: html`<span class="unseen">Command</span>`, width: 502, isWideOnly: true, cell: ({ command }) => (command ? html`<${Command} text=${command} />` : "") },
+    { header: "Contents", width: 722, cell: ({ contents }) => contents ?? "" },
   ];
-  const title = spaceFact?.answer ?? (secondsUntilFull === undefined ? "Space" : `Full in ${formatAge(secondsUntilFull)}`);
-  const note = quota && `${response.counted ? `${response.estimated ? "About " : ""}${formatSize(used)} of ` : ""}${formatSize(toNumber(quota)).replace(".0", "")}${dailyGrowth === undefined ? "" : `, ${formatGrowth(dailyGrowth)} per day`}`;
-  return html`<${Section} title=${title} note=${note}>
+  return html`<${Section} title=${spaceFact?.answer ?? "Space"} note=${response && summarizeUsage(response)}>
     <div class="filling" aria-hidden="true">
-      ${parts.map(({ kind, bytes = 0 }) => html`<span class=${kind} style=${{ width: `${(100 * bytes) / Math.max(1, quotaBytes ?? 0, used)}%` }}></span>`)}
+      ${parts?.map(({ kind, bytes = 0 }) => html`<span class=${kind} style=${{ width: `${(100 * bytes) / total}%` }}></span>`)}
     </div>
-    <${Table} label="What fills the database" columns=${columns} rows=${quota ? parts : undefined} placeholderRows=${4} id=${(/** @type {UsageCategory} */ { name }) => name} />
+    <${Table} label="What fills the database" columns=${columns} rows=${parts} placeholderRows=${5} id=${(/** @type {UsageCategory} */ { name }) => name} />
   <//>`;
+}
+
+/** Say what the rows by prefix are based on. @param {pb.SpaceResponse} response */
+function describePrefixes({ prefixes = [], estimated, growth }) {
+  const notes = [
+    prefixes.length >= MAX_ROWS && `Only the first ${MAX_ROWS} are shown.`,
+    estimated && "Sizes are estimated.",
+    growth === undefined ? "Growth is known after 10 minutes." : "Each prefix's share of the growth is from the last hour.",
+  ];
+  return notes.filter(Boolean).join(" ");
 }
 
 /** @param {{ response?: pb.SpaceResponse, bySize: boolean }} props */
@@ -100,15 +152,17 @@ function PrefixTable({ response, bySize }) {
       { name: "growth", text: "Growth", to: buildUrlWithParams({ sort: "growth" }) },
     ]}
   />`;
-  // The growth of the total can be based on a shorter time, so that it warns early enough.
-  const note = response?.estimated ? "Estimated; growth as in the last hour" : "Growth as in the last hour";
-  return html`<${Section} title="By prefix" note=${note} more=${sorts}>
+  if (response && bySize && !response.prefixes && toNumber(response.live)) {
+    return html`<${Section} title="By prefix"><${Unknown}>Only users with the role root can see the prefixes.<//><//>`;
+  }
+  const noRows = toNumber(response?.live) ? "No growing prefix is known." : "There are no keys yet.";
+  return html`<${Section} title="By prefix" note=${response && describePrefixes(response)} more=${sorts}>
     <${Table}
       label="By prefix"
       columns=${columns}
       rows=${response && (response.prefixes ?? [])}
       placeholderRows=${8}
-      empty=${response?.counted ? "There are no keys yet." : "Counting the keys. This can take a few minutes."}
+      empty=${response?.counted ? noRows : "Counting the keys. This can take a few minutes."}
       id=${(/** @type {pb.PrefixSize} */ { prefix }) => prefix ?? ""}
       to=${(/** @type {pb.PrefixSize} */ { prefix }) => buildUrl("keys", { below: decodeKey(prefix) })}
     />

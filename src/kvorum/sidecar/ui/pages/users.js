@@ -1,6 +1,7 @@
 // Who can read and write a prefix, and through which roles.
 
 import { useQuery } from "../queries.js";
+import { commands } from "../commands.js";
 import { Command, Notice, Section, Time, html } from "../components.js";
 import { DataState } from "../data_state.js";
 import { buildUrlWithParams, navigate, route } from "../route.js";
@@ -20,7 +21,7 @@ export function Page() {
   const { response: status } = useQuery("auth/status", {}, 30);
   const state = useQuery("insight/rights", { prefix: encodeKey(prefix) }, 15);
   const { response } = state;
-  if (status && !status.enabled) return html`<${AuthDisabledNotice} users=${response?.users} />`;
+  if (status && !status.enabled) return html`<${AuthDisabledNotice} />`;
   const permissions = response && (response.rights ?? []);
   const traffic = useQuery("insight/traffic", { range: "3600", limit: String(MAX_TRAFFIC_USERS), average: true }, 30).response;
   /** @param {string} text */
@@ -69,11 +70,11 @@ function PermissionTable({ permissions, now, senders }) {
   return html`<${Table} label="Permissions" columns=${columns} rows=${permissions} empty="No user has access." id=${(/** @type {pb.Right} */ { user }) => user ?? ""} />`;
 }
 
-/** @param {{ users?: string }} props */
-function AuthDisabledNotice({ users = "0" }) {
-  const [explanation, command] = Number(users)
-    ? ["Authentication is disabled, so clients do not need a password.", "kvorumctl auth enable"]
-    : ["There are no users yet. Anyone who can connect to the cluster can read and write all keys.", "kvorumctl user add root"];
+function AuthDisabledNotice() {
+  const hasRoot = useQuery("auth/user/list", {}, 10).response?.users?.includes("root");
+  const [explanation, command] = hasRoot
+    ? ["Authentication is disabled, so clients do not need a password.", commands.enableAuth()]
+    : ["Anyone who can connect to the cluster can read and write all keys. Authentication needs the user root.", commands.addRoot()];
   return html`<${Notice} severity="UNKNOWN" title="Everyone can access all keys" explanation=${explanation}>
     <section class="part">
       <header><h2>To restrict access</h2></header>

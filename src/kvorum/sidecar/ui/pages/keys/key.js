@@ -4,11 +4,12 @@ import { useEffect, useMemo, useRef, useState } from "preact/hooks";
 
 import { refetchQuery, useQuery } from "../../queries.js";
 import { callRpc, serverInfo, watch } from "../../gateway.js";
+import { commands } from "../../commands.js";
 import { ChoiceLinks, Command, Time, copyToClipboard, html } from "../../components.js";
 import { DataState } from "../../data_state.js";
 import { buildUrl, buildUrlWithParams, route } from "../../route.js";
 import { Table } from "../../table.js";
-import { encodeKey, formatAge, formatCount, formatSize, shellQuote, toNumber } from "../../format.js";
+import { encodeKey, formatAge, formatCount, formatSize, toNumber } from "../../format.js";
 import { DiffView, NumberedLines, diffLines, formatDiffStat } from "./diff.js";
 import { Editor } from "./editor.js";
 import { parseValue } from "./value.js";
@@ -189,7 +190,7 @@ function Versions({ versions, chosen, name, more }) {
       ${!more && oldest > 1 && html`<p class="after quiet">${oldest === 2 ? "Version 1 has" : `Versions 1 to ${formatCount(oldest - 1)} have`} been compacted.</p>`}
     </section>
     <${VersionView} name=${name} version=${chosen} other=${other} before=${before} />
-    <${Command} text="kvorumctl get ${shellQuote(name)}${chosen.deleted ? "" : ` --rev ${chosen.kv?.mod_revision}`}" />
+    <${Command} text=${commands.getKey(name, chosen.deleted ? undefined : chosen.kv?.mod_revision)} />
   </div>`;
 }
 

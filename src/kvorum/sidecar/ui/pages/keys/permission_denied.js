@@ -3,9 +3,10 @@
 
 import { useQuery } from "../../queries.js";
 import { user } from "../../gateway.js";
+import { commands } from "../../commands.js";
 import { Command, Notice, html } from "../../components.js";
 import { buildUrl } from "../../route.js";
-import { decodeKey, formatList, shellQuote } from "../../format.js";
+import { decodeKey, formatList } from "../../format.js";
 
 /** Maximum number of roles whose permissions are listed. */
 const MAX_ROLES = 5;
@@ -16,12 +17,12 @@ export function PermissionDeniedNotice({ prefix }) {
   const { response } = useQuery("auth/user/get", { name }, Infinity);
   const roles = response?.roles ?? [];
   const what = prefix || "all keys";
-  const command = `kvorumctl role grant-permission ${shellQuote(roles[0] ?? name)} read ${prefix ? `${shellQuote(prefix)} --prefix` : "'' --prefix"}`;
+  const command = commands.grantRead(prefix, name, roles[0]);
   return html`<${Notice} severity="LOCK" title="You do not have permission to read ${what}" explanation=${response && explainDenial(name, roles, prefix)}>
     <section class="part">
       <header><h2>To get access</h2></header>
       <p class="step"><b>Ask a user with the role root</b> to run:</p>
-      <${Command} text=${command} />
+      ${response && html`<${Command} text=${command} />`}
       ${roles.slice(0, MAX_ROLES).map((role) => html`<${ReadableRanges} key=${role} role=${role} />`)}
     </section>
   <//>`;

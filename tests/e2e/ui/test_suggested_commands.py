@@ -1,0 +1,240 @@
+"""Run every kind of command that the dashboard or ``doctor`` suggests, on awkward names."""
+
+from __future__ import annotations
+
+import ast
+import re
+import shutil
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import pytest
+
+from kvorum import Client
+from kvorum.cli.ctl import doctor
+from kvorum.pb import insightpb as pb
+from kvorum.sidecar.dashboard import UI_DIRECTORY
+from kvorum.sidecar.insight.rules import commands as finding_commands
+from tests.e2e.ui.test_ui_command import run_ui
+from tests.e2e.ui.user_shell import AWKWARD, UserShell
+from tests.harness.free_ports import free_port
+from tests.harness.polling import wait_for
+from tests.harness.simulated_hosts import SimulatedHost
+
+if TYPE_CHECKING:
+    from playwright.sync_api import Page
+
+    from tests.e2e.ui.browser import DashboardTab
+
+KEYS = {
+    f"/{AWKWARD}/k": f"/{AWKWARD}/k".encode(),
+    f"-{AWKWARD}": f"-{AWKWARD}".encode(),
+    "-'\\n\\x0a\\xff\\x5cx41": b"-'\\n\n\xff\\x41",
+}
+"""Keys as the page writes them, and their bytes."""
+
+
+class Suggestions:
+    """Builds commands as ``page`` shows them, and records which kinds were asked for."""
+
+    def __init__(self, page: Page) -> None:
+        self.page = page
+        names = vars(finding_commands).items()
+        self.unused = {*self._evaluate("Object.keys(module.commands)")} | {
+            name for name, value in names if _is_finding_command(name, value)
+        }
+
+    def _evaluate(self, expression: str, *args: object) -> Any:
+        script = f"args => import('./commands.js').then(module => {expression})"
+        return self.page.evaluate(script, list(args))
+
+    def of_page(self, name: str, *args: object) -> str:
+        self.unused.discard(name)
+        return str(self._evaluate(f"module.commands.{name}(...args)", *args))
+
+    def of_finding(self, name: str, *args: object) -> str:
+        self.unused.discard(name)
+        kind = getattr(finding_commands, name)
+        return str(self._evaluate("module.addDirectory(...args)", kind(*args) if args else kind))
+
+
+def _is_finding_command(name: str, value: object) -> bool:
+    if isinstance(value, str):
+        return name.isupper() and name != "QUOTA"
+    return getattr(value, "__module__", "") == finding_commands.__name__
+
+
+@pytest.fixture
+def host(tmp_path: Path) -> Iterator[SimulatedHost]:
+    host = SimulatedHost(tmp_path / AWKWARD, "n1")
+    yield host
+    if host.process is not None and host.process.poll() is None:
+        host.stop()
+
+
+def test_every_kind_of_command_works(
+    open_tab: Callable[..., DashboardTab], host: SimulatedHost, tmp_path: Path
+) -> None:
+    shell, suggest = UserShell(tmp_path), Suggestions(open_tab().open("#/events"))
+    archive = f"file://{tmp_path}/backups \\x41 {AWKWARD}"
+    start_member(host, shell, suggest.of_page("startWithBackups", archive))
+    with run_ui(KVORUM_DIR=host.member_dir.path) as link, closing(host.make_client()) as db:
+        suggest.page = open_tab(link).open("#/events")
+        suggest.page.get_by_text("KVORUM_DIR=").first.wait_for()
+        run_key_commands(shell, suggest, db)
+        run_backup_commands(shell, suggest, archive)
+        run_space_commands(shell, suggest, db)
+        run_diagnosis_commands(shell, suggest)
+        run_member_commands(shell, suggest, db)
+        run_user_commands(shell, suggest, host)
+    run_machine_commands(shell, suggest, host)
+    assert not suggest.unused, "run these commands in this test"
+
+
+def start_member(host: SimulatedHost, shell: UserShell, command: str) -> None:
+    _, *args = shell.split(command)
+    host.spawn_kvorum(*args, *host.flags)
+    host.wait_for_line("is ready")
+
+
+def run_key_commands(shell: UserShell, suggest: Suggestions, db: Client) -> None:
+    (shell.directory / "keys.yaml").write_text("/imported: x\n")
+    shell.run(suggest.of_page("importKeys"))
+    shell.run(suggest.of_page("putExample"))
+    assert db.get("/imported")
+    assert db.get("/hello")
+    for text, key in KEYS.items():
+        revision = db.put(key, "first")
+        db.put(key, "second")
+        assert "first" in shell.run(suggest.of_page("getKey", text, str(revision)))
+    for text, key in list(KEYS.items())[:2]:
+        assert "second" in shell.run(suggest.of_page("getPrefix", text[:-1]))
+        assert "second" in shell.run(suggest.of_page("exportPrefix", text[:-1]))
+        check_watch(shell, suggest.of_page("watchPrefix", text[:-1]), partial(db.put, key, ""))
+
+
+def check_watch(shell: UserShell, command: str, write: Callable[..., object]) -> None:
+    with ThreadPoolExecutor() as pool:
+        line = pool.submit(shell.read_first_line, command)
+        wait_for(lambda: write() and line.done(), "a watched change")
+    assert line.result() == "PUT\n"
+
+
+def run_backup_commands(shell: UserShell, suggest: Suggestions, archive: str) -> None:
+    shell.run(suggest.of_finding("BACK_UP_NOW"))
+    listing = shell.run(suggest.of_finding("LIST_BACKUPS"))
+    assert archive in listing
+    shell.run(suggest.of_page("saveSnapshot"))
+    source = {"archive": archive, "signingKeys": re.findall("[0-9a-f]{64}", listing)}
+    member = {"name": f"-{AWKWARD}", "peer_urls": ["http://127.0.0.1:2380"]}
+    for command in (
+        suggest.of_page("restoreSnapshot"),
+        suggest.of_page("restoreLocal", source),
+        suggest.of_page("restoreCluster", source, member, [member]),
+    ):
+        assert "Restored revision" in shell.run(command)
+        shutil.rmtree(shell.directory / "new")
+
+
+def run_space_commands(shell: UserShell, suggest: Suggestions, db: Client) -> None:
+    shell.run(suggest.of_page("compact", str(db.put("a", ""))))
+    shell.run(suggest.of_finding("compact", db.put("a", "")))
+    shell.run(suggest.of_page("defragment"))
+    shell.run(suggest.of_finding("set_quota", 3 << 30))
+    shell.run(suggest.of_finding("DELETE_ANY_PREFIX").replace("PREFIX", "a"))
+    assert not db.get("a")
+    for name in ("DEFRAGMENT", "DISARM_ALARMS", "PAUSE_AUTOPILOT", "RESUME_AUTOPILOT"):
+        shell.run(suggest.of_finding(name))
+
+
+def run_diagnosis_commands(shell: UserShell, suggest: Suggestions) -> None:
+    assert "n1 started" in shell.run(suggest.of_page("listEvents", "3h"))
+    assert "n1" in shell.run(f"{suggest.of_finding('TOP')} --once --interval 100ms")
+    shell.run(suggest.of_finding("COMPARE_HASHES"))
+    assert suggest.of_page("doctor") == suggest.of_finding("DOCTOR")
+    for name in ("DOCTOR", "PATIENT_DOCTOR"):
+        # Its exit code depends on how busy the machine is.
+        assert "ok       Database" in shell.run(f"{suggest.of_finding(name)} || true")
+
+
+def run_member_commands(shell: UserShell, suggest: Suggestions, db: Client) -> None:
+    """`tests/e2e/doctor` and `tests/e2e/up` run these in broken clusters. Here, some can only show
+    that the cluster understands them."""
+    assert suggest.of_page("createJoinToken") == suggest.of_finding("CREATE_JOIN_TOKEN")
+    assert "kv1." in shell.run(suggest.of_page("createJoinToken"))
+    assert "kvorum up" in shell.run(suggest.of_finding("REPLACE_ANY_MEMBER").replace("NAME", "n1"))
+    unknown = suggest.of_finding("replace_member", pb.MemberReport(name=f"-{AWKWARD}"))
+    assert f"has no member -{AWKWARD}" in shell.run(unknown, code=1)
+    shell.run(suggest.of_finding("move_leader", db.cluster.members()[0].id))
+    assert "needs no recovery" in shell.run(suggest.of_finding("RECOVER"), code=1)
+    add = suggest.of_finding("ADD_ANY_LEARNER").replace("NAME", "n2")
+    shell.run(add.replace("URL", f"https://127.0.0.1:{free_port()}"))
+    [learner] = [pb.MemberReport(id=one.id) for one in db.cluster.members() if one.name != "n1"]
+    assert "in sync with leader" in shell.run(suggest.of_finding("promote_member", learner), code=1)
+    shell.run(suggest.of_finding("remove_member", learner))
+
+
+def run_user_commands(shell: UserShell, suggest: Suggestions, host: SimulatedHost) -> None:
+    user, prefix = f"-{AWKWARD}", f"/{AWKWARD}/"
+    host.run_ctl("user", "add", "--new-user-password=secret", "--", user)
+    shell.run(suggest.of_page("grantRead", prefix, user))
+    host.run_ctl(f"--user={user}:secret", "get", "--prefix", prefix)
+    shell.run(suggest.of_page("grantRead", "", user, user))
+    host.run_ctl(f"--user={user}:secret", "get", "/hello")
+
+    host.run_ctl("auth", "disable")
+    host.run_ctl("user", "delete", "root")
+    shell.run(suggest.of_page("addRoot"), stdin="secret\nsecret\n")
+    shell.run(suggest.of_page("enableAuth"))
+
+
+def run_machine_commands(shell: UserShell, suggest: Suggestions, host: SimulatedHost) -> None:
+    host.stop()
+    shell.run(suggest.of_finding("verify_files", host.member_dir.data_dir))
+    start_member(host, shell, suggest.of_finding("START_MEMBER"))
+    host.stop()
+    command = suggest.of_finding("START_AT_ANY_ADDRESS")
+    start_member(host, shell, command.replace("NEW_ADDRESS", host.address))
+
+    shell.fake_programs("du", "make", "nft", "pip", "timedatectl")
+    usage = shell.run(suggest.of_finding("show_disk_usage", host.member_dir.data_dir))
+    assert re.fullmatch(r"\[du]\[-xah]\[/.*]\n", usage)
+    assert shell.run(suggest.of_finding("SYNCHRONIZE_CLOCK")) == "[timedatectl][set-ntp][true]"
+    assert shell.run(suggest.of_finding("LIST_FIREWALL_RULES")) == "[nft][list][ruleset]"
+    for from_wheel, expected in ((True, "[pip][install][.[server]]"), (False, "[make][setup]")):
+        member = pb.MemberReport(from_wheel=from_wheel)
+        assert shell.run(suggest.of_finding("compile_server", member)) == expected
+
+
+def test_pages_take_their_commands_from_one_module() -> None:
+    literal = re.compile(r"""["`']kvorum(?:ctl|utl)? [a-z$].*|\{Command\} text=".*""")
+    comment = re.compile(r"(?s:/\*\*.*?\*/)|(?<!\S)// .*")
+    strays = [
+        f"{path.name}: {match[0]}"
+        for path in UI_DIRECTORY.rglob("*.js")
+        if path.name != "commands.js"
+        for match in literal.finditer(comment.sub("", path.read_text()))
+    ]
+    assert not strays, "move these to commands.js"
+
+
+def test_findings_take_their_commands_from_one_module() -> None:
+    own_file = Path(finding_commands.__file__)
+    paths = {*own_file.parent.glob("*.py"), *Path(doctor.__file__).parent.glob("*.py")} - {own_file}
+    strays = [f"{path.name}: {text}" for path in paths for text in find_commands(path)]
+    assert not strays, "move these to rules/commands.py"
+
+
+def find_commands(path: Path) -> Iterator[str]:
+    nodes = list(ast.walk(ast.parse(path.read_text())))
+    docstrings = {node.value for node in nodes if isinstance(node, ast.Expr)}
+    for node in nodes:
+        if isinstance(node, ast.keyword) and node.arg == "command":
+            if isinstance(node.value, ast.Constant | ast.JoinedStr):
+                yield ast.unparse(node)
+        elif isinstance(node, ast.Constant) and node not in docstrings:
+            yield from re.findall(r"(?:^|`)kvorum(?:ctl|utl| up)\b.+", str(node.value))

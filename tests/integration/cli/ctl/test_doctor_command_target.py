@@ -1,0 +1,39 @@
+"""The commands that ``doctor`` suggests reach the cluster that it has examined."""
+
+from __future__ import annotations
+
+import re
+import shlex
+from pathlib import Path
+
+import pytest
+
+from kvorum import embed
+from kvorum.testing import Factory
+from tests.e2e.ui.user_shell import AWKWARD, UserShell
+from tests.harness.polling import wait_for
+
+pytestmark = [pytest.mark.realtime, pytest.mark.slow]
+
+
+def wait_for_command(shell: UserShell, doctor: str, word: str) -> str:
+    def find() -> re.Match[str] | None:
+        return re.search(f"do: (.*{word}.*)", shell.run(f"{doctor} || true"))
+
+    return wait_for(find, f"the advice to {word}")[1]
+
+
+def test_command_repeats_endpoints(kvorum_factory: Factory, tmp_path: Path) -> None:
+    shell = UserShell(tmp_path)
+    with kvorum_factory.member(autopilot=True) as member:
+        program = f"kvorumctl --endpoints {member.url}"
+        shell.run(f"{program} autopilot pause")
+        shell.run(wait_for_command(shell, f"{program} doctor", "resume"))
+
+
+def test_command_repeats_directory(tmp_path: Path) -> None:
+    shell = UserShell(tmp_path)
+    with embed.local(tmp_path / AWKWARD):
+        program = f"KVORUM_DIR={shlex.quote(AWKWARD)} kvorumctl"
+        shell.run(f"{program} autopilot pause")
+        shell.run(wait_for_command(shell, f"{program} doctor", "resume"))
