@@ -11,10 +11,11 @@ from contextlib import closing
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
+from urllib.parse import quote
 
 import pytest
 
-from kvorum import Client
+from kvorum import Client, embed
 from kvorum.cli.ctl import doctor
 from kvorum.pb import insightpb as pb
 from kvorum.sidecar.dashboard import UI_DIRECTORY
@@ -208,6 +209,21 @@ def run_machine_commands(shell: UserShell, suggest: Suggestions, host: Simulated
     for from_wheel, expected in ((True, "[pip][install][.[server]]"), (False, "[make][setup]")):
         member = pb.MemberReport(from_wheel=from_wheel)
         assert shell.run(suggest.of_finding("compile_server", member)) == expected
+
+
+def test_commands_of_key_and_palette_reach_local_store(
+    open_tab: Callable[..., DashboardTab], tmp_path: Path
+) -> None:
+    shell, directory = UserShell(tmp_path), tmp_path / AWKWARD
+    with embed.local(directory) as db, run_ui(KVORUM_DIR=str(directory)) as link:
+        db.put(f"-{AWKWARD}", "dashed")
+        db.put(f"/{AWKWARD}", "slashed")
+        page = open_tab(link).open(f"#/keys?k=-{quote(AWKWARD)}")
+        assert "dashed" in shell.run(page.locator(".command code").inner_text())
+        page.keyboard.press("Control+k")
+        page.get_by_role("dialog").locator("input").fill(f"/{AWKWARD}")
+        entry = page.get_by_role("option").filter(has_text="kvorumctl get").locator(".key")
+        assert "slashed" in shell.run(entry.inner_text())
 
 
 def test_pages_take_their_commands_from_one_module() -> None:

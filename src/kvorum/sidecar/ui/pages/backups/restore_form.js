@@ -112,5 +112,5 @@ function planRestore(source, own, voters) {
     voters.length > 1
       ? `This restores nothing yet, but prints one command each for ${names}, so that all get the same data. Each creates the directory \`new\` on its machine.`
       : `This creates the directory \`new\` for ${names}.`;
-  return [commands.restoreCluster(source, own, voters), `${result} Stop the old cluster before you start a member with it as --data-dir. `];
+  return [commands.restoreCluster(source, own, voters), `${result} Stop the old cluster before you start a member with it. `];
 }
