@@ -9,6 +9,7 @@ import { Unknown } from "./data_state.js";
 import { useDiagnosis } from "./findings.js";
 import { isLocalStore, isLoginRequired, serverInfo, user } from "./gateway.js";
 import { helpDialog } from "./help.js";
+import { commands, useMemberDirectories } from "./commands.js";
 import { Command, Notice, SeverityIcon, html } from "./components.js";
 import { installShortcuts } from "./keyboard.js";
 import { LoginForm } from "./login.js";
@@ -34,6 +35,7 @@ const CHEVRON_ICON = html`<svg class="icon chevron" viewBox="0 0 14 14" width="1
 /></svg>`;
 
 function App() {
+  useMemberDirectories();
   const page = PAGES.find(({ path }) => path === route.value.page);
   const title = [page?.name ?? "Page not found", serverInfo.cluster].join(" – ");
   useEffect(() => {
@@ -107,7 +109,7 @@ function OutageNotice() {
         ${links.length > 0 && html`<li><span><b>Open another member.</b> It serves the same page.</span><span>${links}</span></li>`}
         <li>
           <span><b>Find out why.</b> This also works while ${serverInfo.member} is down.</span>
-          <${Command} text="kvorumctl doctor" on=${serverInfo.member} />
+          <${Command} text=${commands.doctor()} on=${serverInfo.member} />
         </li>
       </ul>
     </section>
@@ -122,7 +124,7 @@ function ProxyGoneNotice({ error, dataAgeText }) {
       <ul class="steps">
         <li>
           <span><b>Run kvorumctl ui again,</b> with the same flags. It opens a new link.</span>
-          <${Command} text="kvorumctl ui" />
+          <${Command} text=${commands.openDashboard()} />
         </li>
       </ul>
     </section>

@@ -1,6 +1,7 @@
 // Who can read and write a prefix, and through which roles.
 
 import { useQuery } from "../queries.js";
+import { commands } from "../commands.js";
 import { Command, Notice, Section, Time, html } from "../components.js";
 import { CutOff, DataState, StaleCopyNotice } from "../data_state.js";
 import { buildUrlWithParams, navigate, route } from "../route.js";
@@ -23,9 +24,7 @@ export function Page() {
   const { response } = state;
   const trafficRequest = { range: "3600", limit: String(MAX_TRAFFIC_USERS), average: true };
   const traffic = useQuery("insight/traffic", status?.enabled ? trafficRequest : undefined, 30);
-  if (status && !status.enabled) {
-    return html`<${DataState} state=${state}>${response && html`<${AuthDisabledNotice} users=${response.users} />`}<//>`;
-  }
+  if (status && !status.enabled) return html`<${AuthDisabledNotice} />`;
   const permissions = response && (response.rights ?? []);
   /** @param {string} text */
   const search = (text) => navigate(buildUrlWithParams({ prefix: text }), { replace: true });
@@ -86,11 +85,11 @@ function PermissionTable({ permissions, now, traffic }) {
   return html`<${Table} label="Permissions" columns=${columns} rows=${permissions} empty="No user has access." id=${(/** @type {pb.Right} */ { user }) => user ?? ""} />`;
 }
 
-/** @param {{ users?: string }} props */
-function AuthDisabledNotice({ users = "0" }) {
-  const [explanation, command] = Number(users)
-    ? ["Authentication is disabled, so clients do not need a password.", "kvorumctl auth enable"]
-    : ["There are no users yet. Anyone who can connect to the cluster can read and write all keys.", "kvorumctl user add root"];
+function AuthDisabledNotice() {
+  const hasRoot = useQuery("auth/user/list", {}, 10).response?.users?.includes("root");
+  const [explanation, command] = hasRoot
+    ? ["Authentication is disabled, so clients do not need a password.", commands.enableAuth()]
+    : ["Anyone who can connect to the cluster can read and write all keys. Authentication needs the user root.", commands.addRoot()];
   return html`<${Notice} severity="UNKNOWN" title="Everyone can access all keys" explanation=${explanation}>
     <section class="part">
       <header><h2>To restrict access</h2></header>

@@ -3,10 +3,11 @@
 
 import { useQueries, useQuery } from "../../queries.js";
 import { user } from "../../gateway.js";
+import { commands } from "../../commands.js";
 import { Command, Notice, SeverityIcon, html } from "../../components.js";
 import { DataState } from "../../data_state.js";
 import { buildUrl } from "../../route.js";
-import { decodeKey, formatList, revealSpaces, shellQuote } from "../../format.js";
+import { decodeKey, formatList, revealSpaces } from "../../format.js";
 import { KeyRangeText, classifyRange, overlapsPrefix } from "./range.js";
 import { KeyTree } from "./tree.js";
 
@@ -49,7 +50,7 @@ function useOwnPermissions() {
 function PermissionDeniedNotice({ prefix, roles, readable }) {
   const name = user.value?.name ?? "";
   const what = revealSpaces(prefix) || "all keys";
-  const command = `kvorumctl role grant-permission ${shellQuote(roles[0] ?? name)} read ${prefix ? `${shellQuote(prefix)} --prefix` : "'' --prefix"}`;
+  const command = commands.grantRead(prefix, name, roles[0]);
   return html`<${Notice} severity="LOCK" title="You do not have permission to read ${what}" explanation=${explainDenial(name, roles, prefix)}>
     <section class="part">
       <header><h2>To get access</h2></header>

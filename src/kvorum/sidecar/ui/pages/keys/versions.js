@@ -3,11 +3,12 @@
 import { useEffect, useMemo, useRef } from "preact/hooks";
 
 import { useQuery } from "../../queries.js";
+import { commands } from "../../commands.js";
 import { ChoiceLinks, Command, Time, html } from "../../components.js";
 import { DataState, Unknown } from "../../data_state.js";
 import { buildUrlWithParams, route } from "../../route.js";
 import { Table } from "../../table.js";
-import { encodeKey, formatCount, shellQuote, toNumber } from "../../format.js";
+import { encodeKey, formatCount, toNumber } from "../../format.js";
 import { DiffView, NumberedLines, diffLines } from "./diff.js";
 import { OLD_VERSIONS_POLL_SECONDS, useAnnotatedVersions, useValue, useVersion } from "./history.js";
 
@@ -126,5 +127,5 @@ function VersionContent({ name, version, other }) {
 
 /** @param {{ name: string, chosen: Version }} props */
 function GetCommand({ name, chosen }) {
-  return html`<${Command} text="kvorumctl get ${shellQuote(name)}${chosen.deleted ? "" : ` --rev ${chosen.kv?.mod_revision}`}" />`;
+  return html`<${Command} text=${commands.getKey(name, chosen.deleted ? undefined : chosen.kv?.mod_revision)} />`;
 }
