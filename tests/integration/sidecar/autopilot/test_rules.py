@@ -189,7 +189,7 @@ def test_filling_database_has_one_finding_at_a_time_and_none_is_resolved() -> No
         (100, "NOSPACE", "full"),
     ):
         cluster = make_cluster(size, size, freed=0, total=0, alarm=alarm)
-        [finding] = history.update(list(get_findings(cluster).values()), now=size)
+        [finding] = history.update(list(get_findings(cluster).values()), cluster)
         assert finding.rule == rule
         assert rules.LIVE_DATA in finding.figures
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from google.protobuf.message import Message
 
@@ -15,6 +15,7 @@ from kvorum.sidecar.insight.cached_result import CachedResult
 from kvorum.sidecar.insight.field_visibility import AccessLevel, redact_message
 from kvorum.sidecar.insight.handlers.base import InsightHandler
 from kvorum.sidecar.insight.rules.cluster_state import ClusterState, WriteAvailability
+from kvorum.sidecar.insight.rules.resolution import is_about_removed_member, is_resolved
 from kvorum.sidecar.insight.rules.rule_engine import (
     SUPERSEDED_BY,
     diagnose_with_evidence,
@@ -37,6 +38,8 @@ STATISTICS_TIMEOUT_SECONDS: Final = 0.3
 ELECTION_WAIT_SECONDS: Final = 2.2
 """Maximum seconds for which a diagnosis waits for a new leader. By default, an election starts at
 most two seconds after the leader has failed."""
+MAX_COLLECTION_SECONDS: Final = 6.0
+"""Seconds. Collecting the reports only takes longer if this member was frozen in between."""
 STATISTICS_MAX_AGE_SECONDS: Final = 30.0
 """Seconds for which earlier statistics are used if the new ones are late."""
 _STATISTICS_REQUESTS: Final[dict[str, tuple[str, Message]]] = {
@@ -54,7 +57,7 @@ class DiagnoseHandler(InsightHandler):
 
     def __init__(self, insight: InsightService) -> None:
         super().__init__(insight)
-        self._cached_state = CachedResult(self.context.loop, self._collect_cluster_state)
+        self._cached_state = CachedResult(self.context.loop, self._collect_current_state)
         self._cached_diagnosis = CachedResult(self.context.loop, self._diagnose)
         self._cache_key: tuple[object, ...] = ()
         self._tasks = BackgroundTasks(on_failure=keep_running)
@@ -97,6 +100,14 @@ class DiagnoseHandler(InsightHandler):
 
     async def _diagnose(self) -> pb.DiagnoseResponse:
         return _diagnose_with_history(await self._cached_state.get(), self._history)
+
+    async def _collect_current_state(self) -> ClusterState:
+        started_at = self.context.loop.time()
+        cluster = await self._collect_cluster_state()
+        # Members that have responded so long ago may have stopped since.
+        if self.context.loop.time() - started_at > MAX_COLLECTION_SECONDS:
+            return await self._collect_cluster_state()
+        return cluster
 
     async def _collect_cluster_state(self) -> ClusterState:
         """Return the cluster state as soon as the members have reported. Statistics are slowest
@@ -166,10 +177,19 @@ def redact_cluster_state(cluster: ClusterState) -> ClusterState:
 
 def _diagnose_with_history(cluster: ClusterState, history: FindingTracker) -> pb.DiagnoseResponse:
     response = diagnose_with_evidence(cluster)
-    findings = history.update(list(response.findings), cluster.now)
+    findings = history.update(list(response.findings), cluster)
     del response.findings[:]
     response.findings.extend(findings)
     return response
+
+
+class _Problem(NamedTuple):
+    """A finding when it was last reported, and the members that reported on themselves then.
+    ``ended`` is when it was found to be resolved, or 0."""
+
+    finding: pb.Finding
+    witnesses: list[str]
+    ended: int = 0
 
 
 class FindingTracker:
@@ -177,55 +197,60 @@ class FindingTracker:
     each member."""
 
     def __init__(self) -> None:
-        self._active: dict[tuple[object, ...], pb.Finding] = {}
-        self._resolved: list[pb.Finding] = []
+        self._problems: dict[tuple[object, ...], _Problem] = {}
         self._updated_at = 0
 
-    def update(self, findings: list[pb.Finding], now: int) -> list[pb.Finding]:
+    def update(self, findings: list[pb.Finding], cluster: ClusterState) -> list[pb.Finding]:
         """Add start times to the current findings, and append those that have been resolved."""
-        is_continuous = now - self._updated_at < MAX_DIAGNOSIS_GAP_MS
-        active = {get_finding_key(finding): finding for finding in findings}
-        for key, finding in active.items():
-            previous = self._active.get(key)
-            if previous is not None and previous.HasField("since"):
-                finding.since = previous.since
-            # A finding without a member, link or address is general advice, and has no start time.
-            elif (
-                is_continuous
-                and previous is None
-                and not finding.HasField("since")
-                and (finding.member or finding.link or finding.address)
-            ):
-                finding.since = now
-        if is_continuous:
-            # If a member is not responding, it is unknown whether its disk is fast again. However,
-            # the majority can be restored while the member named in that finding is still down.
-            unresponsive = {
-                finding.member
-                for finding in findings
-                if finding.rule in ("silent", "not-yet-valid")
-            }
-            self._resolved += [
-                make_resolved_finding(finding, now)
-                for key, finding in self._active.items()
-                if key not in active
-                and (
-                    finding.rule == "no-majority"
-                    or unresponsive.isdisjoint((finding.member, *finding.members))
-                )
-            ]
-        # A flood that continues under another prefix is a different finding. Do not show the
-        # previous one as resolved.
-        ongoing = {(finding.rule, finding.member) for finding in findings}
-        # Nor is a problem resolved if it has spread from one member to all, or remains on one.
-        rules = {rule for rule, _ in ongoing}
-        self._resolved = [
-            finding
-            for finding in self._resolved
-            if now - finding.ended < RESOLVED_RETENTION_MS
-            and ongoing.isdisjoint({(finding.rule, finding.member), (finding.rule, "")})
-            and (finding.member or finding.rule not in rules)
-            and rules.isdisjoint(SUPERSEDED_BY.get(finding.rule, ()))
-        ]
-        self._active, self._updated_at = active, now
-        return [*findings, *self._resolved]
+        is_continuous = cluster.now - self._updated_at < MAX_DIAGNOSIS_GAP_MS
+        if not is_continuous:
+            # Anything may have ended in the meantime, and started again.
+            self._problems = {key: old for key, old in self._problems.items() if old.ended}
+        for finding in findings:
+            self._set_start_time(finding, cluster.now if is_continuous else None)
+        earlier = {
+            key: updated
+            for key, problem in self._problems.items()
+            if not _is_continued(problem.finding, findings)
+            and (updated := _update_unreported(problem, cluster))
+        }
+        witnesses = [member.name for member in cluster.reporting_members]
+        current = {get_finding_key(finding): _Problem(finding, witnesses) for finding in findings}
+        self._problems, self._updated_at = earlier | current, cluster.now
+        resolved = [make_resolved_finding(old.finding, old.ended) for old in earlier.values()]
+        # Several findings can end with the same words.
+        return [*findings, *{old.fault: old for old in resolved if old.ended}.values()]
+
+    def _set_start_time(self, finding: pb.Finding, now: int | None) -> None:
+        previous = self._problems.get(get_finding_key(finding))
+        if previous is not None and not previous.ended:
+            if previous.finding.HasField("since"):
+                finding.since = previous.finding.since
+        # A finding without a member, link or address is general advice, and has no start time.
+        elif (
+            now is not None
+            and not finding.HasField("since")
+            and (finding.member or finding.link or finding.address)
+        ):
+            finding.since = now
+
+
+def _is_continued(old: pb.Finding, findings: list[pb.Finding]) -> bool:
+    """Whether a current finding is about the same problem. A flood may continue under another
+    prefix, and a problem may spread from one member to all, remain on one, or get worse."""
+    return any(
+        finding.rule in SUPERSEDED_BY.get(old.rule, ())
+        or (finding.rule == old.rule and (not old.member or finding.member in (old.member, "")))
+        for finding in findings
+    )
+
+
+def _update_unreported(problem: _Problem, cluster: ClusterState) -> _Problem | None:
+    """Return a problem that no rule reports any more, or None if it can be forgotten. Until it is
+    known to be resolved, it is kept without being shown."""
+    if is_about_removed_member(problem.finding, cluster):
+        return None
+    if not is_resolved(problem.finding, cluster, problem.witnesses):
+        return None if problem.ended else problem
+    ended = problem.ended or cluster.now
+    return problem._replace(ended=ended) if cluster.now - ended < RESOLVED_RETENTION_MS else None

@@ -33,9 +33,16 @@ def check_flooding_clients(cluster: ClusterState) -> Iterator[pb.Finding]:
     than before, or a member is overloaded."""
     if cluster.traffic is None:
         return
-    total = cluster.traffic.all
-    snapshots = sum(load.calls for load in cluster.traffic.methods if load.method == "Snapshot")
-    for sender in cluster.traffic.senders:
+    for sender in list_heavy_senders(cluster.traffic):
+        if _has_traffic_spike(cluster, sender) or _is_any_member_cpu_bound(cluster):
+            yield _make_flood_finding(sender, cluster.traffic.all)
+
+
+def list_heavy_senders(traffic: pb.TrafficResponse) -> Iterator[pb.Load]:
+    """Yield the clients that cause most of the requests or most of the bytes, and many of them."""
+    total = traffic.all
+    snapshots = sum(load.calls for load in traffic.methods if load.method == "Snapshot")
+    for sender in traffic.senders:
         has_many_calls = sender.calls >= max(
             FLOOD_CALLS_PER_SECOND, FLOOD_TRAFFIC_FRACTION * total.calls
         )
@@ -43,10 +50,8 @@ def check_flooding_clients(cluster: ClusterState) -> Iterator[pb.Finding]:
         min_bytes = READ_LOOP_THRESHOLDS[1] if is_loop else FLOOD_BYTES_PER_SECOND
         has_many_bytes = sender.bytes >= max(min_bytes, FLOOD_TRAFFIC_FRACTION * total.bytes)
         is_backup = sender.method == "Snapshot" and snapshots < FLOOD_SNAPSHOTS_PER_SECOND
-        if (has_many_calls or (has_many_bytes and not is_backup)) and (
-            _has_traffic_spike(cluster, sender) or _is_any_member_cpu_bound(cluster)
-        ):
-            yield _make_flood_finding(sender, total)
+        if has_many_calls or (has_many_bytes and not is_backup):
+            yield sender
 
 
 def _make_flood_finding(sender: pb.Load, total: pb.Load) -> pb.Finding:

@@ -57,6 +57,7 @@ def check_quorum_lost(cluster: ClusterState) -> Iterator[pb.Finding]:
         figures=details,
         since=get_quorum_loss_time(cluster) or None,
         member=last.name,
+        members=names,
         column="state",
     )
     survivors = [member for member in cluster.reporting_members if not member.learner]

@@ -22,6 +22,7 @@ from kvorum.sidecar.insight.rules.cluster_state import ClusterState
 from kvorum.sidecar.insight.rules.health_summary import build_health_summary
 from kvorum.sidecar.insight.rules.member_exit_reasons import add_exit_reasons_to_findings
 from kvorum.sidecar.insight.rules.report_sanitizer import is_safe_name
+from kvorum.sidecar.insight.rules.resolution import is_resolved
 
 
 class DiagnosticRule(NamedTuple):
@@ -230,6 +231,7 @@ def rerun_diagnosis(earlier: pb.DiagnoseResponse, cluster: ClusterState) -> pb.D
         if (
             not (old_finding.HasField("ended") and old_finding.rule in RESOLVED_TEXTS)
             or (old_finding.rule, old_finding.member) in current
+            or not is_resolved(old_finding, cluster)
         ):
             continue
         if all(map(is_safe_name, (old_finding.member, old_finding.user, old_finding.address))):
