@@ -135,7 +135,7 @@ def test_top_shows_replication_lag_and_clock_skew(kvorum_cluster: Cluster) -> No
 def test_doctor_reports_refused_connection() -> None:
     lines, code = run_ctl([f"127.0.0.1:{free_port()}"], "doctor")
     assert code == 2
-    assert lines[0] == "FAILING  No member is responding: one member was asked"
+    assert lines[0] == "FAILING  No endpoint is responding: one was asked"
     assert any(line.endswith("is not responding. Connection refused.") for line in lines)
 
 

@@ -19,6 +19,7 @@ from queue import Empty, SimpleQueue
 from typing import Final, NamedTuple
 
 from kvorum.cli.ctl.connection import Connection
+from kvorum.cli.ctl.doctor.endpoint_diagnosis import diagnose_endpoints
 from kvorum.cli.ctl.doctor.local_member_files import (
     identify_members_from_files,
 )
@@ -282,7 +283,10 @@ def collect_diagnosis(invocation: Invocation) -> pb.DiagnoseResponse:
             raise to_command_error(error, invocation, code=EXIT_UNKNOWN)
     state = build_state_from_errors({name: errors[name] for name in collector.endpoints})
     identify_members_from_files(state.members, os.environ)
-    return diagnose_cluster(state)
+    # Only a member's file lists all members. Endpoints may be any of them.
+    if {"endpoints", OTHER_MEMBERS_KEY} <= invocation.explicit_flags.keys():
+        return diagnose_cluster(state)
+    return diagnose_endpoints(state)
 
 
 def _drop_other_clusters(
