@@ -411,6 +411,9 @@ class SimTransport:
         status = self._peers.get(member)
         return status.active_since if status is not None and status.has_working_stream() else None
 
+    def was_heard_within(self, member: MemberID, seconds: float) -> bool:
+        return self.active_since(member) is not None
+
     def runs_etcd(self, member: MemberID) -> bool:
         return False
 

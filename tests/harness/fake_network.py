@@ -145,6 +145,9 @@ class FakePeerTransport:
     def remove_peer(self, member: MemberID) -> None:
         self.peers.pop(member, None)
 
+    def was_heard_within(self, member: MemberID, seconds: float) -> bool:
+        return self.active_since(member) is not None
+
     def runs_etcd(self, member: MemberID) -> bool:
         return False
 

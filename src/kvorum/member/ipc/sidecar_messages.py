@@ -120,8 +120,8 @@ class ServerActivityReport(NamedTuple):
     """How often the event loop has waited for a page to be read from disk since the start."""
     put_bytes: int
     """The total size of the keys and values that were put since the start."""
-    connected: list[int]
-    """The other members to which there is a working connection."""
+    heard: list[int]
+    """The other members that have sent anything in the last second."""
     members: list[ClusterMember] | None
     """All members, if they may have changed."""
 

@@ -23,6 +23,9 @@ class NullTransport:
     def active_since(self, member: MemberID) -> float | None:
         return None
 
+    def was_heard_within(self, member: MemberID, seconds: float) -> bool:
+        return False
+
     def runs_etcd(self, member: MemberID) -> bool:
         return False
 

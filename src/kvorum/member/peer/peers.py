@@ -128,9 +128,13 @@ class Peer:
         """
         writers = (self._msgapp_writer, self._message_writer)
         lost_at = max(writer.lost_at for writer in writers)
-        return any(reader.has_received_since(lost_at) for reader in self._readers) or any(
+        return self.has_received_since(lost_at) or any(
             writer.is_attached and not writer.is_stalled for writer in writers
         )
+
+    def has_received_since(self, timestamp: float) -> bool:
+        """Whether an open stream has received anything after the given loop time."""
+        return any(reader.has_received_since(timestamp) for reader in self._readers)
 
     def reopen_stalled_streams(self) -> None:
         """Reopen stalled streams, because the peer has posted a vote, which it does when streams

@@ -187,6 +187,10 @@ class RaftHttpTransport:
         peer = self.peers.get(member)
         return None if peer is None else peer.state.status.active_since
 
+    def was_heard_within(self, member: MemberID, seconds: float) -> bool:
+        peer = self.peers.get(member)
+        return peer is not None and peer.has_received_since(self.ctx.loop.time() - seconds)
+
     def runs_etcd(self, member: MemberID) -> bool:
         peer = self.peers.get(member)
         return peer is not None and peer.state.is_kvorum is False

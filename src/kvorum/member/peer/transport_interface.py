@@ -52,6 +52,10 @@ class Transport(Protocol):
         """Return the loop time since which the connection to the member has been working, or None
         if it is down."""
 
+    def was_heard_within(self, member: MemberID, seconds: float) -> bool:
+        """Return whether the member has just sent anything. Connections outlast a member that is
+        frozen."""
+
     def runs_etcd(self, member: MemberID) -> bool:
         """Return whether the member ran etcd when it last opened a stream. False if unknown."""
 

@@ -35,8 +35,7 @@ class HealthTracker:
         self._newest = report
         for seconds in report.fsync_durations:
             self.fsync_latency.observe(seconds)
-        # When a connection breaks, the time that was recorded last is kept.
-        self._last_seen.update((MemberID(member_id), report.time) for member_id in report.connected)
+        self._last_seen.update((MemberID(member_id), report.time) for member_id in report.heard)
         # The clock may have been set back.
         if self._samples and 0 <= report.time - self._samples[-1].time < 0.9 * SLICE_SECONDS:
             return False
@@ -46,8 +45,8 @@ class HealthTracker:
         return True
 
     def get_last_seen(self, member: MemberID) -> float | None:
-        """Return the Unix time at which the connection to another member last worked, or None if it
-        has not worked since this member started."""
+        """Return the Unix time at which another member last sent anything, or None if it has not
+        done so since this member started."""
         return self._last_seen.get(member)
 
     def mark_seen(self, member: MemberID) -> None:

@@ -44,6 +44,8 @@ BULK_MERGE_SECONDS: Final = 1.0
 MAX_BULK_PREFIXES: Final = 64
 """Number of different bulk changes in a report, after which further ones are merged without their
 prefix. Otherwise, the sidecar might have to log an event for every request."""
+HEARD_SECONDS: Final = 1.0
+"""A report lists the members that have sent anything in this many seconds before it."""
 
 _KV_KINDS: Final = ("put", "delete_range", "txn", "range")
 _LEASE_KINDS: Final = ("lease_grant", "lease_revoke", "lease_checkpoint")
@@ -110,7 +112,11 @@ class ActivityReporter:
             time.process_time(),
             count_major_faults(),
             self._store.operations.put_bytes,
-            [member.id for member in others if transport.active_since(member.id) is not None],
+            [
+                member.id
+                for member in others
+                if transport.was_heard_within(member.id, HEARD_SECONDS)
+            ],
             list(map(tuple, self._cluster.sorted_members())) if self._members_changed else None,
         )
         self._members_changed = False
