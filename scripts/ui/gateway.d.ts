@@ -644,6 +644,9 @@ interface EventsResponse {
   header?: ResponseHeader;
   events?: (Event)[];
   silent?: (Silence)[];
+  start?: string;
+  more?: boolean;
+  restricted?: boolean;
 }
 
 interface Evidence {
@@ -845,6 +848,7 @@ interface MemberReport {
   wal_disk_size?: string;
   disk_reads?: number;
   quota_reduced?: boolean;
+  leader_since?: string;
 }
 
 interface MembersRequest {
@@ -971,6 +975,7 @@ interface TrafficResponse {
   silent?: (Silence)[];
   all?: Load;
   joint?: (Load)[];
+  recorded?: (number)[];
 }
 
 interface TreeNode {

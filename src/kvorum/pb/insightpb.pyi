@@ -245,6 +245,7 @@ class MemberReport(_message.Message):
     WAL_DISK_SIZE_FIELD_NUMBER: _builtins.int
     DISK_READS_FIELD_NUMBER: _builtins.int
     QUOTA_REDUCED_FIELD_NUMBER: _builtins.int
+    LEADER_SINCE_FIELD_NUMBER: _builtins.int
     id: _builtins.int
     name: _builtins.str
     state: Global___MemberReport.State.ValueType
@@ -316,6 +317,8 @@ class MemberReport(_message.Message):
     """per second; only those that its event loop waits for"""
     quota_reduced: _builtins.bool
     """it has lowered its quota, to leave space for its index"""
+    leader_since: _builtins.int
+    """on the leader: when it was elected"""
     @_builtins.property
     def client_urls(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property
@@ -420,10 +423,11 @@ class MemberReport(_message.Message):
         wal_disk_size: _builtins.int | None = ...,
         disk_reads: _builtins.float | None = ...,
         quota_reduced: _builtins.bool = ...,
+        leader_since: _builtins.int | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_backup", b"_backup", "_behind", b"_behind", "_call_p99", b"_call_p99", "_calls", b"_calls", "_clock_offset", b"_clock_offset", "_confirmed", b"_confirmed", "_cpu", b"_cpu", "_db_size", b"_db_size", "_db_size_in_use", b"_db_size_in_use", "_disk_free", b"_disk_free", "_disk_reads", b"_disk_reads", "_disk_size", b"_disk_size", "_last_heard", b"_last_heard", "_last_words", b"_last_words", "_memory", b"_memory", "_quota", b"_quota", "_started", b"_started", "_sync_p50", b"_sync_p50", "_sync_p99", b"_sync_p99", "_wal_disk_free", b"_wal_disk_free", "_wal_disk_size", b"_wal_disk_size", "autopilot", b"autopilot", "backup", b"backup", "behind", b"behind", "call_p99", b"call_p99", "calls", b"calls", "clock_offset", b"clock_offset", "confirmed", b"confirmed", "cpu", b"cpu", "db_size", b"db_size", "db_size_in_use", b"db_size_in_use", "disk_free", b"disk_free", "disk_reads", b"disk_reads", "disk_size", b"disk_size", "integrity", b"integrity", "last_heard", b"last_heard", "last_words", b"last_words", "memory", b"memory", "quota", b"quota", "started", b"started", "sync_p50", b"sync_p50", "sync_p99", b"sync_p99", "wal_disk_free", b"wal_disk_free", "wal_disk_size", b"wal_disk_size"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_backup", b"_backup", "_behind", b"_behind", "_call_p99", b"_call_p99", "_calls", b"_calls", "_clock_offset", b"_clock_offset", "_confirmed", b"_confirmed", "_cpu", b"_cpu", "_db_size", b"_db_size", "_db_size_in_use", b"_db_size_in_use", "_disk_free", b"_disk_free", "_disk_reads", b"_disk_reads", "_disk_size", b"_disk_size", "_last_heard", b"_last_heard", "_last_words", b"_last_words", "_leader_since", b"_leader_since", "_memory", b"_memory", "_quota", b"_quota", "_started", b"_started", "_sync_p50", b"_sync_p50", "_sync_p99", b"_sync_p99", "_wal_disk_free", b"_wal_disk_free", "_wal_disk_size", b"_wal_disk_size", "autopilot", b"autopilot", "backup", b"backup", "behind", b"behind", "call_p99", b"call_p99", "calls", b"calls", "clock_offset", b"clock_offset", "confirmed", b"confirmed", "cpu", b"cpu", "db_size", b"db_size", "db_size_in_use", b"db_size_in_use", "disk_free", b"disk_free", "disk_reads", b"disk_reads", "disk_size", b"disk_size", "integrity", b"integrity", "last_heard", b"last_heard", "last_words", b"last_words", "leader_since", b"leader_since", "memory", b"memory", "quota", b"quota", "started", b"started", "sync_p50", b"sync_p50", "sync_p99", b"sync_p99", "wal_disk_free", b"wal_disk_free", "wal_disk_size", b"wal_disk_size"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_backup", b"_backup", "_behind", b"_behind", "_call_p99", b"_call_p99", "_calls", b"_calls", "_clock_offset", b"_clock_offset", "_confirmed", b"_confirmed", "_cpu", b"_cpu", "_db_size", b"_db_size", "_db_size_in_use", b"_db_size_in_use", "_disk_free", b"_disk_free", "_disk_reads", b"_disk_reads", "_disk_size", b"_disk_size", "_last_heard", b"_last_heard", "_last_words", b"_last_words", "_memory", b"_memory", "_quota", b"_quota", "_started", b"_started", "_sync_p50", b"_sync_p50", "_sync_p99", b"_sync_p99", "_wal_disk_free", b"_wal_disk_free", "_wal_disk_size", b"_wal_disk_size", "alarms", b"alarms", "applied", b"applied", "autopilot", b"autopilot", "backup", b"backup", "behind", b"behind", "build_missing", b"build_missing", "call_p99", b"call_p99", "calls", b"calls", "certificates", b"certificates", "certificates_unknown", b"certificates_unknown", "client_urls", b"client_urls", "clock_offset", b"clock_offset", "cluster_alarms", b"cluster_alarms", "committed", b"committed", "compacted", b"compacted", "confirmed", b"confirmed", "cpu", b"cpu", "data_dir", b"data_dir", "db_size", b"db_size", "db_size_in_use", b"db_size_in_use", "disk_free", b"disk_free", "disk_reads", b"disk_reads", "disk_size", b"disk_size", "from_wheel", b"from_wheel", "has_tokens", b"has_tokens", "heard_words", b"heard_words", "id", b"id", "integrity", b"integrity", "last_heard", b"last_heard", "last_words", b"last_words", "leader", b"leader", "learner", b"learner", "links", b"links", "log_index", b"log_index", "log_term", b"log_term", "managed", b"managed", "memory", b"memory", "name", b"name", "overrides", b"overrides", "peer_urls", b"peer_urls", "quota", b"quota", "quota_reduced", b"quota_reduced", "release", b"release", "repaired", b"repaired", "secondhand", b"secondhand", "silence", b"silence", "silence_cause", b"silence_cause", "started", b"started", "state", b"state", "sync_history", b"sync_history", "sync_p50", b"sync_p50", "sync_p99", b"sync_p99", "term", b"term", "version", b"version", "wal_dir", b"wal_dir", "wal_disk_free", b"wal_disk_free", "wal_disk_size", b"wal_disk_size"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_backup", b"_backup", "_behind", b"_behind", "_call_p99", b"_call_p99", "_calls", b"_calls", "_clock_offset", b"_clock_offset", "_confirmed", b"_confirmed", "_cpu", b"_cpu", "_db_size", b"_db_size", "_db_size_in_use", b"_db_size_in_use", "_disk_free", b"_disk_free", "_disk_reads", b"_disk_reads", "_disk_size", b"_disk_size", "_last_heard", b"_last_heard", "_last_words", b"_last_words", "_leader_since", b"_leader_since", "_memory", b"_memory", "_quota", b"_quota", "_started", b"_started", "_sync_p50", b"_sync_p50", "_sync_p99", b"_sync_p99", "_wal_disk_free", b"_wal_disk_free", "_wal_disk_size", b"_wal_disk_size", "alarms", b"alarms", "applied", b"applied", "autopilot", b"autopilot", "backup", b"backup", "behind", b"behind", "build_missing", b"build_missing", "call_p99", b"call_p99", "calls", b"calls", "certificates", b"certificates", "certificates_unknown", b"certificates_unknown", "client_urls", b"client_urls", "clock_offset", b"clock_offset", "cluster_alarms", b"cluster_alarms", "committed", b"committed", "compacted", b"compacted", "confirmed", b"confirmed", "cpu", b"cpu", "data_dir", b"data_dir", "db_size", b"db_size", "db_size_in_use", b"db_size_in_use", "disk_free", b"disk_free", "disk_reads", b"disk_reads", "disk_size", b"disk_size", "from_wheel", b"from_wheel", "has_tokens", b"has_tokens", "heard_words", b"heard_words", "id", b"id", "integrity", b"integrity", "last_heard", b"last_heard", "last_words", b"last_words", "leader", b"leader", "leader_since", b"leader_since", "learner", b"learner", "links", b"links", "log_index", b"log_index", "log_term", b"log_term", "managed", b"managed", "memory", b"memory", "name", b"name", "overrides", b"overrides", "peer_urls", b"peer_urls", "quota", b"quota", "quota_reduced", b"quota_reduced", "release", b"release", "repaired", b"repaired", "secondhand", b"secondhand", "silence", b"silence", "silence_cause", b"silence_cause", "started", b"started", "state", b"state", "sync_history", b"sync_history", "sync_p50", b"sync_p50", "sync_p99", b"sync_p99", "term", b"term", "version", b"version", "wal_dir", b"wal_dir", "wal_disk_free", b"wal_disk_free", "wal_disk_size", b"wal_disk_size"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__backup: _TypeAlias = _typing.Literal["backup"]  # noqa: Y015
     _WhichOneofArgType__backup: _TypeAlias = _typing.Literal["_backup", b"_backup"]  # noqa: Y015
@@ -453,6 +457,8 @@ class MemberReport(_message.Message):
     _WhichOneofArgType__last_heard: _TypeAlias = _typing.Literal["_last_heard", b"_last_heard"]  # noqa: Y015
     _WhichOneofReturnType__last_words: _TypeAlias = _typing.Literal["last_words"]  # noqa: Y015
     _WhichOneofArgType__last_words: _TypeAlias = _typing.Literal["_last_words", b"_last_words"]  # noqa: Y015
+    _WhichOneofReturnType__leader_since: _TypeAlias = _typing.Literal["leader_since"]  # noqa: Y015
+    _WhichOneofArgType__leader_since: _TypeAlias = _typing.Literal["_leader_since", b"_leader_since"]  # noqa: Y015
     _WhichOneofReturnType__memory: _TypeAlias = _typing.Literal["memory"]  # noqa: Y015
     _WhichOneofArgType__memory: _TypeAlias = _typing.Literal["_memory", b"_memory"]  # noqa: Y015
     _WhichOneofReturnType__quota: _TypeAlias = _typing.Literal["quota"]  # noqa: Y015
@@ -495,6 +501,8 @@ class MemberReport(_message.Message):
     def WhichOneof(self, oneof_group: _WhichOneofArgType__last_heard) -> _WhichOneofReturnType__last_heard | None: ...
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__last_words) -> _WhichOneofReturnType__last_words | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__leader_since) -> _WhichOneofReturnType__leader_since | None: ...
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__memory) -> _WhichOneofReturnType__memory | None: ...
     @_typing.overload
@@ -1197,7 +1205,7 @@ class Finding(_message.Message):
     prefix: _builtins.bytes
     @_builtins.property
     def members(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """instead of `member`, for a problem that members have in common"""
+        """further rows, for a problem that members have in common"""
 
     def __init__(
         self,
@@ -1272,6 +1280,15 @@ class EventsResponse(_message.Message):
     HEADER_FIELD_NUMBER: _builtins.int
     EVENTS_FIELD_NUMBER: _builtins.int
     SILENT_FIELD_NUMBER: _builtins.int
+    START_FIELD_NUMBER: _builtins.int
+    MORE_FIELD_NUMBER: _builtins.int
+    RESTRICTED_FIELD_NUMBER: _builtins.int
+    start: _builtins.int
+    """members keep events in memory, and no longer know earlier ones"""
+    more: _builtins.bool
+    """the limit has left out older events"""
+    restricted: _builtins.bool
+    """events that only root may see are left out"""
     @_builtins.property
     def header(self) -> _etcdserverpb_pb2.ResponseHeader: ...
     @_builtins.property
@@ -1286,12 +1303,17 @@ class EventsResponse(_message.Message):
         header: _etcdserverpb_pb2.ResponseHeader | None = ...,
         events: _abc.Iterable[Global___Event] | None = ...,
         silent: _abc.Iterable[Global___Silence] | None = ...,
+        start: _builtins.int | None = ...,
+        more: _builtins.bool = ...,
+        restricted: _builtins.bool = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_start", b"_start", "header", b"header", "start", b"start"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["events", b"events", "header", b"header", "silent", b"silent"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_start", b"_start", "events", b"events", "header", b"header", "more", b"more", "restricted", b"restricted", "silent", b"silent", "start", b"start"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__start: _TypeAlias = _typing.Literal["start"]  # noqa: Y015
+    _WhichOneofArgType__start: _TypeAlias = _typing.Literal["_start", b"_start"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__start) -> _WhichOneofReturnType__start | None: ...
 
 Global___EventsResponse: _TypeAlias = EventsResponse  # noqa: Y015
 
@@ -1430,6 +1452,7 @@ class TrafficResponse(_message.Message):
     SILENT_FIELD_NUMBER: _builtins.int
     ALL_FIELD_NUMBER: _builtins.int
     JOINT_FIELD_NUMBER: _builtins.int
+    RECORDED_FIELD_NUMBER: _builtins.int
     start: _builtins.int
     """time of the first value of each line"""
     step: _builtins.float
@@ -1462,6 +1485,10 @@ class TrafficResponse(_message.Message):
     def joint(self) -> _containers.RepeatedCompositeFieldContainer[Global___Load]:
         """By user, address, method and prefix together. Members need these to merge their responses."""
 
+    @_builtins.property
+    def recorded(self) -> _containers.RepeatedScalarFieldContainer[_builtins.float]:
+        """In responses to `local` requests: the seconds of each step that the member has recorded."""
+
     def __init__(
         self,
         *,
@@ -1478,10 +1505,11 @@ class TrafficResponse(_message.Message):
         silent: _abc.Iterable[Global___Silence] | None = ...,
         all: Global___Load | None = ...,
         joint: _abc.Iterable[Global___Load] | None = ...,
+        recorded: _abc.Iterable[_builtins.float] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["all", b"all", "header", b"header"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["addresses", b"addresses", "all", b"all", "header", b"header", "joint", b"joint", "lines", b"lines", "methods", b"methods", "prefixes", b"prefixes", "senders", b"senders", "silent", b"silent", "slowest", b"slowest", "start", b"start", "step", b"step", "users", b"users"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["addresses", b"addresses", "all", b"all", "header", b"header", "joint", b"joint", "lines", b"lines", "methods", b"methods", "prefixes", b"prefixes", "recorded", b"recorded", "senders", b"senders", "silent", b"silent", "slowest", b"slowest", "start", b"start", "step", b"step", "users", b"users"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -44,6 +44,17 @@ def run_events(invocation: Invocation) -> int:
             f"{format_short_time(event.time):>12}  {_SEVERITY_LABELS.get(event.severity, '')}"
             f"{escape_for_terminal(event.text)}\n"
         )
+    _print_gaps(response, since)
+    return 0
+
+
+def _print_gaps(response: pb.EventsResponse, since: int) -> None:
     for unreachable in response.silent:
         print_stderr(f"no events from {unreachable.name}: {unreachable.reason}")
-    return 0
+    if response.more:
+        print_stderr(f"only the newest {len(response.events):,} events are shown")
+    elif response.start > since:
+        start = format_short_time(response.start)
+        print_stderr(f"events before {start} are unknown: members keep them only in memory")
+    if response.restricted:
+        print_stderr("only root sees the events about keys, users and backups")

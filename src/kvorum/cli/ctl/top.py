@@ -30,6 +30,7 @@ from kvorum.common.gocompat.text_format import format_byte_size
 from kvorum.common.stdio import escape_for_terminal
 from kvorum.pb import etcdserverpb as pb
 from kvorum.pb import insightpb
+from kvorum.sidecar.insight.rules.cluster_state import compute_lag
 
 if TYPE_CHECKING:
     from rich.console import RenderableType
@@ -197,6 +198,7 @@ class MemberMetricsSampler:
             role = "leader"
         rates = format_rates(before, sample) if before else [""] * 5
         offset = (self._clock_offsets or {}).get(status.header.member_id)
+        lag = compute_lag(committed, status.raftAppliedIndex, is_leader=role == "leader")
         watches = sample.metrics.sum_samples("etcd_debugging_mvcc_watcher_total")
         return (
             self._names[url],
@@ -207,7 +209,7 @@ class MemberMetricsSampler:
             format_byte_size(int(sample.metrics.sum_samples("process_resident_memory_bytes"))),
             format_byte_size(status.dbSize),
             format_byte_size(status.dbSizeInUse),
-            f"{max(0, committed - status.raftAppliedIndex):,}",
+            f"{lag:,}",
             "-" if offset is None else f"{offset:+.2f} s",
         )
 

@@ -34,8 +34,6 @@ from kvorum.member.ipc.sidecar_messages import (
     ServerActivityReport,
 )
 from kvorum.pb import etcdserverpb as pb
-from kvorum.sidecar.insight.fsync_latency import FsyncLatencyTracker
-from kvorum.sidecar.insight.rules.thresholds import SLOW_FSYNC_SECONDS
 from kvorum.sidecar.insight.sidecar_context import SidecarContext
 
 MAX_EVENTS: Final = 2000
@@ -50,8 +48,8 @@ MAX_ONGOING_EVENTS: Final = 100
 start new events."""
 MAX_TEXT_CHARS: Final = 1000
 """Maximum length of an event's text in characters. It can contain several names."""
-FAST_POLLS_TO_RECOVER: Final = 30
-"""A disk counts as fast again after half a minute without a slow sync."""
+OUTAGE_SECONDS: Final = 3.0
+"""Seconds without a leader that count as an outage. An ordinary election takes less."""
 
 # The values of Event.Kind and Severity. The module that defines them is only loaded on demand.
 KIND_MEMBERS, KIND_KEYS, KIND_USERS, KIND_SPACE, _, KIND_BACKUPS, KIND_AUTOPILOT = range(7)
@@ -129,7 +127,11 @@ class ClusterEventLog:
         self._member_names: dict[int, str] = {}
         self._ongoing: dict[tuple[str, str, bytes], ClusterEventRecord] = {}
         self._leader = 0
+        self._election = (0, 0.0)
+        """The last term in which this member was elected, and when."""
         self._leaderless_since: float | None = None
+        self._is_outage_recorded = False
+        self._recording_since: float | None = None
         self._is_already_logged = False
 
     def record(self, event: ClusterEventRecord) -> None:
@@ -138,7 +140,22 @@ class ClusterEventLog:
             log = lg.info if event.severity == SEVERITY_OK else lg.warn
             log("event", event=event.text, user=event.user, member=event.member)
 
+    @property
+    def start(self) -> float:
+        """The Unix time before which events are unknown."""
+        if len(self.events) == MAX_EVENTS:
+            return self.events[0].time
+        return self._recording_since or self._context.started_at
+
+    def get_election_time(self, term: int) -> float | None:
+        """Return the Unix time at which this member became the leader of a term, if known."""
+        return self._election[1] if self._election[0] == term else None
+
     def observe(self, report: ServerActivityReport) -> None:
+        if self._recording_since is None:
+            # A sidecar that was restarted receives only the latest reports.
+            is_first = report.sequence == 1
+            self._recording_since = self._context.started_at if is_first else report.time
         # Keep the names of removed members, because the event of their removal needs them.
         for member in report.members or ():
             self._member_names[member.id] = (
@@ -149,6 +166,7 @@ class ClusterEventLog:
             handler = _EVENT_HANDLERS.get(event.kind)
             if handler is not None and event.outcome != OUTCOME_REJECTED:
                 handler(self, event)
+        self._record_outage_if_due(report.time)
         self._is_already_logged = False
 
     def _get_member_name(self, member: int) -> str:
@@ -235,26 +253,54 @@ class ClusterEventLog:
 
     def _on_leader_changed(self, event: ClusterEvent) -> None:
         """Record that the leader has changed or been lost."""
-        leader, term, is_self, was_transferred = event.content
-        previous, now = self._leader, event.time
+        leader, term, is_self, _ = event.content
         if not leader:
-            self._leaderless_since = self._leaderless_since or now
+            self._leaderless_since = self._leaderless_since or event.time
             return
-        self._leader = leader
-        leaderless_seconds, self._leaderless_since = now - (self._leaderless_since or now), None
+        if is_self:
+            self._election = term, event.time
+        self._record_end_of_outage(event.time)
         # A follower that has just started does not know when its leader was elected.
-        if leader == previous or (not previous and not is_self):
-            return
+        if is_self or self._leader not in (0, leader):
+            text, name = self._describe_election(event), self._get_member_name(leader)
+            self.record(ClusterEventRecord(event.time, text, f"term {term}", member=name))
+        self._leader, self._leaderless_since = leader, None
+
+    def _describe_election(self, event: ClusterEvent) -> str:
+        leader, _, is_self, was_transferred = event.content
         text = f"{self._get_member_name(leader)} became leader"
-        # Only the new leader knows why.
-        if is_self and previous not in (0, leader):
+        # Only the new leader knows why, and how long it took. A follower may have been cut off.
+        if not is_self or not self._leader:
+            return text
+        if self._leader == leader:
+            text += " again"
+        else:
             reason = "handed over leadership" if was_transferred else "did not respond"
-            text += f" because {self._get_member_name(previous)} {reason}"
-        if leaderless_seconds >= 1:
-            text += f", after {leaderless_seconds:,.0f} s without a leader"
-        self.record(
-            ClusterEventRecord(now, text, f"term {term}", member=self._get_member_name(leader))
-        )
+            text += f" because {self._get_member_name(self._leader)} {reason}"
+        seconds = event.time - (self._leaderless_since or event.time)
+        return f"{text}, after {seconds:,.0f} s without a leader" if seconds >= 1 else text
+
+    def _record_outage_if_due(self, now: float) -> None:
+        """Record that this member has lost its leader for longer than an election takes. It cannot
+        tell whether the others have one."""
+        since, name = self._leaderless_since, self._context.config.name
+        if not self._leader or since is None or self._is_outage_recorded:
+            return
+        if now - since >= OUTAGE_SECONDS:
+            self._is_outage_recorded = True
+            text = f"{name} lost contact with the majority: writes through it fail"
+            event_id = f"outage {name} {since}"
+            self.record(
+                ClusterEventRecord(since, text, event_id, severity=SEVERITY_FAILING, member=name)
+            )
+
+    def _record_end_of_outage(self, now: float) -> None:
+        self._record_outage_if_due(now)
+        since, name = self._leaderless_since, self._context.config.name
+        if since is not None and self._is_outage_recorded:
+            self._is_outage_recorded = False
+            text = f"{name} is in contact with a majority again, after {now - since:,.0f} s"
+            self.record(ClusterEventRecord(now, text, f"outage {name} {now}", member=name))
 
     def _on_record_repaired(self, event: ClusterEvent) -> None:
         self.repair_count += 1
@@ -352,52 +398,6 @@ _EVENT_HANDLERS: Final = {
     "downgrade_info_set": ClusterEventLog._on_downgrade,
     **dict.fromkeys(_AUTH_EVENT_TEMPLATES, ClusterEventLog._on_auth_change),
 }
-
-
-class SlowDiskDetector:
-    """Records when the disk with this member's log becomes slow, and when it is fast again. The
-    owner calls `poll` every second."""
-
-    def __init__(
-        self, context: SidecarContext, fsync_latency: FsyncLatencyTracker, events: ClusterEventLog
-    ) -> None:
-        self._context, self._fsync_latency, self._events = context, fsync_latency, events
-        self._baseline_seconds = 0.0
-        self._was_slow = False
-        self._fast_polls = 0
-        self._slow_since: float | None = None
-
-    def poll(self) -> None:
-        seconds = self._fsync_latency.get_recent_quantile(0.99)
-        if seconds is None:
-            return
-        is_slow, was_slow = seconds >= SLOW_FSYNC_SECONDS, self._was_slow
-        self._was_slow = is_slow
-        self._fast_polls = 0 if is_slow else self._fast_polls + 1
-        if self._slow_since is None:
-            if not is_slow:
-                self._baseline_seconds = seconds
-            # Ignore a disk that is slow only for a moment.
-            elif was_slow:
-                self._slow_since = self._context.unix_time()
-                self._record_event(
-                    f"rose from {_format_ms(self._baseline_seconds)} to {_format_ms(seconds)}",
-                    SEVERITY_WARNING,
-                )
-        elif self._fast_polls >= FAST_POLLS_TO_RECOVER:
-            self._slow_since = None
-            self._record_event(f"is back to {_format_ms(seconds)}", SEVERITY_OK)
-
-    def _record_event(self, description: str, severity: int) -> None:
-        name, now = self._context.config.name, self._context.unix_time()
-        text = f"{name}'s log sync time {description}"
-        self._events.record(
-            ClusterEventRecord(now, text, f"disk {name} {now}", severity=severity, member=name)
-        )
-
-
-def _format_ms(seconds: float) -> str:
-    return f"{seconds * 1000:.0f} ms"
 
 
 def _get_first_address(urls: tuple[str, ...]) -> str:

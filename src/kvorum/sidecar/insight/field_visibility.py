@@ -53,7 +53,7 @@ FIELD_VISIBILITY: Final[Mapping[str, _FieldVisibility]] = {
         " behind sync_p50 sync_p99 sync_history clock_offset db_size db_size_in_use quota disk_free"
         " disk_size certificates calls call_p99 alarms memory cpu term leader learner backup"
         " repaired integrity autopilot overrides wal_disk_free wal_disk_size disk_reads"
-        " quota_reduced"
+        " quota_reduced leader_since"
         " links secondhand log_term log_index confirmed cluster_alarms certificates_unknown",
         root="data_dir wal_dir",
     ),
@@ -89,13 +89,13 @@ FIELD_VISIBILITY: Final[Mapping[str, _FieldVisibility]] = {
         readers="prefix",
         root="user address",
     ),
-    "insightpb.EventsResponse": _FieldVisibility("header events silent"),
+    "insightpb.EventsResponse": _FieldVisibility("header events silent start more restricted"),
     # Most events are visible only to root: see `handlers.events`.
     "insightpb.Event": _FieldVisibility(
         "time kind severity text member revision id", root="user prefix"
     ),
     "insightpb.TrafficResponse": _FieldVisibility(
-        "header start step lines all silent",
+        "header start step lines all silent recorded",
         root="users addresses methods prefixes senders slowest joint",
     ),
     "insightpb.Line": _FieldVisibility("quantity member chosen values times"),

@@ -6,14 +6,13 @@ from typing import Final
 
 from kvorum.member.ipc import to_server
 from kvorum.member.ipc.key_truncation import truncate_key, truncate_label
-from kvorum.sidecar.insight.key_prefix_totals import merge_smallest_totals
 from kvorum.sidecar.insight.sidecar_context import SidecarContext
 from kvorum.sidecar.insight.traffic_history import (
     MAX_SENDERS,
     TrafficCostTotals,
     TrafficGroupKey,
     UsageBySender,
-    generalize_traffic_source,
+    merge_smallest_senders,
 )
 
 CACHE_TTL_SECONDS: Final = 10.0
@@ -47,6 +46,6 @@ class OpenWatchCounter:
             )
             usages.setdefault(sender, TrafficCostTotals()).watches += watches * total / sampled
             if len(usages) > 4 * MAX_SENDERS:
-                merge_smallest_totals(usages, MAX_SENDERS, generalize_traffic_source)
-        merge_smallest_totals(usages, MAX_SENDERS, generalize_traffic_source)
+                merge_smallest_senders(usages, MAX_SENDERS)
+        merge_smallest_senders(usages, MAX_SENDERS)
         return usages

@@ -15,13 +15,14 @@ from kvorum.member.ipc.sidecar_messages import ServerActivityReport
 from kvorum.member.ipc.to_sidecar import HttpResponseTuple
 from kvorum.sidecar.insight.cached_result import CachedResult
 from kvorum.sidecar.insight.cpu_budget import CpuBudget
-from kvorum.sidecar.insight.event_log import ClusterEventLog, SlowDiskDetector
+from kvorum.sidecar.insight.event_log import ClusterEventLog
 from kvorum.sidecar.insight.field_visibility import AccessLevel, redact_message
 from kvorum.sidecar.insight.health_tracker import HealthTracker
 from kvorum.sidecar.insight.lease_owners import LeaseOwnerTracker
 from kvorum.sidecar.insight.peer_client import PeerClient
 from kvorum.sidecar.insight.revision_authors import RevisionAuthorTracker
 from kvorum.sidecar.insight.sidecar_context import SidecarContext
+from kvorum.sidecar.insight.slow_disk_detector import SlowDiskDetector
 from kvorum.sidecar.insight.space_scheduler import SpaceScheduler
 from kvorum.sidecar.insight.space_tracker import MIN_GROWTH_WINDOW_SECONDS, SpaceUsageTracker
 from kvorum.sidecar.insight.traffic_recorder import TrafficRecorder

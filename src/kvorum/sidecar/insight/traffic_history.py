@@ -60,12 +60,17 @@ class TrafficGroupKey(NamedTuple):
     prefix: Prefix
 
 
+def _shorten_prefix(sender: TrafficGroupKey) -> TrafficGroupKey | None:
+    user, address, method, prefix = sender
+    parent = get_parent_prefix(prefix)
+    return None if parent is None else TrafficGroupKey(user, address, method, parent)
+
+
 def generalize_traffic_source(sender: TrafficGroupKey) -> TrafficGroupKey | None:
     """Return the broader sender to which a small one is added, or None if there is none."""
+    if (shortened := _shorten_prefix(sender)) is not None:
+        return shortened
     user, address, method, prefix = sender
-    parent_prefix = get_parent_prefix(prefix)
-    if parent_prefix is not None:
-        return TrafficGroupKey(user, address, method, parent_prefix)
     if address != OTHERS_LABEL:
         return TrafficGroupKey(user, OTHERS_LABEL, method, prefix)
     return (
@@ -109,6 +114,15 @@ class TrafficCostTotals:
 UsageBySender = dict[TrafficGroupKey, TrafficCostTotals]
 
 
+def merge_smallest_senders(usages: UsageBySender, limit: int) -> None:
+    """Merge senders until at most ``limit`` are left. Clients only lose their names if there are so
+    many that they would leave too little room for prefixes."""
+    if len(usages) > limit:
+        has_many_clients = len({sender[:3] for sender in usages}) > limit // 2
+        get_parent = generalize_traffic_source if has_many_clients else _shorten_prefix
+        merge_smallest_totals(usages, limit, get_parent)
+
+
 class SlowRequest(NamedTuple):
     """A call that took ``seconds`` and finished at ``time``. ``steps`` lists what took long."""
 
@@ -147,7 +161,7 @@ def make_traffic_period(
     start: int, seconds: int, usages: UsageBySender, slowest: Iterable[SlowRequest]
 ) -> TrafficPeriod:
     """Create a period. This may merge the smallest senders in ``usages``."""
-    merge_smallest_totals(usages, MAX_SENDERS, generalize_traffic_source)
+    merge_smallest_senders(usages, MAX_SENDERS)
     total = TrafficCostTotals()
     for usage in usages.values():
         total.add(usage)
@@ -190,7 +204,7 @@ class TrafficHistory:
             existing = self._minute_usages.setdefault(sender, usage)
             if existing is not usage:
                 existing.add(usage)
-        merge_smallest_totals(self._minute_usages, 2 * MAX_SENDERS, generalize_traffic_source)
+        merge_smallest_senders(self._minute_usages, 2 * MAX_SENDERS)
 
     def _flush_minute(self, start: int) -> None:
         # Keep minutes without calls, too. Otherwise, charts would show a gap instead of zero.

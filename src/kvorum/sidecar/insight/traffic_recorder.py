@@ -19,7 +19,6 @@ from kvorum.member.ipc.sidecar_messages import (
     SampledRpcRecord,
     ServerActivityReport,
 )
-from kvorum.sidecar.insight.key_prefix_totals import merge_smallest_totals
 from kvorum.sidecar.insight.traffic_history import (
     INTERVAL_SECONDS,
     MAX_SENDERS,
@@ -31,9 +30,9 @@ from kvorum.sidecar.insight.traffic_history import (
     TrafficHistory,
     TrafficPeriod,
     UsageBySender,
-    generalize_traffic_source,
     get_latency_bucket,
     make_traffic_period,
+    merge_smallest_senders,
 )
 
 MAX_ACTIVE_SENDERS: Final = 2 * MAX_SENDERS
@@ -111,7 +110,7 @@ class TrafficRecorder:
         usage = usages.get(sender)
         if usage is None:
             if len(usages) >= MAX_ACTIVE_SENDERS:
-                merge_smallest_totals(usages, MAX_ACTIVE_SENDERS // 2, generalize_traffic_source)
+                merge_smallest_senders(usages, MAX_ACTIVE_SENDERS // 2)
             usage = usages.setdefault(sender, TrafficCostTotals())
         return usage
 

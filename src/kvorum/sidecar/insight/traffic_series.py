@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Sequence
+from itertools import zip_longest
 from typing import Final, NamedTuple
 
 from kvorum.pb import insightpb as pb
@@ -56,32 +57,32 @@ class TrafficSeries:
     def __init__(self, grid: ChartTimeAxis) -> None:
         self.grid = grid
         self._totals = [TrafficCostTotals() for _ in range(grid.size)]
-        self._covered_seconds = [0.0] * grid.size
+        self.covered_seconds = [0.0] * grid.size
 
     def add(self, time: float, seconds: float, usage: TrafficCostTotals) -> None:
         index = self.grid.get_step_index(time)
         if 0 <= index < self.grid.size:
             self._totals[index].add(usage)
-            self._covered_seconds[index] += seconds
+            self.covered_seconds[index] += seconds
 
-    def merge_peer_rates(self, time: float, rates: TrafficCostTotals) -> None:
-        """Add the rates that another member reports for a step."""
+    def merge_peer_rates(self, time: float, rates: TrafficCostTotals, share: float) -> None:
+        """Add the rates that another member reports for a ``share`` of a step."""
         index = self.grid.get_step_index(time)
         if 0 <= index < self.grid.size:
-            self._totals[index].add(rates)
-            self._covered_seconds[index] = 1.0
+            self._totals[index].add(rates, share)
+            self.covered_seconds[index] = 1.0
 
     def set_last_point(self, rates: TrafficCostTotals, *, has_data: bool) -> None:
         """Replace the last value with the current rates, as in the tables."""
         self._totals[-1] = rates
-        self._covered_seconds[-1] = 1.0 if has_data else 0.0
+        self.covered_seconds[-1] = 1.0 if has_data else 0.0
 
     def to_chart_lines(self, member: str, *, filtered: bool) -> list[pb.Line]:
         """Return one line for each quantity."""
         calls, size, seconds = (
             pb.Line(quantity=quantity, member=member, chosen=filtered) for quantity in QUANTITIES
         )
-        for usage, covered in zip(self._totals, self._covered_seconds, strict=True):
+        for usage, covered in zip(self._totals, self.covered_seconds, strict=True):
             calls.values.append(usage.calls / covered if covered else UNKNOWN_VALUE)
             size.values.append(usage.bytes / covered if covered else UNKNOWN_VALUE)
             seconds.values.append(estimate_latency_quantile(usage.times, 0.99))
@@ -91,15 +92,24 @@ class TrafficSeries:
         return [calls, size, seconds]
 
 
+def get_recorded_share(seconds: float, longest: float) -> float:
+    """Return the weight of a member's rate in a total, if it has recorded only ``seconds`` of the
+    time. Members of earlier releases do not report them."""
+    return seconds / longest if seconds else 1.0
+
+
 def sum_member_series(
-    grid: ChartTimeAxis, responses: Iterable[pb.TrafficResponse], *, filtered: bool
+    grid: ChartTimeAxis, responses: Sequence[pb.TrafficResponse], *, filtered: bool
 ) -> list[pb.Line]:
     """Return the total of the members' lines."""
     total = TrafficSeries(grid)
+    # A member with a different release may use different steps.
+    responses = [response for response in responses if response.step == grid.step]
+    recorded = (response.recorded for response in responses)
+    longest = [max(seconds) for seconds in zip_longest(*recorded, fillvalue=0.0)]
     for response in responses:
-        # A member with a different release may use different steps.
-        if response.step != grid.step:
-            continue
+        # The last value is the current rate, however much of its step has passed.
+        shares = dict(enumerate(map(get_recorded_share, response.recorded[:-1], longest)))
         calls, size, seconds = (
             next(
                 line
@@ -115,5 +125,5 @@ def sum_member_series(
                 times = seconds.times[index]
                 usage.times = dict(zip(times.buckets, times.calls, strict=True))
                 time = response.start / 1000 + (index + 0.5) * grid.step
-                total.merge_peer_rates(time, usage)
+                total.merge_peer_rates(time, usage, shares.get(index, 1.0))
     return total.to_chart_lines("", filtered=filtered)

@@ -18,6 +18,7 @@ from kvorum.pb import insightpb as pb
 from kvorum.sidecar.insight import event_log
 from kvorum.sidecar.insight.handlers.events import ClusterEventsHandler, deduplicate_events
 from kvorum.sidecar.insight.peer_client import PeerResult
+from kvorum.sidecar.insight.slow_disk_detector import FAST_POLLS_TO_RECOVER
 from kvorum.testing import Cluster, Member
 from tests.harness.auth_enabled_member import auth_rpc
 from tests.harness.embedded_member import async_test, run_embedded_member
@@ -217,7 +218,7 @@ async def test_disk_slowdown_and_recovery_are_logged(tmp_path: Path) -> None:
         run_disk_checks(0.3, 3)
         [slow] = (await get_event_texts(member))[initial_count:]
         assert slow.startswith("m's log sync time rose from 5 ms to ")
-        run_disk_checks(0.005, event_log.FAST_POLLS_TO_RECOVER)
+        run_disk_checks(0.005, FAST_POLLS_TO_RECOVER)
         assert (await get_event_texts(member))[-1] == "m's log sync time is back to 5 ms"
 
 

@@ -23,7 +23,11 @@ from kvorum.client.plan import Endpoint
 from kvorum.client.rpc_methods import MEMBER_LIST, RANGE
 from kvorum.pb import etcdserverpb as etcdpb
 from kvorum.pb import insightpb as pb
-from kvorum.sidecar.insight.rules.cluster_state import ClusterState, reconcile_member_reports
+from kvorum.sidecar.insight.rules.cluster_state import (
+    ClusterState,
+    compute_lag,
+    reconcile_member_reports,
+)
 from kvorum.sidecar.insight.rules.remediation import mark_never_started
 
 SAMPLE_INTERVAL_SECONDS: Final = 1.0
@@ -63,7 +67,8 @@ def probe_cluster_state(invocation: Invocation) -> ClusterState:
     committed = max((report.committed for report in reports), default=0)
     for report in reports:
         if not report.silence:
-            report.behind = max(0, committed - report.applied)
+            is_leader = report.state == pb.MemberReport.LEADER
+            report.behind = compute_lag(committed, report.applied, is_leader=is_leader)
             report.confirmed = report.client_urls[0] in confirmed
     revision = max((sample.status.header.revision for sample in samples), default=0)
     return ClusterState(reconcile_member_reports(reports), round(time.time() * 1000), revision)

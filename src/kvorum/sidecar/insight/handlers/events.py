@@ -22,14 +22,23 @@ class ClusterEventsHandler(FanOutHandler):
     request_type = pb.EventsRequest
 
     async def handle_local(self, request: pb.EventsRequest) -> pb.EventsResponse:
-        events = map(event_to_proto, reversed(self.insight.events.events))
-        return pb.EventsResponse(events=filter_events(events, request))
+        log = self.insight.events
+        # An outage is recorded some seconds after its start.
+        events = sorted(log.events, key=lambda event: event.time)
+        response = select_events(map(event_to_proto, reversed(events)), request)
+        response.start = round(log.start * 1000)
+        return response
 
     def merge_responses(
         self, request: pb.EventsRequest, responses: Sequence[pb.EventsResponse]
     ) -> pb.EventsResponse:
         events = deduplicate_events(chain.from_iterable(response.events for response in responses))
-        return pb.EventsResponse(events=filter_events(events, request))
+        merged = select_events(events, request)
+        merged.more |= any(response.more for response in responses)
+        # Members of earlier releases do not report it.
+        if starts := [response.start for response in responses if response.HasField("start")]:
+            merged.start = min(starts)
+        return merged
 
     async def build_public_response(self, request: pb.EventsRequest) -> pb.EventsResponse:
         full_response = await super().handle(request)
@@ -40,16 +49,19 @@ class ClusterEventsHandler(FanOutHandler):
             for event in full_response.events
             if event.kind in _PUBLIC_EVENT_KINDS and not event.user
         ]
-        response = pb.EventsResponse(events=allowed, silent=full_response.silent)
+        # All requests are served from this response, so older events are out of their reach.
+        start = full_response.events[-1].time if full_response.more else full_response.start
+        response = pb.EventsResponse(events=allowed, silent=full_response.silent, start=start)
         redact_message(self.access_level, response)
         return response
 
     def filter_public_response(
         self, request: pb.EventsRequest, public_response: pb.EventsResponse
     ) -> pb.EventsResponse:
-        return pb.EventsResponse(
-            events=filter_events(public_response.events, request), silent=public_response.silent
-        )
+        response = select_events(public_response.events, request)
+        response.silent.extend(public_response.silent)
+        response.start, response.restricted = public_response.start, True
+        return response
 
 
 _PUBLIC_EVENT_KINDS: Final = (pb.Event.MEMBERS, pb.Event.SPACE, pb.Event.AUTOPILOT)
@@ -75,8 +87,10 @@ def deduplicate_events(events: Iterable[pb.Event]) -> list[pb.Event]:
     return sorted(by_id.values(), key=lambda event: -event.time)
 
 
-def filter_events(events: Iterable[pb.Event], request: pb.EventsRequest) -> list[pb.Event]:
+def select_events(events: Iterable[pb.Event], request: pb.EventsRequest) -> pb.EventsResponse:
     """Return the events that match a request. ``events`` must have the newest first."""
     until = request.until or float("inf")
+    limit = min(request.limit, MAX_EVENTS) if request.limit > 0 else DEFAULT_LIMIT
     matching = (event for event in events if request.since <= event.time <= until)
-    return list(islice(matching, min(request.limit or DEFAULT_LIMIT, MAX_EVENTS)))
+    selected = list(islice(matching, limit + 1))
+    return pb.EventsResponse(events=selected[:limit], more=len(selected) > limit)

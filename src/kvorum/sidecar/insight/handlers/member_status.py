@@ -25,7 +25,11 @@ from kvorum.sidecar.insight.exit_reports import attach_exit_reports, exit_report
 from kvorum.sidecar.insight.handlers.base import InsightHandler
 from kvorum.sidecar.insight.health_tracker import LATENCY_WINDOW_SECONDS
 from kvorum.sidecar.insight.peer_client import ETCD_MEMBER_REASON, PEER_TIMEOUT_SECONDS, PeerResult
-from kvorum.sidecar.insight.rules.cluster_state import reconcile_member_reports
+from kvorum.sidecar.insight.rules.cluster_state import (
+    ClusterState,
+    compute_lag,
+    reconcile_member_reports,
+)
 from kvorum.sidecar.insight.rules.remediation import mark_never_started
 from kvorum.sidecar.insight.rules.report_sanitizer import sanitize_member_report
 from kvorum.sidecar.insight.traffic_history import estimate_latency_quantile
@@ -126,6 +130,8 @@ class MemberStatusHandler(InsightHandler):
         report.compacted = max(0, status.compacted)
         report.state, report.learner = _get_raft_role(status, local_member), local_member.is_learner
         report.term, report.leader = status.term, status.leader
+        if status.is_leader and (elected_at := self.insight.events.get_election_time(status.term)):
+            report.leader_since = round(elected_at * 1000)
         report.committed, report.applied = status.committed, status.applied
         report.log_term, report.log_index = status.last_entry
         for member, alarm in status.alarms:
@@ -286,12 +292,18 @@ def _compute_min_clock_offset(observed_offset: float, round_trip: float) -> floa
 def _set_replication_lag(reports: list[pb.MemberReport], status: ServerStatus) -> None:
     """Set how far each member is behind the one that has committed the most. If a member has not
     responded, the leader knows which entries it has."""
-    committed = max(report.committed for report in reports)
+    cluster = ClusterState(reports, 0)
+    if not cluster.has_majority:
+        return  # the missing members may be any number of entries ahead
+    committed, leader = max(report.committed for report in reports), cluster.leader
     for report in reports:
         # Until a member has responded to this leader, its position is unknown.
         index = report.applied or status.match_indexes.get(MemberID(report.id))
-        if index:
-            report.behind = max(0, committed - index)
+        if report is leader:
+            # Members that have responded later know of later entries, but only from this one.
+            report.behind = compute_lag(report.committed, report.applied, is_leader=True)
+        elif index:
+            report.behind = compute_lag(committed, index, is_leader=False)
 
 
 def _sanitize_peer_report(member: ClusterMember, report: pb.MemberReport) -> pb.MemberReport:

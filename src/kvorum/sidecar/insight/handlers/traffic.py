@@ -14,7 +14,6 @@ from kvorum.pb import insightpb as pb
 from kvorum.sidecar.insight.handlers.base import FanOutHandler
 from kvorum.sidecar.insight.key_prefix_totals import (
     find_dominant_prefix,
-    merge_smallest_totals,
     select_top_prefixes,
     sum_under_prefixes,
 )
@@ -28,11 +27,12 @@ from kvorum.sidecar.insight.traffic_history import (
     TrafficGroupKey,
     TrafficPeriod,
     UsageBySender,
-    generalize_traffic_source,
+    merge_smallest_senders,
 )
 from kvorum.sidecar.insight.traffic_series import (
     ChartTimeAxis,
     TrafficSeries,
+    get_recorded_share,
     make_time_grid,
     sum_member_series,
 )
@@ -100,6 +100,7 @@ class TrafficHandler(FanOutHandler):
             for sender, usage in rates.items():
                 if matches_filters(sender, filters):
                     current.add(usage)
+            response.recorded[:] = series.covered_seconds
             series.set_last_point(current, has_data=has_data)
             response.lines.extend(
                 series.to_chart_lines(self.context.config.name, filtered=filtered)
@@ -194,12 +195,27 @@ class TrafficHandler(FanOutHandler):
         for line in merged.lines:
             # These are large, and only needed to merge the lines of several members.
             del line.times[:]
+        if request.average:
+            _average_over_same_time(responses)
         merged.joint.extend(load for response in responses for load in response.joint)
         slow = (call for response in responses for call in response.slowest)
         merged.slowest.extend(
             nlargest(_get_row_limit(request), slow, key=lambda call: call.seconds)
         )
         return merged
+
+
+def _average_over_same_time(responses: Sequence[pb.TrafficResponse]) -> None:
+    """Convert each member's averages over the time that it has recorded to averages over the
+    longest such time. Otherwise, they could not be added up."""
+    recorded = [sum(response.recorded) for response in responses]
+    for response, seconds in zip(responses, recorded, strict=True):
+        weight = get_recorded_share(seconds, max(recorded))
+        for load in response.joint:
+            load.calls *= weight
+            load.bytes *= weight
+            load.errors *= weight
+            load.seconds *= weight
 
 
 def _compute_weighted_rates(periods: Sequence[tuple[float, TrafficPeriod]]) -> UsageBySender:
@@ -209,7 +225,7 @@ def _compute_weighted_rates(periods: Sequence[tuple[float, TrafficPeriod]]) -> U
     for weight, period in periods:
         for sender, usage in period.iter_usage_by_sender():
             rates.setdefault(sender, TrafficCostTotals()).add(usage, weight / total)
-    merge_smallest_totals(rates, MAX_REPORTED_SENDERS, generalize_traffic_source)
+    merge_smallest_senders(rates, MAX_REPORTED_SENDERS)
     return rates
 
 

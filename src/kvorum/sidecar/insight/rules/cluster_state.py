@@ -197,6 +197,13 @@ def _get_latest_alarms(reports: Sequence[pb.MemberReport]) -> Sequence[pb.Alarm]
     return max(candidates, key=lambda report: report.applied).cluster_alarms if candidates else None
 
 
+def compute_lag(committed: int, applied: int, *, is_leader: bool) -> int:
+    """Return how many entries a member is behind. A leader has every entry, and only lags if it
+    cannot apply them as fast as they arrive."""
+    lag = max(0, committed - applied)
+    return 0 if is_leader and lag < LAG_THRESHOLD_ENTRIES else lag
+
+
 def has_stopped(member: pb.MemberReport) -> bool:
     """Whether a member is known not to run. Otherwise, it may only be cut off."""
     return member.silence_cause == pb.MemberReport.REFUSED
