@@ -167,8 +167,8 @@ def test_pages_render_many_members_and_events(open_tab: TabFactory, axe: str) ->
     responses["insight/events"] = {"events": [make_event("10:44", long_text)] * 1000}
     tab.mock_responses(responses, DEGRADED_TIME)
     page = tab.open("#/events")
-    expect(page.get_by_text("1000 in the last")).to_be_visible()
-    expect(page.get_by_role("button", name="800 more")).to_be_visible()
+    expect(page.get_by_text("1,000 in the last")).to_be_visible()
+    expect(page.get_by_text("200 of 1,000 are shown")).to_be_visible()
     tab.screenshot_and_check("state-many-events", axe)
     tab.open("#/members")
     tab.screenshot_and_check("state-many-members", axe)

@@ -31,7 +31,7 @@ export function DataState({ state, children }) {
   }
   const silent = /** @type {{ silent?: pb.Silence[] } | undefined} */ (response)?.silent ?? [];
   return html`${rpcError && at && html`<${Unknown}>This is from <${Time} at=${at} />, and could not be updated: ${rpcError.message}<//>`}
-    ${silent.length > 0 && html`<${Unknown}>The data of ${silent.map(({ name }) => name).join(" and ")} is missing, because ${silent.length > 1 ? "they do" : "it does"} not respond.<//>`}
+    ${silent.length > 0 && html`<${Unknown}>The data of ${silent.map(({ name, reason }) => `${name} (${reason})`).join(" and ")} is missing.<//>`}
     ${children}`;
 }
 

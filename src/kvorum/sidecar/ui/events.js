@@ -1,10 +1,11 @@
 // A list of events.
 
 import { SeverityIcon, Time, html } from "./components.js";
+import { Unknown } from "./data_state.js";
 import { toNumber } from "./format.js";
 
-/** @param {{ events?: pb.Event[] }} props undefined while loading */
-export function EventList({ events }) {
+/** @param {{ events?: pb.Event[], empty?: string }} props `events` is undefined while loading */
+export function EventList({ events, empty = "No changes." }) {
   return html`<ol class="events">
     ${events?.map(
       ({ time, severity = "SOUND", text: description }) =>
@@ -12,6 +13,16 @@ export function EventList({ events }) {
           <${Time} at=${toNumber(time)} />${severity === "SOUND" ? html`<span></span>` : html`<${SeverityIcon} severity=${severity} />`}<span>${description}</span>
         </li>`,
     )}
-    ${!events?.length && html`<li class="quiet nothing">${events ? "No changes." : "–"}</li>`}
+    ${!events?.length && html`<li class="quiet nothing">${events ? empty : "–"}</li>`}
   </ol>`;
+}
+
+/**
+ * Follows a list of events, and says which ones it cannot have.
+ * @param {{ response?: pb.EventsResponse, since: number }} props `since` is when the list should start
+ */
+export function MissingEvents({ response = {}, since }) {
+  const start = toNumber(response.start);
+  return html`${start > since && !response.more && html`<${Unknown}>Events before <${Time} at=${start} /> are unknown. Members keep them only in memory.<//>`}
+    ${response.restricted && html`<p class="refused"><${SeverityIcon} severity="LOCK" /> Only root sees the events about keys, users and backups.</p>`}`;
 }

@@ -1,11 +1,16 @@
 // The findings of Diagnose, and which cells they highlight. Pages do not have thresholds of their own.
 
-import { useQuery } from "./queries.js";
+import { computed } from "@preact/signals";
+import { useMemo } from "preact/hooks";
+
+import { clock, outage, useQuery } from "./queries.js";
 
 /** @typedef {import("./components.js").Severity} Severity */
 
 /** Seconds between two diagnoses. */
 const POLL_INTERVAL_SECONDS = 3;
+/** Seconds after which a diagnosis no longer counts as the present state. A request to a frozen member fails only later. */
+const MAX_AGE_SECONDS = 7;
 
 /** From the least to the most severe. */
 const SEVERITY_ORDER = /** @type {const} */ (["SOUND", "NOTE", "LATER", "UNKNOWN", "WARNING", "FAILING"]);
@@ -13,6 +18,14 @@ const SEVERITY_ORDER = /** @type {const} */ (["SOUND", "NOTE", "LATER", "UNKNOWN
 /** Return the diagnosis, which includes the state of all members. @returns {import("./queries.js").QueryState<"insight/diagnose">} */
 export function useDiagnosis() {
   return useQuery("insight/diagnose", {}, POLL_INTERVAL_SECONDS);
+}
+
+/** Whether there is a diagnosis, but it may no longer be true. */
+export function useIsDiagnosisOld() {
+  const { response, at = 0, rpcError } = useDiagnosis();
+  // Reading the clock directly would render the caller every second.
+  const isOverdue = useMemo(() => computed(() => clock.value - at > MAX_AGE_SECONDS * 1000), [at]).value;
+  return Boolean(response && (isOverdue || rpcError || outage.value));
 }
 
 /** Return the findings that have not been resolved. */

@@ -21,6 +21,11 @@ export function formatCount(value) {
   return Math.round(Number(value)).toLocaleString("en-US").replace("-", "−");
 }
 
+/** 1 key, or 3,500 keys @param {string | number} count */
+export function formatKeyCount(count) {
+  return `${formatCount(count)} ${Number(count) === 1 ? "key" : "keys"}`;
+}
+
 /** A rate, with a decimal place if it is low: 1,240, 0.2 or <0.1 @param {number} value */
 export function formatRate(value) {
   if (value > 0 && value < 0.05) return "<0.1";

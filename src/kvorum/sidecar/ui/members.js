@@ -9,7 +9,7 @@ import { formatAge, formatCount, formatDuration, formatOffset, formatPercent, fo
 /** @typedef {import("./table.js").Column<pb.MemberReport>} MemberColumn */
 
 /** The figures that mean nothing for a local store. */
-const CLUSTER_FIGURES = ["State", "Behind", "Clock", "Certificate", "Data last agreed"];
+const CLUSTER_FIGURES = ["State", "Leader since", "Behind", "Clock", "Certificate", "Data last agreed"];
 
 /** Whether to show a column or a row about members. @param {{ header: unknown }} figure */
 export function isRelevant({ header }) {
@@ -21,8 +21,9 @@ export function isOffline({ state = "SILENT" }) {
   return state === "SILENT";
 }
 
-/** A member's state in words. @param {pb.MemberReport} member */
-export function formatState({ state = "SILENT" }) {
+/** A member's state in words. @param {pb.MemberReport} member @param {boolean} isOld whether the report is out of date */
+export function formatState({ state = "SILENT" }, isOld) {
+  if (isOld) return "unknown";
   return state === "SILENT" ? "offline" : state.toLowerCase();
 }
 
@@ -64,14 +65,15 @@ function getQuotaUsage({ db_size: size, quota }) {
  * Return the columns of the table of members.
  * @param {pb.Finding[]} findings
  * @param {number} now
+ * @param {boolean} isOld whether the reports are out of date
  * @returns {MemberColumn[]}
  */
-export function buildMemberColumns(findings, now) {
+export function buildMemberColumns(findings, now, isOld) {
   /** @param {(keyof pb.MemberReport)[]} fields @returns {(member: pb.MemberReport) => import("./components.js").Severity | undefined} */
   const mark = (...fields) => (member) => getCellSeverity(findings, member, ...fields);
   return [
     { header: "Member", cell: ({ name }) => html`<b><${Wrappable} text=${name} /></b>`, mark: mark("id", "name") },
-    { header: "State", cell: formatState, mark: mark("state", "silence", "alarms") },
+    { header: "State", cell: (member) => formatState(member, isOld), mark: mark("state", "silence", "alarms") },
     { header: "Behind", isNumeric: true, cell: ({ behind }) => formatIfDefined(behind, formatCount), mark: mark("behind", "applied") },
     {
       header: "Log sync p99",

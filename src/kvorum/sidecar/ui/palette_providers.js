@@ -6,7 +6,7 @@ import { hasLetterShortcuts, showShortcutHelp, toggleLetterShortcuts } from "./h
 import { applyTheme, saveSetting } from "./theme.js";
 import { PAGES } from "./pages.js";
 import { buildUrl } from "./route.js";
-import { decodeKey, encodeKey, formatCount, formatSize, shellQuote } from "./format.js";
+import { decodeKey, encodeKey, formatKeyCount, formatSize, shellQuote } from "./format.js";
 
 /**
  * @typedef {object} PaletteResult has one of `to`, `copy` and `run`
@@ -51,7 +51,7 @@ async function findKeys(text) {
   return nodes.map(({ name, is_key: isKey, keys: keyCount, value_size: bytes }) => {
     const key = decodeKey(name);
     const to = isKey ? buildUrl("keys", { k: key }) : buildUrl("keys", { below: key });
-    return { group: "Keys", text: key, note: isKey ? formatSize(bytes ?? 0) : `${formatCount(keyCount ?? 0)} keys`, to };
+    return { group: "Keys", text: key, note: isKey ? formatSize(bytes ?? 0) : formatKeyCount(keyCount ?? 0), to };
   });
 }
 

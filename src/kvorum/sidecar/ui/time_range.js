@@ -2,6 +2,7 @@
 
 import { clock } from "./queries.js";
 import { ChoiceLinks, html } from "./components.js";
+import { Unknown } from "./data_state.js";
 import { buildUrlWithParams, route } from "./route.js";
 import { useDiagnosis } from "./findings.js";
 import { formatShortTime, toNumber } from "./format.js";
@@ -24,9 +25,24 @@ const TIME_RANGES = {
  * @returns {TimeRange & { until?: number }} `until` is in milliseconds, and absent if the range ends now
  */
 export function getSelectedTimeRange(parameter, defaultRange) {
-  const { [parameter]: name = defaultRange, until } = route.value.params;
-  const range = TIME_RANGES[name] ?? /** @type {TimeRange} */ (TIME_RANGES[defaultRange]);
-  return { ...range, until: Number(until) || undefined };
+  const { [parameter]: name = defaultRange } = route.value.params;
+  const range = /** @type {TimeRange} */ (TIME_RANGES[Object.hasOwn(TIME_RANGES, name) ? name : defaultRange]);
+  return { ...range, until: parseUntil() };
+}
+
+/** Milliseconds by which a link from another member may be ahead of this member's clock. */
+const MAX_CLOCK_DIFFERENCE_MS = 60_000;
+
+/** Return `until` from the address, unless it is not a time in the past. Times since 2001 have 13 digits. */
+function parseUntil() {
+  const text = route.value.params["until"] ?? "";
+  return /^[1-9]\d{12}$/.test(text) && Number(text) <= clock.peek() + MAX_CLOCK_DIFFERENCE_MS ? Number(text) : undefined;
+}
+
+/** Says so if the page ignores the time in its address. */
+export function InvalidTimeNotice() {
+  if (!route.value.params["until"] || parseUntil()) return null;
+  return html`<${Unknown}>The address does not name a time in the past, so this page shows the present.<//>`;
 }
 
 /** The ranges for a new cluster, in seconds. There are only two, because each change of the range reloads the charts. */

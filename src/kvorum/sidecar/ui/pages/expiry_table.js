@@ -3,6 +3,7 @@
 import { useQuery } from "../queries.js";
 import { getCellSeverity, getMaxSeverity, useDiagnosis, useFindings } from "../findings.js";
 import { Section, Wrappable, html } from "../components.js";
+import { DataState } from "../data_state.js";
 import { Table } from "../table.js";
 import { decodeKey, formatAge, formatDate, formatList, toNumber } from "../format.js";
 
@@ -20,7 +21,7 @@ export function ExpiresNext({ rows, intervalSeconds }) {
   const leaseQuery = useQuery("insight/held", { limit: String(rows), ending: true }, intervalSeconds);
   const { response, at = 0 } = useDiagnosis();
   const findings = useFindings();
-  const isKnown = (leaseQuery.response?.leases ?? []).every(({ left }) => left !== undefined);
+  const isLoading = !leaseQuery.response && !leaseQuery.rpcError;
   const expiries = [...listLeaseExpiries(leaseQuery.response), ...listCertExpiries(response?.members ?? [], findings, at)];
   /** @type {import("../table.js").Column<Expiry>[]} */
   const columns = [
@@ -32,12 +33,20 @@ export function ExpiresNext({ rows, intervalSeconds }) {
     <${Table}
       label="Expires next"
       columns=${columns}
-      rows=${response && expiries.sort((a, b) => a.left - b.left).slice(0, rows)}
+      rows=${response && !isLoading ? expiries.sort((a, b) => a.left - b.left).slice(0, rows) : undefined}
       placeholderRows=${rows}
-      empty=${isKnown ? "Nothing expires." : "Without a leader, the expiry times of leases are unknown."}
+      empty=${describeNoExpiries(leaseQuery.response)}
       id=${(/** @type {Expiry} */ { what, of }) => `${what} ${of}`}
     />
+    <${DataState} state=${leaseQuery} />
   <//>`;
+}
+
+/** @param {pb.HeldResponse} [held] */
+function describeNoExpiries(held) {
+  if (!held) return "The expiry times of leases are unknown.";
+  const isKnown = (held.leases ?? []).every(({ left }) => left !== undefined);
+  return isKnown ? "Nothing expires." : "Without a leader, the expiry times of leases are unknown.";
 }
 
 /** Leases whose expiry time is known. Only the leader knows it. @param {pb.HeldResponse} [held] @returns {Expiry[]} */

@@ -5,7 +5,7 @@ import { useDiagnosis } from "../findings.js";
 import { ChoiceLinks, Command, Notice, html } from "../components.js";
 import { buildUrlWithParams, navigate, route } from "../route.js";
 import { SearchField } from "../search.js";
-import { encodeKey, formatCount } from "../format.js";
+import { encodeKey, formatKeyCount } from "../format.js";
 import { KeyDetails } from "./keys/key.js";
 import { PermissionDeniedNotice } from "./keys/permission_denied.js";
 import { INITIAL_NAME_COUNT, KeyTree } from "./keys/tree.js";
@@ -24,7 +24,7 @@ export function Page() {
       <div class="tools">
         <${SearchField}
           label="Key or prefix"
-          hint=${response && !below ? `Key or prefix (${formatCount(response.keys ?? 0)} keys)` : undefined}
+          hint=${response && !below ? `Key or prefix (${formatKeyCount(response.keys ?? 0)})` : undefined}
           text=${below}
           onText=${search}
           onEnter=${(/** @type {string} */ text) => (!text || text.endsWith("/") ? search(text) : navigate(buildUrlWithParams({ k: text, v: undefined, vs: undefined, below: undefined })))}

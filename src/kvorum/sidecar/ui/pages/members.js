@@ -2,7 +2,7 @@
 
 import { outage } from "../queries.js";
 import { Chart } from "../chart.js";
-import { getCellSeverity, getMaxSeverity, isAboutMember, useDiagnosis, useFindings } from "../findings.js";
+import { getCellSeverity, getMaxSeverity, isAboutMember, useDiagnosis, useFindings, useIsDiagnosisOld } from "../findings.js";
 import { serverInfo } from "../gateway.js";
 import { AdviceText, Command, Notice, Section, SeverityIcon, Time, html } from "../components.js";
 import { buildMemberUrl, describeOffline, formatCertLifetime, formatRelease, formatState, isOffline, isRelevant } from "../members.js";
@@ -29,10 +29,11 @@ function formatIfDefined(value, format) {
   return value === undefined ? undefined : format(value);
 }
 
-/** @param {number} now @returns {MetricRow[]} */
-function buildMetricRows(now) {
+/** @param {number} now @param {boolean} isOld @returns {MetricRow[]} */
+function buildMetricRows(now, isOld) {
   return [
-    { header: "State", cell: formatState, fields: ["state", "silence"] },
+    { header: "State", cell: (member) => formatState(member, isOld), fields: ["state", "silence"] },
+    { header: "Leader since", cell: ({ leader_since: since }) => formatIfDefined(since, (time) => html`<${Time} at=${toNumber(time)} />`), fields: [] },
     { header: "Behind", cell: ({ behind }) => formatIfDefined(behind, formatCount), fields: ["behind", "applied"] },
     { header: "Log sync p50", cell: ({ sync_p50: seconds }) => formatIfDefined(seconds, formatDuration), fields: ["sync_p50"] },
     { header: "Log sync p99", cell: ({ sync_p99: seconds }) => formatIfDefined(seconds, formatDuration), fields: ["sync_p99", "sync_history"] },
@@ -72,6 +73,7 @@ export function Page() {
 
 /** @param {{ members?: pb.MemberReport[], chosen?: pb.MemberReport, findings: pb.Finding[], now: number }} props */
 function MemberComparison({ members, chosen, findings, now }) {
+  const isOld = useIsDiagnosisOld();
   /** @type {import("../table.js").Column<MetricRow>[]} */
   const columns = [
     { header: html`<span class="unseen">What</span>`, width: 180, cell: ({ header }) => header },
@@ -85,13 +87,13 @@ function MemberComparison({ members, chosen, findings, now }) {
   ];
   const memberFindings = findings.filter((item) => (chosen ? isAboutMember(item, chosen) : item.member || item.members));
   const offlineMembers = members?.filter(isOffline) ?? [];
-  const respondingText = members && `${members.length - offlineMembers.length} of ${members.length} responding`;
+  const respondingText = members && (isOld ? `as of ${formatTimeOfDay(now)}` : `${members.length - offlineMembers.length} of ${members.length} responding`);
   return html`<${Section}
     title=${chosen ? `${chosen.name} compared to the others` : "Members"}
-    note=${chosen ? [...(chosen.client_urls ?? []), formatState(chosen)].join(", ") : respondingText}
+    note=${chosen ? [...(chosen.client_urls ?? []), formatState(chosen, isOld)].join(", ") : respondingText}
     more=${chosen && chosen.name !== serverInfo.member && html`<${MemberDashboardLink} member=${chosen} />`}
   >
-    <div class="comparison"><${Table} label="Members" columns=${columns} rows=${members && buildMetricRows(now).filter(isRelevant)} placeholderRows=${15} id=${(/** @type {MetricRow} */ { header }) => header} /></div>
+    <div class="comparison"><${Table} label="Members" columns=${columns} rows=${members && buildMetricRows(now, isOld).filter(isRelevant)} placeholderRows=${15} isStale=${() => isOld} id=${(/** @type {MetricRow} */ { header }) => header} /></div>
     ${offlineMembers.map((member) => html`<p class="quiet">${member.name} is not responding. ${describeOffline(member, formatTimeOfDay)}</p>`)}
     ${!outage.value && html`<ul class="steps">${memberFindings.map((item) => html`<${Advice} key=${`${item.rule} ${item.member}`} finding=${item} />`)}</ul>`}
   <//>`;

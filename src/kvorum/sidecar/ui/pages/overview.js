@@ -4,17 +4,18 @@ import { useEffect, useState } from "preact/hooks";
 
 import { clock, outage, useQuery } from "../queries.js";
 import { Chart } from "../chart.js";
-import { EventList } from "../events.js";
-import { getLoadSeverity, useDiagnosis, useFindings } from "../findings.js";
+import { EventList, MissingEvents } from "../events.js";
+import { getLoadSeverity, useDiagnosis, useFindings, useIsDiagnosisOld } from "../findings.js";
 import { AdviceText, Command, Meter, Prefix, Section, SeverityIcon, SeverityText, Time, html } from "../components.js";
 import { buildMemberColumns, buildMemberUrl, describeOffline, isOffline, isRelevant } from "../members.js";
-import { isLocalStore } from "../gateway.js";
+import { isLocalStore, serverInfo } from "../gateway.js";
 import { DataState } from "../data_state.js";
 import { buildUrl, buildUrlWithParams, route } from "../route.js";
 import { Table } from "../table.js";
 import { useFittedRange } from "../time_range.js";
 import { decodeKey, formatDate, formatGrowth, formatHourMinute, formatPercent, formatRate, formatSize, formatTimeOfDay, isToday, toNumber } from "../format.js";
 import { ExpiresNext } from "./expiry_table.js";
+import { TrafficGaps } from "./traffic_gaps.js";
 
 /** @typedef {import("../components.js").Severity} Severity */
 
@@ -28,6 +29,8 @@ const POLL_INTERVAL_SECONDS = 6;
 const FINDING_ROWS = 3;
 /** Lines of "Last hour" and "Earlier today" together. */
 const MAX_EVENTS = 9;
+/** Events to request, in order to count those of the last hour. */
+const MAX_COUNTED_EVENTS = 200;
 const MAX_ROWS = 5;
 
 export function Page() {
@@ -39,8 +42,18 @@ export function Page() {
   `;
 }
 
+/** Return the facts, or placeholders while they are not known. @returns {pb.Fact[]} */
+function useFacts() {
+  const { response, at = 0, rpcError } = useDiagnosis();
+  const isOld = useIsDiagnosisOld();
+  const { facts = [{}, {}, {}, {}] } = response ?? {};
+  if (!isOld && !rpcError) return facts;
+  const detail = response ? `last diagnosis at ${formatTimeOfDay(at)}` : `no diagnosis from ${serverInfo.member}`;
+  return [{ severity: "UNKNOWN", answer: "State unknown", detail }, ...facts.slice(1).map(() => ({}))];
+}
+
 function StatusSummary() {
-  const { facts = [{}, {}, {}, {}] } = useDiagnosis().response ?? {};
+  const facts = useFacts();
   return html`<ul class="facts">
     ${facts.map(({ question = "WRITES", severity = "SOUND", answer, detail, detail_severity: detailSeverity }, index) => {
       const displaySeverity = answer ? severity : "UNKNOWN";
@@ -60,14 +73,19 @@ function StatusSummary() {
 
 function FindingList() {
   const { response, at = 0 } = useDiagnosis();
-  const { findings = [], next = [], checks } = response ?? {};
+  const isOld = useIsDiagnosisOld();
+  const isCurrent = Boolean(response) && !isOld;
+  const { findings: all = [], next = [], checks } = response ?? {};
+  const unresolved = all.filter(({ ended }) => !ended);
+  // Old advice may still help, but old good news would mislead.
+  const findings = isOld ? unresolved : all;
+  const isAllClear = isCurrent && !findings.length;
   const showsAll = route.value.params["findings"] === "all";
   const visible = showsAll ? findings : findings.slice(0, FINDING_ROWS);
-  const unresolved = findings.filter(({ ended }) => !ended);
   const more = findings.length - visible.length;
-  const freeRows = Math.max(0, FINDING_ROWS - visible.length - (findings.length ? 0 : 1));
+  const freeRows = Math.max(0, FINDING_ROWS - visible.length - (isAllClear ? 1 : 0));
   const later = next.slice(0, freeRows);
-  const empty = response ? freeRows - later.length : FINDING_ROWS;
+  const empty = freeRows - later.length;
   return html`<${Section}
     title="What to do"
     name="do-now"
@@ -76,13 +94,12 @@ function FindingList() {
   >
     <ul class="findings">
       ${visible.map((item) => html`<${FindingRow} key=${`${item.rule} ${item.member} ${item.user}`} finding=${item} />`)}
-      ${response &&
-      !findings.length &&
+      ${isAllClear &&
       html`<li class="three">
         <p class="both"><${SeverityIcon} severity="SOUND" /><span><b>No problems found.</b> ${checks} checks passed.</span><span class="quiet when">at ${formatHourMinute(at)}</span></p>
       </li>`}
       ${later.map((item) => html`<${FindingRow} key=${`${item.rule} ${item.member}`} finding=${item} />`)}
-      ${Array.from({ length: empty }, () => html`<li class="three"><p class="both quiet">${!response && "–"}</p></li>`)}
+      ${Array.from({ length: empty }, () => html`<li class="three"><p class="both quiet">${!isCurrent && "–"}</p></li>`)}
     </ul>
     <${FindingAnnouncer} findings=${response && unresolved} />
   <//>`;
@@ -142,10 +159,11 @@ function FindingAnnouncer({ findings }) {
 function MemberTable() {
   const state = useDiagnosis();
   const findings = useFindings();
-  const columns = buildMemberColumns(findings, state.at ?? 0).filter(isRelevant);
+  const isOld = useIsDiagnosisOld();
+  const columns = buildMemberColumns(findings, state.at ?? 0, isOld).filter(isRelevant);
   const members = state.response?.members;
   const scrolls = (members?.length ?? 0) > MAX_ROWS;
-  return html`<${Section} title="Members" name="both members">
+  return html`<${Section} title="Members" note=${isOld && `as of ${formatTimeOfDay(state.at ?? 0)}`} name="both members">
     <${DataState} state=${state}>
       <div class=${scrolls ? "scrolls" : ""} tabindex=${scrolls ? 0 : undefined}>
         <${Table}
@@ -154,6 +172,7 @@ function MemberTable() {
           rows=${members}
           id=${(/** @type {pb.MemberReport} */ { id, name }) => id ?? name ?? ""}
           to=${buildMemberUrl}
+          isStale=${() => isOld}
           mergedCell=${(/** @type {pb.MemberReport} */ member) => isOffline(member) && describeOffline(member, formatTimeOfDay)}
         />
       </div>
@@ -162,20 +181,24 @@ function MemberTable() {
 }
 
 function RecentEvents() {
-  const state = useQuery("insight/events", { limit: "50" }, POLL_INTERVAL_SECONDS);
+  const state = useQuery("insight/events", { limit: String(MAX_COUNTED_EVENTS) }, POLL_INTERVAL_SECONDS);
   const events = state.response && (state.response.events ?? []);
   const now = state.at ?? 0;
   const last = (events ?? []).filter(({ time }) => toNumber(time) > now - HOUR_MS);
   const earlier = (events ?? []).filter(({ time }) => toNumber(time) <= now - HOUR_MS && isToday(toNumber(time), now));
+  const isCountCutOff = state.response?.more && last.length === events?.length;
   const visible = last.slice(0, MAX_EVENTS);
   const rest = earlier.slice(0, Math.max(0, MAX_EVENTS - Math.max(1, visible.length)));
   return html`<div class="changes">
     <${Section}
       title="Last hour"
-      note=${events && `${last.length || "no"} change${last.length === 1 ? "" : "s"}`}
+      note=${events && `${isCountCutOff ? "at least " : ""}${last.length || "no"} change${last.length === 1 ? "" : "s"}`}
       more=${html`<a href="#/events">All events</a>`}
     >
-      <${DataState} state=${state}><${EventList} events=${events && visible} /><//>
+      <${DataState} state=${state}>
+        <${EventList} events=${events && visible} />
+        <${MissingEvents} response=${state.response} since=${now - HOUR_MS} />
+      <//>
     <//>
     ${rest.length > 0 && html`<${Section} title="Earlier today" name="wide"><${EventList} events=${rest} /><//>`}
   </div>`;
@@ -208,6 +231,7 @@ function RequestRateChart() {
   return html`<${Section} title="Requests per second">
     <${DataState} state=${all}>
       <${Chart} title="Requests per second" of="calls" lines=${visible} start=${toNumber(start)} step=${step} notes=${notes} />
+      <${TrafficGaps} response=${all.response} />
     <//>
   <//>`;
 }

@@ -6,13 +6,15 @@ import { getLoadSeverity, useFindings } from "../findings.js";
 import { ChoiceLinks, Prefix, Section, html } from "../components.js";
 import { DataState } from "../data_state.js";
 import { buildUrlWithParams, navigate, route } from "../route.js";
-import { TimeRangePicker, getSelectedTimeRange, useFittedRange } from "../time_range.js";
+import { InvalidTimeNotice, TimeRangePicker, getSelectedTimeRange, useFittedRange } from "../time_range.js";
 import { Table } from "../table.js";
 import { decodeKey, encodeKey, formatDuration, formatRate, formatTimeOfDay, formatTraffic, toNumber } from "../format.js";
+import { TrafficGaps } from "./traffic_gaps.js";
 
 /** Seconds between two requests, per hour of the time range, because members add up the whole range each time. */
 const POLL_INTERVAL_SECONDS = 5;
-const MAX_ROWS = 10;
+/** Rows of each table at first, and at most. */
+const ROWS = { initial: 10, max: 100 };
 
 /** @typedef {"user" | "address" | "method" | "prefix"} FilterKind */
 /** @type {{ kind: FilterKind, header: string, list: "users" | "addresses" | "methods" | "prefixes" }[]} */
@@ -33,7 +35,8 @@ export function Page() {
   );
   // By default, the tables cover the same time as the charts, so that they explain a peak that has passed.
   const average = params["rates"] !== "latest";
-  const request = { range: String(until ? seconds : fittedSeconds), limit: String(MAX_ROWS), average, ...(until && { until: String(until) }), ...chosen };
+  const limit = params["rows"] === "all" ? ROWS.max : ROWS.initial;
+  const request = { range: String(until ? seconds : fittedSeconds), limit: String(limit), average, ...(until && { until: String(until) }), ...chosen };
   const state = useQuery("insight/traffic", request, until ? Infinity : POLL_INTERVAL_SECONDS * Math.ceil(seconds / 3600));
   const name = filters.map(({ kind }) => params[kind]).join(", ");
   return html`
@@ -46,17 +49,26 @@ export function Page() {
       <${RateSummary} response=${state.response} isFiltered=${filters.length > 0} />
       <${TimeRangePicker} parameter="range" defaultRange="1h" names=${["15m", "1h", "6h"]} />
     </div>
+    <${InvalidTimeNotice} />
     <${DataState} state=${state}>
+      <${TrafficGaps} response=${state.response} />
       <div class="two">
         <${TrafficChart} title="Requests per second" of="calls" response=${state.response} name=${name} />
         <${TrafficChart} title="Bytes per second" of="bytes" response=${state.response} name=${name} />
       </div>
-      <${Section} title="Sources" note=${average ? "average over the time in the charts" : "in the last few seconds of the charts"} more=${html`<${RatePicker} average=${average} />`}>
-        <div class="four">${FILTER_KINDS.map((item) => html`<${LoadTable} key=${item.kind} of=${item} response=${state.response} />`)}</div>
-      <//>
+      <${Sources} response=${state.response} average=${average} limit=${limit} />
       <${SlowestRequests} response=${state.response} name=${name} />
     <//>
   `;
+}
+
+/** @param {{ response?: pb.TrafficResponse, average: boolean, limit: number }} props */
+function Sources({ response, average, limit }) {
+  const isCutOff = FILTER_KINDS.some(({ list }) => (response?.[list]?.length ?? 0) >= limit);
+  return html`<${Section} title="Sources" note=${average ? "average over the time in the charts" : "in the last few seconds of the charts"} more=${html`<${RatePicker} average=${average} />`}>
+    <div class="four">${FILTER_KINDS.map((item) => html`<${LoadTable} key=${item.kind} of=${item} response=${response} />`)}</div>
+    ${isCutOff && html`<p class="refused">Each table shows only the ${limit} busiest. ${limit < ROWS.max && html`<a href=${buildUrlWithParams({ rows: "all" })}>Show more</a>`}</p>`}
+  <//>`;
 }
 
 /** @param {{ average: boolean }} props */
@@ -76,7 +88,7 @@ function RateSummary({ response, isFiltered }) {
   const all = last(false);
   const part = last(true);
   if (all === undefined) return null;
-  return html`<span class="quiet">${isFiltered && part !== undefined && `${formatRate(part)} of `}${formatRate(all)} requests per second</span>`;
+  return html`<span class="quiet">${isFiltered && part !== undefined && `${formatRate(part)} of `}${formatRate(all)} ${formatRate(all) === "1" ? "request" : "requests"} per second</span>`;
 }
 
 /** @param {pb.Line} line */
@@ -97,14 +109,22 @@ function FilterForm({ response = {} }) {
     const value = String(new FormData(form).get("filter")).trim();
     if (!value) return;
     form.reset();
-    const isAddress = /^[\da-f]*[.:][\da-f.:]+$/i.test(value);
-    const kind = suggestions.find((item) => item.value === value)?.kind ?? (value.startsWith("/") ? "prefix" : isAddress ? "address" : "user");
-    navigate(buildUrlWithParams({ [kind]: value }));
+    navigate(buildUrlWithParams({ [detectFilterKind(value, suggestions)]: value }));
   };
   return html`<form onSubmit=${add}>
     <input type="search" name="filter" data-search list="known" placeholder="Add a filter" aria-label="Add a filter: a user, an address, a method or a prefix" autocomplete="off" spellcheck=${false} />
     <datalist id="known">${suggestions.map(({ value }) => html`<option value=${value}></option>`)}</datalist>
   </form>`;
+}
+
+/** @param {string} text @param {{ kind: FilterKind, value: string }[]} known the rows of the tables @returns {FilterKind} */
+function detectFilterKind(text, known) {
+  const exact = known.find(({ value }) => value === text);
+  if (exact) return exact.kind;
+  if (/^(\d+(\.\d+){3}|[\da-f]*(:[\da-f]*){2,})$/i.test(text)) return "address";
+  if (/^(Range|Put|DeleteRange|Txn|Watch|Compact|Lease[A-Z]\w+)$/.test(text)) return "method";
+  const isPrefix = /[/:]/.test(text) || known.some(({ kind, value }) => kind === "prefix" && value.startsWith(text));
+  return isPrefix ? "prefix" : "user";
 }
 
 /** @param {pb.Load} load @param {FilterKind} kind */

@@ -123,7 +123,7 @@ function TreeLevel({ prefix, parent, from, depth, order, all }) {
 
 /** A message from the member, as a sentence. @param {string} message */
 function formatSentence(message) {
-  const text = message.replace("kvorum: ", "");
+  const text = message.replace("kvorum: ", "").replace(/\.$/, "");
   return `${text.charAt(0).toUpperCase()}${text.slice(1)}.`;
 }
 
