@@ -21,6 +21,7 @@ def test_dead_endpoints_say_nothing_about_other_members(count: int) -> None:
     assert result.code == 2
     assert f"FAILING  {endpoints[0]} is not responding. Connection refused." in output
     assert "unknown  The state of the rest of the cluster is unknown." in output
+    assert f"Start {endpoints[0]}" in output
     assert "majority" not in output
     assert "voting members" not in output
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from kvorum.pb import insightpb as pb
-from kvorum.sidecar.insight.rules.cluster_state import ClusterState
+from kvorum.sidecar.insight.rules.cluster_state import ClusterState, has_stopped
 from kvorum.sidecar.insight.rules.formatting import join_names, spell_number
 from kvorum.sidecar.insight.rules.rule_engine import diagnose_cluster
 
@@ -34,11 +34,12 @@ def diagnose_endpoints(state: ClusterState) -> pb.DiagnoseResponse:
 
 
 def _make_unknown_finding(state: ClusterState) -> pb.Finding:
-    names = join_names((member.name for member in state.members), "or")
+    stopped = [member.name for member in state.members if has_stopped(member)]
+    step = f" Start {join_names(stopped)} again, unless the address is wrong." if stopped else ""
     return pb.Finding(
         rule="not-asked",
         severity=pb.UNKNOWN,
         fault="The state of the rest of the cluster is unknown.",
-        figures=f"If it has other members than {names}, they may still accept writes. To ask them,"
-        " add their client URLs to --endpoints.",
+        figures="If it has more members, they may still accept writes. To ask them, add their"
+        f" client URLs to --endpoints.{step}",
     )
