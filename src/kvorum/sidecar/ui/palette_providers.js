@@ -8,7 +8,7 @@ import { commands } from "./commands.js";
 import { hasZeroByte } from "./shell.js";
 import { PAGES } from "./pages.js";
 import { buildUrl } from "./route.js";
-import { decodeKey, encodeKey, formatCount, formatSize, revealSpaces } from "./format.js";
+import { decodeKey, encodeKey, formatCount, formatKeyCount, formatSize, revealSpaces } from "./format.js";
 
 /**
  * @typedef {object} PaletteResult has one of `to`, `copy` and `run`
@@ -70,7 +70,7 @@ async function searchKeys(text, searchId) {
 /** @param {pb.TreeNode} node @returns {PaletteResult} */
 function describeNode({ name, is_key: isKey, keys = "0", value_size: bytes = "0" }) {
   const key = decodeKey(name);
-  const note = isKey ? formatSize(bytes) : `${formatCount(keys)} ${keys === "1" ? "key" : "keys"}`;
+  const note = isKey ? formatSize(bytes) : formatKeyCount(keys);
   return { group: "Keys", text: revealSpaces(key), note, to: buildUrl("keys", isKey ? { k: key } : { below: key }) };
 }
 

@@ -8,7 +8,7 @@ import { ChoiceLinks, Command, Notice, html } from "../components.js";
 import { DataState, StaleCopyNotice } from "../data_state.js";
 import { buildUrlWithParams, navigate, route } from "../route.js";
 import { SearchField } from "../search.js";
-import { decodeKey, encodeKey, formatCount } from "../format.js";
+import { decodeKey, encodeKey, formatKeyCount } from "../format.js";
 import { KeyDetails } from "./keys/key.js";
 import { ReadableKeys } from "./keys/permission_denied.js";
 import { INITIAL_NAME_COUNT, KeyTree } from "./keys/tree.js";
@@ -33,7 +33,7 @@ function KeyBrowser() {
       <div class="tools">
         <${SearchField}
           label="Key or prefix"
-          hint=${response && !below ? `Key or prefix (${formatCount(response.keys ?? 0)} ${response.keys === "1" ? "key" : "keys"})` : undefined}
+          hint=${response && !below ? `Key or prefix (${formatKeyCount(response.keys ?? 0)})` : undefined}
           text=${below}
           onText=${search}
           onEnter=${openKeyOrPrefix}
