@@ -55,6 +55,7 @@ EXTRAS = {
 
 COMPILED_MODULES = {
     "bolt": "layout trees",
+    "cli/ctl": "quoted_bytes",
     "common": "fair_queue key_ranges sorting step_timer",
     "common/metrics": "definitions types",
     "http2/client": "connection",

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
+from itertools import chain
 from typing import TYPE_CHECKING, Any, Final
 
-from kvorum.cli.framework.go_format import decode_lossless
+from kvorum.cli.ctl.quoted_bytes import quote_bytes
+from kvorum.cli.framework.go_format import decode_lossless, encode_lossless
 from kvorum.common.gocompat.text_format import quote
 from kvorum.member.alarm import get_alarm_name
 
@@ -18,14 +20,23 @@ _BLANK_LINE: Final = "\n"
 _PERMISSION_TYPES: Final = ("READ", "WRITE", "READWRITE")
 
 
-def format_as_fields(response: Message, *, is_hex: bool = False) -> str:
+def format_as_fields(response: Message, *, is_hex: bool = False) -> Iterator[bytes]:
     get_fields = _FIELD_GETTERS.get(response.DESCRIPTOR.name)
     rows = get_header_fields(getattr(response, "header"), is_hex)  # noqa: B009 - always present
-    return format_field_lines([*rows, *(get_fields(response, is_hex) if get_fields else ())])
+    return _iter_field_lines(chain(rows, get_fields(response, is_hex) if get_fields else ()))
 
 
 def format_field_lines(rows: Iterable[tuple[str, object]]) -> str:
-    return "".join(f'"{name}" : {value}\n' for name, value in rows)
+    """Return a line for each name and value. Values of the type bytes are quoted."""
+    return decode_lossless(b"".join(_iter_field_lines(rows)))
+
+
+def _iter_field_lines(rows: Iterable[tuple[str, object]]) -> Iterator[bytes]:
+    for name, value in rows:
+        if isinstance(value, bytes):
+            yield b'"%b" : %b\n' % (name.encode(), quote_bytes(value))
+        else:
+            yield encode_lossless(f'"{name}" : {value}\n')
 
 
 def get_header_fields(header: Any, is_hex: bool = False) -> list[tuple[str, object]]:
@@ -43,25 +54,23 @@ def _format_id(number: int, is_hex: bool) -> str:
     return f"{number:x}" if is_hex else str(number)
 
 
-def quote_bytes(data: bytes) -> str:
-    return quote(decode_lossless(data))
-
-
 def _get_kv_fields(pair: Any, is_hex: bool, prefix: str = "") -> list[tuple[str, object]]:
     lease = pair.lease
     return [
-        (f"{prefix}Key", quote_bytes(pair.key)),
+        (f"{prefix}Key", pair.key),
         (f"{prefix}CreateRevision", pair.create_revision),
         (f"{prefix}ModRevision", pair.mod_revision),
         (f"{prefix}Version", pair.version),
-        (f"{prefix}Value", quote_bytes(pair.value)),
+        (f"{prefix}Value", pair.value),
         (f"{prefix}Lease", f"{lease:016x}" if is_hex else lease),
     ]
 
 
-def _get_range_fields(response: Any, is_hex: bool) -> list[tuple[str, object]]:
-    rows = [row for pair in response.kvs for row in _get_kv_fields(pair, is_hex)]
-    return [*rows, ("More", str(response.more).lower()), ("Count", response.count)]
+def _get_range_fields(response: Any, is_hex: bool) -> Iterator[tuple[str, object]]:
+    for pair in response.kvs:
+        yield from _get_kv_fields(pair, is_hex)
+    yield "More", str(response.more).lower()
+    yield "Count", response.count
 
 
 def _get_put_fields(response: Any, is_hex: bool) -> list[tuple[str, object]]:
@@ -97,8 +106,8 @@ def _get_role_fields(response: Any, is_hex: bool) -> list[tuple[str, object]]:
     for permission in response.perm:
         # etcdctl prints two spaces before this value.
         rows.append(("PermType", f" {_PERMISSION_TYPES[permission.permType]}"))
-        rows.append(("Key", quote_bytes(permission.key)))
-        rows.append(("RangeEnd", quote_bytes(permission.range_end)))
+        rows.append(("Key", permission.key))
+        rows.append(("RangeEnd", permission.range_end))
     return rows
 
 

@@ -66,15 +66,13 @@ def run_lease_timetolive(invocation: Invocation) -> int:
     if invocation["write-out"] == "simple":
         write_stdout(_format_lease_ttl(response, with_keys=invocation["keys"]))
         return 0
-    from kvorum.cli.ctl.fields_format import quote_bytes
-
     json_fields = {"id": response.ID, "ttl": response.TTL, "granted-ttl": response.grantedTTL}
     rows: list[tuple[str, object]] = [
         ("ID", response.ID),
         ("TTL", response.TTL),
         ("GrantedTTL", response.grantedTTL),
     ]
-    rows += [("Key", quote_bytes(key)) for key in response.keys]
+    rows += [("Key", key) for key in response.keys]
     # Go writes an empty list as null.
     return _print_lease_response(
         invocation, response, {**json_fields, "keys": list(response.keys) or None}, rows
