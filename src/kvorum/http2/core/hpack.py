@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Final
 
-from hpack.huffman_table import HUFFMAN_COMPLETE, HUFFMAN_EMIT_SYMBOL, HUFFMAN_FAIL, HUFFMAN_TABLE
+from hpack import huffman_table
 
 from kvorum.http2.core.frames import ErrorCode, Http2ConnectionError
 from kvorum.http2.core.hpack_static_table import STATIC_TABLE
@@ -70,17 +70,17 @@ def _compute_huffman_transition(state: int, byte: int) -> tuple[int, int, bytes]
     text = b""
     flags = 0
     for nibble in (byte >> 4, byte & 0x0F):
-        state, flags, symbol = HUFFMAN_TABLE[state * 16 + nibble]
-        if flags & HUFFMAN_FAIL:
+        state, flags, symbol = huffman_table.HUFFMAN_TABLE[state * 16 + nibble]
+        if flags & huffman_table.HUFFMAN_FAIL:
             raise _make_compression_error("invalid Huffman code (section 5.2)")
-        if flags & HUFFMAN_EMIT_SYMBOL:
+        if flags & huffman_table.HUFFMAN_EMIT_SYMBOL:
             text += bytes((symbol,))
     return state, flags, text
 
 
 def _decode_huffman(raw: bytes) -> bytes:
     state = 0
-    flags = HUFFMAN_COMPLETE
+    flags = complete = huffman_table.HUFFMAN_COMPLETE
     parts = []
     transitions = _huffman_transitions
     for byte in raw:
@@ -91,7 +91,7 @@ def _decode_huffman(raw: bytes) -> bytes:
         state, flags, text = transition
         parts.append(text)
     # A string must end after a complete symbol, or after less than a byte of padding.
-    if not flags & HUFFMAN_COMPLETE:
+    if not flags & complete:
         raise _make_compression_error("truncated or incorrectly padded Huffman code (section 5.2)")
     return b"".join(parts)
 
