@@ -41,8 +41,15 @@ def require_server_installed(feature: str) -> None:
             "whose files are mixed with those of an earlier version. Run `pip uninstall"
             f" kvorum-server kvorum`, then {_INSTALL_HINT}"
         )
-    elif missing := next((name for name in SERVER_LIBRARIES if not find_spec(name)), None):
+    elif missing := next((name for name in SERVER_LIBRARIES if not _is_installed(name)), None):
         problem = f"but its library {missing} is missing. To get all of them, {_INSTALL_HINT}"
     else:
         return
     raise ImportError(f"{feature} needs the Kvorum server, {problem}")
+
+
+def _is_installed(library: str) -> bool:
+    # Most libraries are next to this package, and searching for them takes much longer.
+    # An entry in sys.modules can hide a library, which only the search notices.
+    neighbor = os.path.join(os.path.dirname(_PACKAGE_DIR), library, "__init__.py")
+    return (library not in sys.modules and os.path.exists(neighbor)) or bool(find_spec(library))
