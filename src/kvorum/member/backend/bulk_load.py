@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Iterable
 from operator import itemgetter
 from pathlib import Path
@@ -10,6 +11,7 @@ from typing import Final
 import lmdb
 
 from kvorum.common.fsync import fsync_directory
+from kvorum.common.tuning import advise_cache
 from kvorum.common.types import KeyValuePair
 from kvorum.member.backend.bucket import Bucket
 from kvorum.member.backend.database import LOCK_SUFFIX, Database
@@ -58,11 +60,21 @@ def write_database(path: Path, batches: Iterable[BucketItems]) -> None:
 def _write_batches(database: Database, batches: Iterable[BucketItems]) -> None:
     """Write the items in transactions of about `BATCH_BYTES`."""
     pending: dict[Bucket, list[KeyValuePair]] = {}
-    size = 0
+    size = written = 0
     for bucket, items in batches:
         pending.setdefault(bucket, []).extend(items)
         size += sum(map(len, map(_get_value, items))) + _ITEM_OVERHEAD_BYTES * len(items)
         if size >= BATCH_BYTES:
             database.write_with_map_growth(database.append, pending.items())
             pending, size = {}, 0
+            written = _start_writeback(database.fd, written)
     database.write_with_map_growth(database.append, pending.items())
+
+
+def _start_writeback(fd: int, start: int) -> int:
+    """Let the disk write the file from ``start`` on, so that the final sync has little left to do.
+    Return the end of the file."""
+    end = os.fstat(fd).st_size
+    # With this advice, Linux starts to write the changed pages. It keeps those in its cache.
+    advise_cache(fd, start, end - start, "DONTNEED")
+    return end
