@@ -2,6 +2,8 @@
 
 Everything is first written to a temporary directory inside the data directory. When it is complete,
 it is renamed to ``member``, so that a data directory never appears complete before it is.
+
+What only some restores need is imported on demand, because imports take much of a restore's time.
 """
 
 from __future__ import annotations
@@ -9,31 +11,25 @@ from __future__ import annotations
 import shutil
 from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple
 
-from kvorum.backup.origin import Origin, save_origin
 from kvorum.common.fsync import durable_rename
 from kvorum.common.log import get_logger
 from kvorum.common.private_files import write_gitignore
 from kvorum.common.reserved_names import UNTIL_RESTORE_TTL
 from kvorum.common.types import Index, Term
-from kvorum.member.auth.store import ROOT
 from kvorum.member.backend import DB_FILE_NAME, Bucket
 from kvorum.member.backend.database import BucketWrites
-from kvorum.member.bootstrap.init_datadir import write_initial_entries
 from kvorum.member.bootstrap.initial_cluster import (
     InitialCluster,
 )
+from kvorum.member.bootstrap.initial_entries import write_initial_entries
+from kvorum.member.file_names import BOLT_FILE_NAME, UNFINISHED_RESTORE_DIR
 from kvorum.member.membership import ClusterMember
 from kvorum.member.membership.v2store import encode_v2_store
-from kvorum.member.mvcc.offline_reader import read_last_revision
 from kvorum.member.mvcc.revision import SCHEDULED_COMPACT_KEY, encode_rev_key
 from kvorum.member.raft.types import ConfState, Entry, Snapshot, SnapshotMetadata
 from kvorum.member.server.apply.meta_bucket import write_consistent_index
-from kvorum.member.server.repair.startup.file_checks import (
-    UNFINISHED_RESTORE_DIR,
-)
-from kvorum.member.server.snapshots.bolt_import import BOLT_FILE_NAME
 from kvorum.member.snap.snapshotter import SnapshotFiles
 from kvorum.member.wal.encoder import SEGMENT_SIZE
 from kvorum.member.wal.log import WAL
@@ -42,6 +38,9 @@ from kvorum.pb import etcdserverpb as pb
 from kvorum.pb import leasepb
 from kvorum.provisioning.database_io import MetaBucketBuffer, copy_database, update_buckets
 from kvorum.provisioning.source_database import SourceDatabase
+
+if TYPE_CHECKING:
+    from kvorum.backup.origin import Origin
 
 lg = get_logger()
 
@@ -102,6 +101,8 @@ def restore_data_dir(
             revoked_leases=target.revoked_leases,
         )
         if target.origin is not None:
+            from kvorum.backup.origin import save_origin
+
             save_origin(temp_dir, target.origin)
         durable_rename(temp_dir, target.data_dir / "member")
     except BaseException:
@@ -122,6 +123,8 @@ def _write_restored_database(
     write_consistent_index(meta, Index(len(initial_members)), Term(1))
     extra = {}
     if target.revision_bump:
+        from kvorum.member.mvcc.offline_reader import read_last_revision
+
         # This record increases the revision. Because of the mark, the first start compacts all
         # earlier revisions, so that watches from there fail instead of missing changes.
         latest = encode_rev_key(
@@ -180,6 +183,8 @@ def write_initial_wal(
 
 
 def _make_revocation(index: int, lease: int) -> Entry:
+    from kvorum.member.auth.store import ROOT
+
     header = pb.RequestHeader(username=ROOT, auth_revision=NEWEST_AUTH_REVISION)
     revoke = pb.LeaseRevokeRequest(ID=lease)
     request = pb.InternalRaftRequest(header=header, lease_revoke=revoke)

@@ -6,17 +6,14 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Final
 
 from kvorum.bolt.errors import BoltError
 from kvorum.cli.framework.errors import CommandError
 from kvorum.common import log
-from kvorum.member.backend import BackendError
+from kvorum.member.backend import DB_FILE_NAME, BackendError
+from kvorum.member.file_names import BOLT_FILE_NAME
 from kvorum.member.snap.errors import SnapError
 from kvorum.member.wal.errors import WALError
-
-ETCD_DB_NAME: Final = "db"
-"""The name of etcd's database in ``member/snap``. Kvorum's is `DB_FILE_NAME`."""
 
 
 @contextmanager
@@ -59,12 +56,11 @@ def get_wal_dir(data_dir: Path) -> Path:
 def find_database_in_data_dir(data_dir: Path) -> Path:
     """Return the database that a Kvorum member would use in this directory. It may not exist.
     Raises `CommandError` if the manifest cannot be read."""
-    # Imported here, because commands that read a backup do not need them.
-    from kvorum.member.backend import DB_FILE_NAME
+    # Imported here, because commands that read a backup do not need it.
     from kvorum.member.server.repair.datadir_manifest import DataDirManifest
 
     kvorum_db = get_snap_dir(data_dir) / DB_FILE_NAME
-    etcd_db = kvorum_db.with_name(ETCD_DB_NAME)
+    etcd_db = kvorum_db.with_name(BOLT_FILE_NAME)
     if kvorum_db.exists():
         return kvorum_db
     # Once Kvorum has run here, a bbolt file is either out of date, or an empty one from etcdutl.

@@ -11,7 +11,6 @@ from kvorum.cli.framework.argparser import Invocation
 from kvorum.cli.framework.errors import EXIT_BAD_ARGS, CommandError, UsageError
 from kvorum.cli.framework.progress_bar import erase_progress, show_progress
 from kvorum.cli.utl.data_dir_files import (
-    ETCD_DB_NAME,
     check_exists,
     find_database_in_data_dir,
     get_snap_dir,
@@ -25,6 +24,7 @@ from kvorum.common.stdio import escape_lines_for_terminal
 from kvorum.config.cluster_settings import QUOTA, get_values, parse_quota
 from kvorum.member.backend import DB_FILE_NAME, Bucket
 from kvorum.member.backend.lmdb_header import is_lmdb_file
+from kvorum.member.file_names import BOLT_FILE_NAME
 from kvorum.member.membership.cluster_version import Version
 from kvorum.member.server.apply.meta_bucket import (
     delete_storage_version,
@@ -130,7 +130,7 @@ def _read_database_index(path: Path, timeout: float) -> int:
 
 def _check_etcd_database_is_not_newer(snap_dir: Path, timeout: float) -> None:
     """Raise `CommandError` if etcd has run since an unfinished start left a converted copy."""
-    etcd_db, kvorum_db = snap_dir / ETCD_DB_NAME, snap_dir / DB_FILE_NAME
+    etcd_db, kvorum_db = snap_dir / BOLT_FILE_NAME, snap_dir / DB_FILE_NAME
     if datadir_manifest.DataDirManifest(snap_dir.parent).data.member_id or not etcd_db.exists():
         return
     try:
@@ -151,7 +151,7 @@ def _convert_to_etcd(data_dir: Path, timeout: float) -> None:
     snap_dir = get_snap_dir(data_dir)
     kvorum_db = snap_dir / DB_FILE_NAME
     if not kvorum_db.exists():
-        _print(f"{snap_dir / ETCD_DB_NAME} already has etcd's format.\n")
+        _print(f"{snap_dir / BOLT_FILE_NAME} already has etcd's format.\n")
         return
     if fault := datadir_manifest.DataDirManifest(snap_dir.parent).data.fault:
         raise CommandError(
@@ -172,7 +172,7 @@ def _convert_to_etcd(data_dir: Path, timeout: float) -> None:
                     replace_atomically(received) as temp_path,
                 ):
                     copy_database(other, temp_path, to_etcd=True)
-        with replace_atomically(snap_dir / ETCD_DB_NAME) as temp_path:
+        with replace_atomically(snap_dir / BOLT_FILE_NAME) as temp_path:
             copy_database(source, temp_path, to_etcd=True)
         # Rename the file last: while it exists, the directory still belongs to a Kvorum member, and
         # this command can be repeated.
@@ -184,7 +184,7 @@ def _convert_to_etcd(data_dir: Path, timeout: float) -> None:
         durable_rename(kvorum_db, backup_path)
     _print(f"etcd can start on {data_dir} now. Kvorum's database is kept as {backup_path}\n")
     quota = parse_quota(settings[QUOTA]) if QUOTA in settings else DEFAULT_QUOTA_BYTES
-    size = (snap_dir / ETCD_DB_NAME).stat().st_size
+    size = (snap_dir / BOLT_FILE_NAME).stat().st_size
     if size > _MAX_QUOTA_USAGE * quota:
         _print(
             f"etcd does not compress values, so its database has {size:,} bytes. If it exceeds"

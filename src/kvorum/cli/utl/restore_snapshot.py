@@ -15,6 +15,7 @@ from kvorum.cli.utl.data_dir_files import (
     translate_file_errors,
 )
 from kvorum.cli.utl.snapshot_digest import DigestVerifier
+from kvorum.common.tuning import tune_malloc
 from kvorum.member.bootstrap.dns_resolver import DnsResolver
 from kvorum.member.bootstrap.initial_cluster import (
     InitialCluster,
@@ -22,11 +23,8 @@ from kvorum.member.bootstrap.initial_cluster import (
     validate_initial_cluster,
 )
 from kvorum.member.bootstrap.url_match import UrlListComparator
+from kvorum.member.file_names import QUARANTINE_SUFFIX, UNFINISHED_RESTORE_DIR
 from kvorum.member.server.errors import StartError
-from kvorum.member.server.repair.startup.file_checks import (
-    QUARANTINE_SUFFIX,
-    UNFINISHED_RESTORE_DIR,
-)
 from kvorum.member.wal.segment_names import QUARANTINE_DIR_PREFIX
 from kvorum.net.urls import URL, parse_initial_cluster, parse_urls
 from kvorum.provisioning.restore import RestoreTarget, list_leases_until_restore, restore_data_dir
@@ -40,6 +38,7 @@ def run_snapshot_restore(invocation: Invocation) -> int:
         raise CommandError("--mark-compacted required if --revision-bump > 0", EXIT_BAD_ARGS)
     target = parse_restore_target(invocation, invocation["initial-cluster-token"])
     backup = Path(invocation.args[0])
+    tune_malloc()  # otherwise, each batch of records would get new memory from the kernel
     with translate_file_errors(), show_progress("Opening the database"):
         if not backup.exists():
             # Opening the file raises an error with the right message.
@@ -96,7 +95,8 @@ def _parse_initial_cluster(invocation: Invocation, token: str) -> InitialCluster
         members = parse_initial_cluster(invocation["initial-cluster"])
         cluster = InitialCluster(invocation["name"], members, token)
         validate_initial_cluster(cluster)
-        asyncio.run(_check_advertised_urls(advertised, cluster))
+        if advertised != members[cluster.name]:  # equal URLs need neither DNS nor asyncio
+            asyncio.run(_check_advertised_urls(advertised, cluster))
     except (ValueError, StartError) as error:
         raise CommandError(str(error)) from None
     return cluster

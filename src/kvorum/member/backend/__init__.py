@@ -24,9 +24,10 @@ from kvorum.member.backend.errors import (
     DefragError,
     ViewClosedError,
 )
+from kvorum.member.file_names import DB_FILE_NAME
 
 if TYPE_CHECKING:
-    from kvorum.member.backend.backend import DB_FILE_NAME, INDEX_FILE_NAME, Backend
+    from kvorum.member.backend.backend import INDEX_FILE_NAME, Backend
     from kvorum.member.backend.derived_index_file import (
         IndexFileTransaction,
         KeyIndexFile,
@@ -39,7 +40,7 @@ if TYPE_CHECKING:
 else:
     # These names are loaded on first use, so that reading a backup needs neither LMDB nor asyncio.
     _EXPORTS_BY_MODULE = {
-        "backend": "DB_FILE_NAME INDEX_FILE_NAME Backend",
+        "backend": "INDEX_FILE_NAME Backend",
         "derived_index_file": (
             "IndexFileTransaction KeyIndexFile KeyValueColumns Throttle split_into_chunks"
         ),

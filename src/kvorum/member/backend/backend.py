@@ -52,11 +52,6 @@ from kvorum.member.backend.read_view import ReadView
 from kvorum.member.backend.reader import BackendReader
 from kvorum.member.backend.record_compression import compress_record
 
-DB_FILE_NAME: Final = "kvorum.mdb"
-"""The name of the database file.
-
-It differs from etcd's ``db``, so that neither server mistakes the other's file for its own.
-"""
 INDEX_FILE_NAME: Final = "index.mdb"
 """The name of the index file, which is built from the database and stored next to it."""
 BATCH_INTERVAL_SECONDS: Final = 0.1

@@ -8,6 +8,6 @@ Start reading at ``startup.py``, which takes one of these paths. Each of them re
 - There is no log, and the cluster is new: ``new_cluster.py``, optionally with DNS or v3 discovery.
 - There is no log, and the cluster is running: ``join.py``, which uses ``peer_queries.py``.
 
-``init_datadir.py`` creates the log and its first entries. ``initial_cluster.py`` and
-``url_match.py`` check the member list in the flags.
+``init_datadir.py`` creates the files, and ``initial_entries.py`` the log's first entries.
+``initial_cluster.py`` and ``url_match.py`` check the member list in the flags.
 """

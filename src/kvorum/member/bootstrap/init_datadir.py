@@ -4,22 +4,18 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Sequence
 from contextlib import ExitStack
 from pathlib import Path
 
 from kvorum.common.fsync import durable_rename
 from kvorum.common.log import get_logger
-from kvorum.common.types import Index, Term
 from kvorum.config import ServerConfig
 from kvorum.member.backend import DB_FILE_NAME, Bucket, CorruptDatabaseError
 from kvorum.member.backend.database import LOCK_SUFFIX, Database
 from kvorum.member.backend.integrity_check import check_file_integrity
 from kvorum.member.backend.raw_file_copy import read_value_from_file
-from kvorum.member.membership import ClusterMember, RaftCluster, conf_change_codec
-from kvorum.member.raft.codec import encode_conf_change
-from kvorum.member.raft.storage import MemoryStorage
-from kvorum.member.raft.types import NONE, Entry, HardState
+from kvorum.member.bootstrap.initial_entries import write_initial_entries
+from kvorum.member.membership import RaftCluster
 from kvorum.member.server.apply.meta_bucket import CONSISTENT_INDEX_KEY
 from kvorum.member.server.bootstrap_result import (
     BootState,
@@ -125,27 +121,3 @@ def _create_database(path: Path) -> None:
             Database(temporary, synced=False).close()
             temporary.with_name(temporary.name + LOCK_SUFFIX).unlink()
             durable_rename(temporary, path)
-
-
-def write_initial_entries(wal: WAL, initial_members: Sequence[ClusterMember]) -> MemoryStorage:
-    """Write one entry for each member in ``initial_members`` to the log, already committed.
-
-    Every member of a new cluster writes the same entries in the same order, so they agree on them
-    without a vote. If ``initial_members`` is empty, the log is empty as well, and the leader of the
-    running cluster will fill it.
-    """
-    storage = MemoryStorage()
-    if not initial_members:
-        return storage
-    ids = [member.id for member in initial_members]
-    assert ids == sorted(set(ids)), ids  # in any other order, the members' logs would differ
-    entries = [
-        Entry(Term(1), Index(index), *encode_conf_change(conf_change_codec.make_add_change(member)))
-        for index, member in enumerate(initial_members, 1)
-    ]
-    # Term 1 without a vote, as after etcd's bootstrap. The first election is for term 2.
-    state = HardState(Term(1), NONE, Index(len(entries)))
-    wal.write(wal.encode(state, entries))
-    storage.set_hard_state(state)
-    storage.append(entries)
-    return storage

@@ -17,7 +17,8 @@ from kvorum.member.backend import DB_FILE_NAME, Backend, CorruptDatabaseError
 from kvorum.member.backend.integrity_check import check_file_integrity
 from kvorum.member.backend.lmdb_header import is_lmdb_file
 from kvorum.member.bootstrap.force_new_cluster import build_forced_cluster_log, drop_stale_entries
-from kvorum.member.bootstrap.init_datadir import write_initial_entries
+from kvorum.member.bootstrap.initial_entries import write_initial_entries
+from kvorum.member.file_names import BOLT_FILE_NAME
 from kvorum.member.membership import ClusterMember, RaftCluster, UnsupportedClusterVersionError
 from kvorum.member.membership.conf_change_codec import find_removed_members, replay_member_ids
 from kvorum.member.raft.storage import MemoryStorage
@@ -63,7 +64,6 @@ from kvorum.member.server.repair.startup.force_new_cluster_guard import (
     should_force_new_cluster,
 )
 from kvorum.member.server.snapshots.bolt_import import (
-    BOLT_FILE_NAME,
     convert_if_bolt,
     import_bolt_database,
     retire_bolt_database,

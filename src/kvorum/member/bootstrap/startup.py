@@ -18,6 +18,7 @@ from kvorum.config import ServerConfig
 from kvorum.member.backend import DB_FILE_NAME
 from kvorum.member.bootstrap.dns_resolver import DnsResolver
 from kvorum.member.bootstrap.init_datadir import has_applied_entries, init_data_dir
+from kvorum.member.file_names import BOLT_FILE_NAME
 from kvorum.member.peer.http_client import HttpClient
 from kvorum.member.server.bootstrap_result import (
     BootState,
@@ -38,7 +39,6 @@ from kvorum.member.server.repair.startup.force_new_cluster_guard import (
     should_force_new_cluster,
     warn_if_force_flag_ignored,
 )
-from kvorum.member.server.snapshots.bolt_import import BOLT_FILE_NAME
 from kvorum.member.wal.segment_names import wal_exists
 
 __all__ = ["BootState", "bootstrap"]

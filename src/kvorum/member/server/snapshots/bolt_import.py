@@ -15,13 +15,12 @@ from kvorum.common.fsync import durable_rename
 from kvorum.common.log import get_logger
 from kvorum.member.backend import Bucket
 from kvorum.member.backend.lmdb_header import is_lmdb_file
+from kvorum.member.file_names import BOLT_FILE_NAME
 from kvorum.member.server.apply.meta_bucket import CONSISTENT_INDEX_KEY
 from kvorum.member.server.errors import BadDataDirectoryError
 
-BOLT_FILE_NAME: Final = "db"
-"""The name of etcd's database in the directory ``member/snap``."""
 RETIRED_BOLT_FILE_NAME: Final = "db.old"
-"""Its name once Kvorum has taken over."""
+"""The name of etcd's database once Kvorum has taken over."""
 
 _PROGRESS_STEPS: Final = 10
 """Number of log lines that show the progress of one conversion."""

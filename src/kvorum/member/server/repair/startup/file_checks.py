@@ -18,7 +18,6 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
 from pathlib import Path
-from typing import Final
 
 from kvorum.common.close_on_fork import fork_lock
 from kvorum.common.disk_errors import BAD_SECTOR_ERRNOS
@@ -43,6 +42,7 @@ from kvorum.member.backend.integrity_check import (
     is_small_file,
 )
 from kvorum.member.backend.raw_file_copy import read_lmdb_file_size
+from kvorum.member.file_names import QUARANTINE_SUFFIX, UNFINISHED_RESTORE_DIR
 from kvorum.member.membership import RaftCluster
 from kvorum.member.mvcc.index.disk_index import peek_last_revision
 from kvorum.member.mvcc.index.layered_index import IndexMismatchError
@@ -57,11 +57,6 @@ from kvorum.member.server.errors import (
 from kvorum.member.server.repair.health import DataHealth, HealthEvent, HealthState
 from kvorum.member.server.repair.startup.force_new_cluster_guard import should_force_new_cluster
 from kvorum.member.wal.segment_names import wal_exists
-
-QUARANTINE_SUFFIX: Final = ".damaged"
-"""The suffix of files and directories that were replaced."""
-UNFINISHED_RESTORE_DIR: Final = "restoring"
-"""The directory that ``snapshot restore`` writes, and renames to ``member`` when it is complete."""
 
 lg = get_logger()
 

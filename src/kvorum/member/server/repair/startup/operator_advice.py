@@ -15,6 +15,7 @@ from kvorum.common.types import MemberID
 from kvorum.config import ServerConfig
 from kvorum.member.backend import DB_FILE_NAME, CorruptDatabaseError, lmdb_pages
 from kvorum.member.backend.integrity_check import RecordChecksumError, check_file_integrity
+from kvorum.member.file_names import QUARANTINE_SUFFIX
 from kvorum.member.membership import ClusterMember, reconfig_checks
 from kvorum.member.server.errors import (
     KeyIndexMismatchError,
@@ -23,9 +24,6 @@ from kvorum.member.server.errors import (
 )
 from kvorum.member.server.repair.health import DataHealth, HealthState
 from kvorum.member.server.repair.peer_client import ClusterView
-from kvorum.member.server.repair.startup.file_checks import (
-    QUARANTINE_SUFFIX,
-)
 from kvorum.member.server.repair.startup.force_new_cluster_guard import should_force_new_cluster
 from kvorum.member.server.repair.startup.replace_db import (
     PEER_ALSO_CORRUPT_MESSAGE,

@@ -33,6 +33,7 @@ from kvorum.member.backend.format_version import has_other_version
 from kvorum.member.backend.integrity_check import RecordChecksumError, check_file_integrity
 from kvorum.member.backend.raw_file_copy import RAW_COPY_FORMAT, read_value_from_file
 from kvorum.member.backend.row_checksums import CHECKSUM_BYTES, checksum_matches
+from kvorum.member.file_names import BOLT_FILE_NAME, QUARANTINE_SUFFIX
 from kvorum.member.membership import RaftCluster, UnsupportedClusterVersionError
 from kvorum.member.membership.conf_change_codec import find_removed_members
 from kvorum.member.membership.v2store import parse_v2_removed_members
@@ -49,12 +50,8 @@ from kvorum.member.server.repair.datadir_manifest import DataDirManifest
 from kvorum.member.server.repair.peer_client import STATUS_NOT_KVORUM, PeerClient
 from kvorum.member.server.repair.record_repair import MAX_BATCH_RECORDS, fetch_peer_records
 from kvorum.member.server.repair.serve_db import DATABASE_PATH, LENGTH_BYTES
-from kvorum.member.server.repair.startup.file_checks import QUARANTINE_SUFFIX, has_content
-from kvorum.member.server.snapshots.bolt_import import (
-    BOLT_FILE_NAME,
-    convert_if_bolt,
-    read_bolt_applied_index,
-)
+from kvorum.member.server.repair.startup.file_checks import has_content
+from kvorum.member.server.snapshots.bolt_import import convert_if_bolt, read_bolt_applied_index
 from kvorum.member.snap.bolt_convert import remove_partial_database
 from kvorum.member.snap.errors import SnapError
 from kvorum.member.snap.snapshotter import TEMPORARY_PREFIX, SnapshotFiles
