@@ -24,13 +24,15 @@ def kvorumctl() -> int:
     gc.set_threshold(_CTL_GC_THRESHOLD)
     _exit_if_server_not_installed()
     from kvorum.cli.framework.deferred_imports import (
+        defer_annotations,
         defer_modules,
         defer_package,
         defer_protobuf_helpers,
     )
 
+    defer_annotations()
     defer_modules("array", "base64", "logging", "random", "selectors", "shlex")
-    defer_package("hpack")
+    defer_package("hpack", "huffman_table")
     defer_protobuf_helpers()
     from kvorum.cli.ctl.main import run_and_exit
 
@@ -39,13 +41,22 @@ def kvorumctl() -> int:
 
 def kvorumutl() -> int:
     _exit_if_server_not_installed()
-    from kvorum.cli.framework.deferred_imports import defer_modules, defer_protobuf_helpers
+    from kvorum.cli.framework.deferred_imports import (
+        defer_annotations,
+        defer_modules,
+        defer_protobuf_helpers,
+    )
 
-    defer_modules("hashlib", "socket", "traceback")
+    defer_annotations()
+    defer_modules("hashlib", "inspect", "random", "shlex", "socket", "traceback")
+    if sys.argv[1:2] == ["snapshot"]:  # others may load uvloop, which imports asyncio's modules
+        defer_modules("asyncio")
     defer_protobuf_helpers()
     from kvorum.cli.utl.main import main
 
-    return main()
+    code = main()
+    gc.freeze()  # otherwise, Python would search all objects for cycles several times as it exits
+    return code
 
 
 def _exit_if_server_not_installed() -> None:

@@ -1,4 +1,4 @@
-"""Tests that reading a backup does not load the server, which would take most of the time."""
+"""Tests that commands on backups do not load the server, which would take most of their time."""
 
 from __future__ import annotations
 
@@ -10,16 +10,34 @@ import pytest
 
 from kvorum.member.snap.bolt_writer import write_bolt_file
 
-SCRIPT = "import sys; from kvorum.entry_points import kvorumutl; kvorumutl(); print(*sys.modules)"
+SCRIPT = """
+import sys, types
+from kvorum.entry_points import kvorumutl
+
+assert kvorumutl() == 0
+print(*(name for name, module in sys.modules.items() if type(module) is types.ModuleType))
+"""
+
+pytestmark = pytest.mark.realtime
 
 
-@pytest.mark.realtime
-def test_snapshot_status_imports_only_required_modules(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.delenv("COVERAGE_PROCESS_CONFIG", raising=False)  # coverage imports some of them
+@pytest.fixture
+def backup(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    monkeypatch.delenv("COVERAGE_PROCESS_CONFIG", raising=False)  # coverage imports some modules
     write_bolt_file(tmp_path / "db", {b"key": []})
-    command = [sys.executable, "-c", SCRIPT, "snapshot", "status", str(tmp_path / "db")]
+    return tmp_path / "db"
+
+
+def test_snapshot_status_imports_only_required_modules(backup: Path) -> None:
+    command = [sys.executable, "-c", SCRIPT, "snapshot", "status", str(backup)]
     status, modules = subprocess.check_output(command, text=True).splitlines()
     assert status.split(", ")[1:3] == ["0", "0"]
     assert not {"asyncio", "lmdb", "logging", "kvorum.member.server"} & set(modules.split())
+
+
+def test_snapshot_restore_imports_only_required_modules(backup: Path) -> None:
+    command = [sys.executable, "-c", SCRIPT, "snapshot", "restore", "db", "--skip-hash-check"]
+    modules = subprocess.check_output(command, text=True, cwd=backup.parent).split()
+    assert (backup.parent / "default.etcd" / "member").exists()
+    server = {"kvorum.config", "kvorum.member.backend.backend", "kvorum.member.mvcc.store"}
+    assert not {"asyncio", "kvorum.backup", *server} & set(modules)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+import typing
 from collections.abc import Iterator
 from importlib import import_module
 from pathlib import Path
@@ -10,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from kvorum import pb
-from kvorum.cli.framework.deferred_imports import defer_modules, defer_package
+from kvorum.cli.framework.deferred_imports import defer_annotations, defer_modules, defer_package
 
 NAME = "deferred_example"
 
@@ -51,6 +52,24 @@ def test_module_of_a_package_is_loaded_alone(loads: Path) -> None:
     assert import_module(f"{NAME}.table").VALUE == 2
     assert loads.read_text() == ""
     assert import_module(NAME).VALUE == 1
+
+
+def test_listed_module_of_a_package_is_loaded_on_first_use(loads: Path) -> None:
+    defer_package(NAME, "table")
+    table = __import__(NAME, fromlist=["table"]).table
+    assert f"{NAME}.table" not in sys.modules
+    assert table.VALUE == 2
+    assert loads.read_text() == ""
+
+
+def test_deferred_annotations_can_be_evaluated(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(typing, "compile", compile, raising=False)  # removed after the test
+    defer_annotations()
+
+    class Example(typing.NamedTuple):
+        path: Path | None
+
+    assert typing.get_type_hints(Example) == {"path": Path | None}
 
 
 def test_no_protocol_needs_the_helpers_that_are_left_out() -> None:

@@ -7,6 +7,7 @@ This affects the whole process, so only the entry points of the tools may use it
 from __future__ import annotations
 
 import sys
+import typing
 from _thread import allocate_lock
 from importlib import import_module
 from importlib.util import find_spec
@@ -38,13 +39,15 @@ def defer_modules(*names: str) -> None:
         sys.modules.setdefault(name, _DeferredModule(name))
 
 
-def defer_package(name: str) -> None:
+def defer_package(name: str, *modules: str) -> None:
     """Like `defer_modules`, but importing a module of the package does not load the rest of it.
-    That module must not use the names in the package's ``__init__``."""
+    That module must not use the names in the package's ``__init__``. The ``modules`` of the
+    package are deferred, too, for code that uses ``from package import module``."""
     spec = find_spec(name)
     if spec is not None and spec.submodule_search_locations:
         package = _DeferredModule(name)
         package.__path__ = spec.submodule_search_locations
+        vars(package).update({module: _DeferredModule(f"{name}.{module}") for module in modules})
         sys.modules.setdefault(name, package)
 
 
@@ -55,3 +58,9 @@ def defer_protobuf_helpers() -> None:
     # protobuf looks up each new message class in this table.
     vars(helpers)["WKTBASES"] = {}
     sys.modules.setdefault(helpers.__name__, helpers)
+
+
+def defer_annotations() -> None:
+    """Keep `typing` from compiling the annotation of each field of a NamedTuple. It only passes the
+    result to ``eval``, which also accepts the text. Python 3.14 defers this by itself."""
+    vars(typing)["compile"] = lambda source, *_: source
