@@ -250,7 +250,7 @@ class FakeLmdbTransaction:
 
 
 class FakeLmdbCursor:
-    """A position in a table's sorted keys. The keys must not change while the cursor is in use."""
+    """A position in a table's sorted keys. After a change of the keys, it must be set again."""
 
     def __init__(self, transaction: FakeLmdbTransaction, db: bytes | None) -> None:
         self._transaction = transaction
@@ -267,6 +267,12 @@ class FakeLmdbCursor:
 
     def set_range(self, key: bytes) -> bool:
         return self._seek(bisect_left(self._sorted_keys(), key))
+
+    def set_key(self, key: bytes) -> bool:
+        return self.set_range(key) and self.key() == key
+
+    def delete(self) -> bool:
+        return self._transaction.delete(self.key(), db=self._db)
 
     def first(self) -> bool:
         return self._seek(0)
