@@ -272,6 +272,7 @@ class FakeLmdbCursor:
         return self.set_range(key) and self.key() == key
 
     def delete(self) -> bool:
+        assert self._db is not None
         return self._transaction.delete(self.key(), db=self._db)
 
     def first(self) -> bool:
