@@ -93,6 +93,7 @@ nav:
       - reference/recipes.md
       - reference/embed.md
       - reference/celery.md
+      - reference/benchmarks.md
 
 theme:
   name: material

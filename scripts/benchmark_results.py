@@ -293,6 +293,49 @@ def render_failover(reports: Reports) -> str:
     return FAILOVER_SECTION.format(table=format_table(["", *SERVERS.values()], rows, numeric=2))
 
 
+def select_python_features(reports: Reports, *, is_headline: bool) -> list[Workload]:
+    return [one for one in reports["python-api"]["features"] if one["is_headline"] == is_headline]
+
+
+def get_python_ratio(feature: Workload, metric: str) -> float:
+    return float(feature["kvorum_us"][metric] / feature["peer_us"][metric])
+
+
+def render_python_features(reports: Reports, *, is_headline: bool) -> str:
+    rows = [
+        [
+            feature["name"],
+            *(f"{feature[side]['wall']:,.0f}" for side in ("kvorum_us", "peer_us")),
+            *(f"{get_python_ratio(feature, metric):.2f}" for metric in ("wall", "cpu")),
+        ]
+        for feature in select_python_features(reports, is_headline=is_headline)
+    ]
+    header = ["feature", "Kvorum, µs", "Redis, µs", "ratio", "CPU ratio of all processes"]
+    return format_table(header, rows, numeric=4)
+
+
+def render_python_headline(reports: Reports) -> str:
+    features = select_python_features(reports, is_headline=True)
+    mean = statistics.geometric_mean(get_python_ratio(feature, "wall") for feature in features)
+    return (
+        f"In the geometric mean, a call takes **{mean:.2f} times as long** as with Redis.\n\n"
+        + render_python_features(reports, is_headline=True)
+    )
+
+
+def render_commands(reports: Reports) -> str:
+    rows = [
+        [
+            f"`{command['name'].partition(': ')[2]}`",
+            command["title"],
+            *format_metric(command, "wall_ms"),
+            f"{command['ratios']['wall_ms']:.1f}",
+        ]
+        for command in get_workloads(reports, ["commands"])
+    ]
+    return format_table(["command", "store", "etcd, ms", "Kvorum, ms", "ratio"], rows, numeric=3)
+
+
 def describe_run(context: dict[str, Any]) -> list[str]:
     return [
         context["date"],
@@ -320,6 +363,14 @@ def render_performance_blocks(reports: Reports) -> dict[str, str]:
         "headline": render_headline(reports),
         "overview": render_overview(reports),
         "etcd-wins": render_etcd_wins(reports),
+        "python": render_python_headline(reports),
+    }
+
+
+def render_reference_blocks(reports: Reports) -> dict[str, str]:
+    return {
+        "python-further": render_python_features(reports, is_headline=False),
+        "commands": render_commands(reports),
         "requests": render_request_kinds(reports),
         "tool": render_workloads(select_workloads(reports, "tool-")),
         "kubernetes-requests": render_workloads(select_workloads(reports, "k8s-")),

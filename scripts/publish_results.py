@@ -13,7 +13,12 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, Final
 
-from scripts.benchmark_results import render_charts, render_headline, render_performance_blocks
+from scripts.benchmark_results import (
+    render_charts,
+    render_headline,
+    render_performance_blocks,
+    render_reference_blocks,
+)
 from scripts.large_store_results import render_large_store_blocks, render_large_store_chart
 from scripts.markdown_blocks import fill_blocks, format_table
 
@@ -179,8 +184,9 @@ def render_files() -> dict[Path, str]:
     results, reports = load_results(PUBLISHED_DIR), load_results(PUBLISHED_DIR / "bench")
     pages = {
         "README.md": {"headline": render_headline(reports), "tests": render_test_summary(results)},
-        "docs/evaluate/performance.md": (
-            render_performance_blocks(reports) | render_large_store_blocks(reports)
+        "docs/evaluate/performance.md": render_performance_blocks(reports),
+        "docs/reference/benchmarks.md": (
+            render_reference_blocks(reports) | render_large_store_blocks(reports)
         ),
         "docs/evaluate/how-kvorum-is-tested.md": {
             "conformance": render_comparison(results, "conformance"),
