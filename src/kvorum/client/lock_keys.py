@@ -9,7 +9,9 @@ The keys must come from a watch or a read with values: etcd 3.7 omits leases fro
 from __future__ import annotations
 
 import logging
+import os
 import re
+import socket
 from typing import TYPE_CHECKING, Any, Final
 
 from kvorum.client.errors import InvalidRequest
@@ -19,6 +21,16 @@ if TYPE_CHECKING:
     from kvorum.client.results import Entry, StrOrBytes
 
 log: Final = logging.getLogger("kvorum.client")
+
+
+def get_host_and_pid() -> str:
+    """Return the name of this host and process. As the value of a contender's key, it shows who
+    holds a lock, and that the key belongs to one."""
+    return f"{socket.gethostname()} {os.getpid()}"
+
+
+def is_host_and_pid(value: bytes) -> bool:
+    return bool(re.fullmatch(rb"[\w.-]{1,255} [1-9]\d{0,9}", value))
 
 
 def check_has_lease(entry: Entry[Any], name: StrOrBytes) -> None:

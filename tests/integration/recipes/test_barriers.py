@@ -70,7 +70,7 @@ def test_party_rejoins_after_its_key_is_deleted(db: Client, name: str) -> None:
     """The waiting party registers again, and is released when the second one arrives."""
     with ThreadPoolExecutor(1) as pool:
         waiter = pool.submit(Barrier(db, name, parties=2).wait)
-        wait_for(lambda: db.count(prefix=f"{name}/") == 1, "party at the barrier")
+        wait_for(lambda: db.count(prefix=f"{name}/") > 0, "party at the barrier")
         db.delete(prefix=f"{name}/")
         assert {Barrier(db, name, parties=2).wait(timeout=HANG_SECONDS), waiter.result()} == {0, 1}
 

@@ -173,7 +173,7 @@ def test_waiters_survive_lease_expiry(member: Member, caplog: pytest.LogCaptureF
             pool.submit(asyncio.run, acquire_semaphore()),
             pool.submit(Barrier(short_timeout_db, "meet", 2).wait, ttl=1, timeout=60),
         ]
-        wait_for(lambda: db.count() == 5, "all waiters")
+        wait_for(lambda: db.count() == 6, "all waiters")  # a party has two keys
         member.kill()
         wait_for(lambda: caplog.text.count("was lost") >= 4, "the loss of all leases")
         wait_for(lambda: "the lock 'line' is waiting" in caplog.text, "a failed grant")

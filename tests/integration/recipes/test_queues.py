@@ -48,7 +48,7 @@ def test_each_job_is_processed_once(store: MemberProcess, db: Client, name: str)
         queue.put_many([STOP_JOB] * 3)
         processed = workers.result()
     assert sorted(chain(*processed), key=int) == JOBS
-    assert db.count(prefix=f"{name}/") == 0
+    assert [entry.key for entry in db.range(prefix=f"{name}/")] == [f"{name}/fence"]
 
 
 def test_each_job_is_processed_once_async(store: MemberProcess, name: str) -> None:

@@ -588,7 +588,7 @@ class AsyncClient(Generic[V]):
         every older key that starts with ``name + "/"``. If such a key has no lease, this raises
         InvalidRequest instead.
         """
-        from kvorum.client.aio.lock_resource import get_host_and_pid
+        from kvorum.client.lock_keys import get_host_and_pid
 
         return self.lead(name, value=get_host_and_pid(), ttl=ttl, timeout=timeout, on_lost=on_lost)
 
@@ -638,7 +638,8 @@ class AsyncClient(Generic[V]):
         process ID. The other arguments, and the risk of late writes, are the same as for `lead`.
         """
         from kvorum.client.aio.leader_job import AsyncLeaderJob
-        from kvorum.client.aio.lock_resource import LockSpec, get_host_and_pid
+        from kvorum.client.aio.lock_resource import LockSpec
+        from kvorum.client.lock_keys import get_host_and_pid
 
         value = get_host_and_pid() if value is None else value
         spec = LockSpec(self._view, name, value, ttl)

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import os
-import socket
 from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
@@ -357,8 +356,3 @@ class LockResource(LeaseBackedResource[Lock]):
                 await self._find_predecessor(lock)
         except Error as error:
             log.warning("lease %x: its key is no longer watched: %s", lock.id, error)
-
-
-def get_host_and_pid() -> str:
-    """Return the name of this host and process, to show who holds a lock."""
-    return f"{socket.gethostname()} {os.getpid()}"

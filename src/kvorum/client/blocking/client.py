@@ -586,7 +586,7 @@ class Client(Generic[V]):
         every older key that starts with ``name + "/"``. If such a key has no lease, this raises
         InvalidRequest instead.
         """
-        from kvorum.client.aio.lock_resource import get_host_and_pid
+        from kvorum.client.lock_keys import get_host_and_pid
 
         return self.lead(name, value=get_host_and_pid(), ttl=ttl, timeout=timeout, on_lost=on_lost)
 
@@ -635,8 +635,9 @@ class Client(Generic[V]):
         A forked process neither leads nor campaigns. By default, `value` is the host's name and the
         process ID. The other arguments, and the risk of late writes, are the same as for `lead`.
         """
-        from kvorum.client.aio.lock_resource import LockSpec, get_host_and_pid
+        from kvorum.client.aio.lock_resource import LockSpec
         from kvorum.client.blocking.leader_job import LeaderJob
+        from kvorum.client.lock_keys import get_host_and_pid
 
         value = get_host_and_pid() if value is None else value
         spec = LockSpec(self._view, name, value, ttl)

@@ -38,6 +38,7 @@ from kvorum.client.internal import derive, get_view
 from kvorum.client.txn_ops import EQUAL, Condition
 from kvorum.client.validation import check_callback, check_seconds
 from kvorum.common.backoff import Backoff
+from kvorum.recipes.descriptions import ABOUT_SUFFIX
 
 T = TypeVar("T")
 
@@ -74,6 +75,8 @@ class Fence(NamedTuple):
     prefix: str
     mod_revision: int
     revision: int
+    value: bytes = b""
+    """What the key is overwritten with."""
 
     @classmethod
     def read_from(cls, state: CommitResult, key: str, prefix: str) -> Fence:
@@ -263,9 +266,11 @@ class RecipeCallContext:
             partial(self.db.commit, *ops, when=when, otherwise=otherwise, retry=True)
         )
 
-    async def create_leased_key(self, key: str, lease: Lease, value: str = "") -> None:
-        """Create a key that belongs to the lease, and is written only once."""
-        await self.commit(Put(key, value, lease=lease), when=Key(key).missing)
+    async def create_leased_key(self, key: str, lease: Lease, value: bytes, about: bytes) -> None:
+        """Create a key that belongs to the lease, and is written only once. Another one gets the
+        description ``about``."""
+        puts = Put(key, value, lease=lease), Put(key + ABOUT_SUFFIX, about, lease=lease)
+        await self.commit(*puts, when=Key(key).missing)
 
     async def write_at_most_once(
         self,
@@ -297,7 +302,7 @@ class RecipeCallContext:
             unknown = error
         try:
             written = await self.fence_and_read_history(
-                puts[0].key, Put(fence.key, ""), fence.prefix, fence.revision
+                puts[0].key, Put(fence.key, fence.value), fence.prefix, fence.revision
             )
         except Error:
             raise unknown from None

@@ -25,6 +25,7 @@ from kvorum.client.lock_keys import check_has_lease
 from kvorum.client.validation import check_int, check_nonempty_str
 from kvorum.recipes.aio.call_context import RecipeCallContext, check_client_type
 from kvorum.recipes.claim_types import Partition
+from kvorum.recipes.descriptions import Kind, describe_process
 
 _MAX_PARTITIONS: Final = 1024
 """Every call of `AsyncPartitionAssignment.rebalance` reads one key for each partition."""
@@ -78,7 +79,8 @@ class AsyncPartitions:
 
         async def register_worker(lease: Lease) -> AsyncPartitionAssignment:
             key = _make_worker_key(self._name, lease.id)
-            await context.create_leased_key(key, lease, str(self._count))
+            about = describe_process(Kind.PARTITIONS, self._count)
+            await context.create_leased_key(key, lease, b"%d" % self._count, about)
             state = await context.commit(Get(prefix=f"{self._name}/workers/"))
             for worker in _list_workers(self._name, state):
                 if worker.lease == lease.id:

@@ -11,7 +11,10 @@ The keys below a queue's name are:
 - ``timers/SECONDS/POSITION``: expires when that job is due, so no clocks have to agree. Jobs with
   the same delay are due in order, so workers only look at the first few of each.
 - ``failed/ID``: a job without any attempts left.
+- ``fence``: lets a producer find out what became of a lost request.
 - ``format``: see `kvorum.client.format_marker`.
+
+The values of ``fence`` and of the workers' keys are descriptions (`kvorum.recipes.descriptions`).
 """
 
 from __future__ import annotations
@@ -57,6 +60,7 @@ from kvorum.recipes.aio.call_context import Fence, RecipeCallContext, check_clie
 from kvorum.recipes.aio.queue_hints import CANDIDATE_JOBS, State, get_hints
 from kvorum.recipes.aio.waiting_line import Place, WaitingLine
 from kvorum.recipes.claim_types import Job, Position
+from kvorum.recipes.descriptions import Description, Kind, describe_process
 from kvorum.recipes.recent_state import RecentState
 
 _DUE_JOBS: Final = 8
@@ -70,6 +74,7 @@ _CLEANUP_SECONDS: Final = 2.0
 _RECEIPT_SECONDS: Final = 10
 _DUE_CHECK_SECONDS: Final = 1.0
 """How often a worker that has free jobs also looks for delayed ones."""
+_FENCE_VALUE: Final = Description(Kind.QUEUE).encode()
 
 log: Final = logging.getLogger("kvorum.client")
 
@@ -102,7 +107,8 @@ class AsyncQueue(Generic[V]):
 
     Taking and finishing a job needs two to five requests, however many workers there are. The
     queue is therefore not made for thousands of messages per second. Do not
-    create other keys that start with ``name + "/"``.
+    create other keys that start with ``name + "/"``. One small key stays there when the queue is
+    empty, so that ``kvorumctl queues`` still lists it.
     """
 
     def __init__(
@@ -123,6 +129,7 @@ class AsyncQueue(Generic[V]):
         self._next_due_check = 0.0
         self._hints = get_hints(name)
         self._recent_fence = RecentState[Fence]()
+        self._may_describe = True
         self._line = WaitingLine(f"{name}/waiting/", watched=2)
         self._format_key = Key(f"{name}/{FORMAT_KEY}")
 
@@ -175,24 +182,48 @@ class AsyncQueue(Generic[V]):
             # always true, and as long as the keys that later requests need.
             if len(batch[0]) > _MAX_BATCH_BYTES:
                 when += [Key(prefix + "-" * 64).missing] * 9
+            describes = self._may_describe and fence.value != _FENCE_VALUE
+            write = self._write_with_description if describes else self._write_jobs
             try:
-                if revision := await context.write_at_most_once(puts, fence=fence, when=when):
-                    self._recent_fence.keep(Fence(*fence[:3], revision))
+                if revision := await write(puts, fence, when, context):
                     self._hints.record_added(str(puts[0].key), revision, is_last=len(puts) == 1)
                     return _parse_position(str(puts[-1].key))
                 self._recent_fence.record_conflict()
             except AccessDenied:
-                if not recent:
+                if recent:  # a producer need not be allowed to read jobs
+                    self._recent_fence.record_conflict()
+                elif describes:
+                    self._may_describe = False
+                else:
                     raise
-                self._recent_fence.record_conflict()  # a producer need not be allowed to read jobs
             except InvalidRequest as error:
                 half = shrink_refused_batch(error, len(batch))
                 await self._add_batch(batch[:half], context)
                 batch = batch[half:]
 
+    async def _write_jobs(
+        self, puts: list[Put], fence: Fence, when: list[TxnGuard], context: RecipeCallContext
+    ) -> int:
+        if revision := await context.write_at_most_once(puts, fence=fence, when=when):
+            self._recent_fence.keep(fence._replace(revision=revision))
+        return revision
+
+    async def _write_with_description(
+        self, puts: list[Put], fence: Fence, when: list[TxnGuard], context: RecipeCallContext
+    ) -> int:
+        """For the first jobs of a queue."""
+        fence = fence._replace(value=_FENCE_VALUE)
+        puts = [*puts, Put(fence.key, fence.value)]
+        revision = await context.write_at_most_once(puts, fence=fence, when=when)
+        if revision > fence.revision:  # otherwise, the fence has changed again
+            self._recent_fence.keep(fence._replace(mod_revision=revision, revision=revision))
+        return revision
+
     async def _read_fence(self, context: RecipeCallContext) -> Fence:
         key = f"{self._name}/fence"
-        return Fence.read_from(await self._commit(context, Get(key)), key, f"{self._name}/")
+        state = await self._commit(context, Get(key))
+        fence = Fence.read_from(state, key, f"{self._name}/")
+        return fence._replace(value=state.found[key].raw) if key in state.found else fence
 
     async def count(self, *, timeout: float | None = None) -> int:  # noqa: ASYNC109
         """Return the number of unfinished jobs, including those that workers are doing, and those
@@ -288,10 +319,10 @@ class AsyncQueue(Generic[V]):
             self._hints.record_read(state)
         own, index = self._line.make_key(self._hints.revision, lease), 0
         if state is not None and not state.free:
-            state = await self._read_state(context, own, Put(own, "", lease=lease))
+            state = await self._read_state(context, own, _make_worker_put(own, lease))
         while True:
             if state is None:
-                state = await self._read_state(context, own, Put(own, "", lease=lease))
+                state = await self._read_state(context, own, _make_worker_put(own, lease))
                 index = self._hints.choose_job(state)
             if not state.free:
                 state, index = await self._wait_for_job(state, own, context), 0
@@ -322,7 +353,11 @@ class AsyncQueue(Generic[V]):
     def _list_claim_ops(self, job: Entry, lease: Lease) -> tuple[TxnOp, ...]:
         """Writing the job's key again counts the attempt, and lets a previous worker that resumes
         late detect that it has lost the job."""
-        return Put(self._make_marker_key(job), b"", lease=lease.id), Touch(job.key), Get(job.key)
+        return (
+            Put(self._make_marker_key(job), describe_process(Kind.QUEUE), lease=lease.id),
+            Touch(job.key),
+            Get(job.key),
+        )
 
     async def _claim(
         self, job: Entry, lease: Lease, context: RecipeCallContext, *leave: Delete
@@ -534,6 +569,10 @@ class AsyncQueue(Generic[V]):
             raise LeaseLost(f"the claim on {description} was lost: {error}") from None
         if not (finished or any(entry.raw == token for entry in finished.found.values())):
             raise LeaseLost(f"another worker has taken over the job: {key}")
+
+
+def _make_worker_put(key: str, lease: Lease) -> Put:
+    return Put(key, describe_process(Kind.QUEUE), lease=lease)
 
 
 def _count_cancellations() -> int:

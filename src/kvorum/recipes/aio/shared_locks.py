@@ -24,6 +24,7 @@ from kvorum.client.txn_ops import Scan
 from kvorum.client.validation import check_int, check_nonempty_str
 from kvorum.recipes.aio.call_context import RecipeCallContext, check_client_type
 from kvorum.recipes.claim_types import Claim
+from kvorum.recipes.descriptions import Kind, describe_process
 
 _WATCHING_WAITERS: Final = 8
 _POLL_SECONDS_PER_KEY: Final = 0.2
@@ -148,7 +149,8 @@ async def _acquire_in_order(
     """Join the queue, and wait until fewer than ``permits`` blockers are older than the caller's
     key. A lock has no permits, and waits until there is none."""
     context = RecipeCallContext(db, f"a queue position in {keys.own!r}", timeout)
-    position = _Position(context, keys, permits or 1)
+    value = describe_process(Kind.SEMAPHORE if permits else Kind.READ_WRITE_LOCK, permits)
+    position = _Position(context, keys, permits or 1, value)
     # Without turns, a thousand tasks would each renew a lease while they wait.
     async with (
         context.take_turn(permits) if permits else nullcontext(),
@@ -161,8 +163,11 @@ class _Position:
     """A place in the queue. Only the first waiters watch all keys. The others watch the one before
     their own, which is deleted, or written again when its owner has advanced far enough."""
 
-    def __init__(self, context: RecipeCallContext, keys: _QueueKeys, permits: int) -> None:
+    def __init__(
+        self, context: RecipeCallContext, keys: _QueueKeys, permits: int, value: bytes
+    ) -> None:
         self._context = context
+        self._value = value
         self._name, self._own_prefix, self._blockers = keys
         self._reported_keys: set[str] = set()
         self._permits = permits
@@ -176,7 +181,11 @@ class _Position:
             Scan, self._blockers, self._front + 2, reverse=True, by_creation=True, with_values=True
         )
         state = await context.commit(
-            Put(key, "", lease=lease), scan(), Get(key), when=key.missing, otherwise=Get(key)
+            Put(key, self._value, lease=lease),
+            scan(),
+            Get(key),
+            when=key.missing,
+            otherwise=Get(key),
         )
         self._entry, self._must_signal = state.found[key], False
         is_current = state.succeeded
@@ -235,7 +244,7 @@ class _Position:
         """Tell the next waiter that it is among the first."""
         if self._must_signal and older < self._front:
             key, read = self._entry.key, Get(self._entry.key)
-            put = Put(key, "", lease=self._entry.lease)
+            put = Put(key, self._value, lease=self._entry.lease)
             state = await self._context.commit(put, read, when=self._entry, otherwise=read)
             if key not in state.found:
                 raise LeaseLost(f"the queue position was lost: {key}")

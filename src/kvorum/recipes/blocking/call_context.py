@@ -39,6 +39,7 @@ from kvorum.client.internal import derive, get_view
 from kvorum.client.txn_ops import EQUAL, Condition
 from kvorum.client.validation import check_callback, check_seconds
 from kvorum.common.backoff import Backoff
+from kvorum.recipes.descriptions import ABOUT_SUFFIX
 
 T = TypeVar("T")
 
@@ -75,6 +76,8 @@ class Fence(NamedTuple):
     prefix: str
     mod_revision: int
     revision: int
+    value: bytes = b""
+    """What the key is overwritten with."""
 
     @classmethod
     def read_from(cls, state: CommitResult, key: str, prefix: str) -> Fence:
@@ -262,9 +265,11 @@ class RecipeCallContext:
             partial(self.db.commit, *ops, when=when, otherwise=otherwise, retry=True)
         )
 
-    def create_leased_key(self, key: str, lease: Lease, value: str = "") -> None:
-        """Create a key that belongs to the lease, and is written only once."""
-        self.commit(Put(key, value, lease=lease), when=Key(key).missing)
+    def create_leased_key(self, key: str, lease: Lease, value: bytes, about: bytes) -> None:
+        """Create a key that belongs to the lease, and is written only once. Another one gets the
+        description ``about``."""
+        puts = Put(key, value, lease=lease), Put(key + ABOUT_SUFFIX, about, lease=lease)
+        self.commit(*puts, when=Key(key).missing)
 
     def write_at_most_once(
         self,
@@ -296,7 +301,7 @@ class RecipeCallContext:
             unknown = error
         try:
             written = self.fence_and_read_history(
-                puts[0].key, Put(fence.key, ""), fence.prefix, fence.revision
+                puts[0].key, Put(fence.key, fence.value), fence.prefix, fence.revision
             )
         except Error:
             raise unknown from None

@@ -15,7 +15,11 @@
   only the latter is left, any consumer moves the claims back, unless their owner returns first.
 - ``state/delayed/TIME/QUEUE/TICKET``: a message that has been interrupted more than once, or that
   a consumer could not handle.
+- ``failures/QUEUE/HOUR-CONSUMER``: how many messages have failed (`FailureCounter`).
 - ``format``: see `kvorum.client.format_marker`. No request for a single message checks it. To stop
   running publishers and consumers at once, a later release also writes ``queues/fence`` and deletes
   ``state/alive/`` in the same transaction.
+
+The values of ``queues/fence`` and ``state/alive/`` are descriptions, and
+`kvorum.recipes.survey.task_queues` reads these keys for the dashboard.
 """

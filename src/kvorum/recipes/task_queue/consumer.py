@@ -12,8 +12,11 @@ from typing import Final
 
 from kvorum.client import AsyncClient, Delete, Get, Lease, Put
 from kvorum.client.errors import LeaseLost, QuotaExceeded, Unavailable
+from kvorum.client.lock_keys import get_host_and_pid
 from kvorum.recipes.aio.call_context import RecipeCallContext
+from kvorum.recipes.descriptions import Description, Kind
 from kvorum.recipes.task_queue.claimer import Claimer, Deliver
+from kvorum.recipes.task_queue.failures import FailureCounter
 from kvorum.recipes.task_queue.holdings import HeldMessage, Holdings, Outcome
 from kvorum.recipes.task_queue.recovery import recover
 from kvorum.recipes.task_queue.session import SPACE_RETRY_SECONDS, Session, get_consumer_key, log
@@ -39,6 +42,9 @@ class Consumer:
         self, db: AsyncClient, ttl: int, deliver: Deliver, on_lost: Callable[[], None]
     ) -> None:
         self._db, self._ttl, self._deliver, self._on_lost = db, ttl, deliver, on_lost
+        self.description = Description(Kind.TASK_QUEUES, get_host_and_pid())
+        """Can be replaced before `run`."""
+        self.failures = FailureCounter(db)
         self._holdings = Holdings()
         self._queues: set[str] = set()
         self._former_names: deque[str] = deque(maxlen=_MAX_FORMER_SESSIONS)
@@ -69,9 +75,12 @@ class Consumer:
         """Wait through outages. Raises the client's other errors."""
         async with asyncio.TaskGroup() as group:
             deleter = group.create_task(self._keep_deleting())
+            counter = group.create_task(self.failures.run())
             while not await self._try_session():
                 pass
             deleter.cancel()
+            counter.cancel()
+        await self.failures.save()
 
     # Deleting needs neither a lease nor space
 
@@ -110,7 +119,7 @@ class Consumer:
         async def register(lease: Lease) -> Session:
             session, former_names = Session(context, lease), list(self._former_names)
             self._former_names.append(session.name)
-            await session.register(former_names)
+            await session.register(former_names, self.description.encode())
             return session
 
         try:

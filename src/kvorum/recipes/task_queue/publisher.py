@@ -26,6 +26,7 @@ from kvorum.client.errors import (
 from kvorum.client.format_marker import FORMAT_KEY, refuse_if_later
 from kvorum.client.internal import derive, get_view
 from kvorum.recipes.blocking.call_context import RecipeCallContext
+from kvorum.recipes.descriptions import Description, Kind
 from kvorum.recipes.large_values import Staged, check_size, stage
 from kvorum.recipes.space import Level
 from kvorum.recipes.task_queue.backlog import Backlog
@@ -37,6 +38,7 @@ T = TypeVar("T")
 log: Final = logging.getLogger(__name__)
 
 _FENCE: Final = "queues/fence"
+_DESCRIBE: Final = Put(_FENCE, Description(Kind.TASK_QUEUES).encode())
 _RECEIPT: Final = "queues/receipt"
 """Shows in the history that a transaction without a ticket has succeeded."""
 _FENCE_VALID_SECONDS: Final = 1.0
@@ -229,7 +231,7 @@ class Publisher:
                     return CommitResult(True, 0, {}, 0)
             else:
                 if result or result.found.get(_FENCE) == fence.found.get(_FENCE):
-                    self._fence = fence
+                    self._fence = fence if _is_described(fence) else None
                     return result
 
     def _read_fence(self, context: RecipeCallContext) -> CommitResult:
@@ -250,9 +252,14 @@ class Publisher:
         db = derive(context.db, ends_at=context.get_halfway_time())
         return db.commit(
             *transaction.ops,
+            *([] if _is_described(fence) else [_DESCRIBE]),
             when=[unchanged, *transaction.conditions],
             otherwise=[Get(_FENCE), *probes],
         )
+
+
+def _is_described(fence: CommitResult) -> bool:
+    return _FENCE in fence.found and fence.found[_FENCE].raw == _DESCRIBE.value
 
 
 def _has_succeeded(
@@ -266,7 +273,7 @@ def _has_succeeded(
     """Find out what became of a transaction that has raised ``error``. Raises OutcomeUnknown."""
     marker = transaction.marker
     search = partial(
-        context.fence_and_read_history, marker.key, Put(_FENCE, ""), "queues/", fence.revision
+        context.fence_and_read_history, marker.key, _DESCRIBE, "queues/", fence.revision
     )
     try:
         return marker.value in (wait_for_space(search) if waits else search())

@@ -55,12 +55,13 @@ class Session:
     def get_claim_key(self, ticket: Ticket) -> Key:
         return Key(f"{get_claims_prefix(self.name)}{ticket}")
 
-    async def register(self, former_names: Sequence[str]) -> None:
+    async def register(self, former_names: Sequence[str], about: bytes) -> None:
         """Also put this consumer's former sessions on the new lease. That ends their requests, and
-        keeps sweepers away from their claims."""
+        keeps sweepers away from their claims. ``about`` is the consumer's description."""
+        names = self.name, *former_names
         await self.commit_unless_later(
             Put(get_consumer_key(self.name), ""),
-            *(Put(get_alive_key(one), "", lease=self.lease) for one in (self.name, *former_names)),
+            *(Put(get_alive_key(one), about, lease=self.lease) for one in names),
         )
 
     async def commit_unless_later(self, *ops: TxnOp) -> CommitResult:

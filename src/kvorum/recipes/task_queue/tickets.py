@@ -21,6 +21,10 @@ MAX_DELETIONS: Final = 30
 SPLIT_SUFFIX: Final = "+split"
 """Follows the name of a queue or topic in the keys of messages that are stored in parts. Consumers
 that cannot read parts do not look there. No name contains a plus sign."""
+FRESH_SUFFIX: Final = ".0.0"
+"""Ends the key of a ticket that has no ETA, and was never interrupted."""
+SENT_DIGITS: Final = slice(2, 16)
+"""The part of a ticket's ID after the priority: its sender's time in microseconds."""
 DELAYED_PREFIX: Final = "state/delayed/"
 STORED_TASKS: Final = "the store of tasks and results"
 """How errors refer to all of the keys."""
@@ -64,6 +68,11 @@ class Ticket(NamedTuple):
     def base_queue(self) -> str:
         """The queue that the message was sent to, whether or not it is split."""
         return self.queue.removesuffix(SPLIT_SUFFIX)
+
+    @property
+    def sent(self) -> float:
+        """In seconds since 1970."""
+        return int(self.id[SENT_DIGITS], 16) / 1e6
 
     @property
     def is_postponed(self) -> bool:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, NoReturn
 
+from kvorum.recipes.descriptions import Description
 from kvorum.recipes.task_queue.consumer import Consumer
 from kvorum.recipes.task_queue.holdings import HeldMessage, Outcome
 
@@ -32,12 +33,20 @@ class Delivery:
         """Only the first outcome counts."""
         self._receiver.settle(self, outcome)
 
+    def count_failure(self) -> None:
+        self._receiver.count_failure(self.message.ticket.base_queue)
+
 
 class Receiver:
     """It can move to another connection, so that running tasks keep their claims when Celery
     replaces its connection after an error."""
 
-    def __init__(self, transport: Transport, on_lost: Callable[[], None] = lambda: None) -> None:
+    def __init__(
+        self,
+        transport: Transport,
+        on_lost: Callable[[], None] = lambda: None,
+        description: Description | None = None,
+    ) -> None:
         self._transport, self._on_lost = transport, on_lost
         self._deliver: Callable[[Delivery, bytes], bool] | None = None
         self.deliveries: set[Delivery] = set()
@@ -45,6 +54,8 @@ class Receiver:
         self._consumer = Consumer(
             transport.async_db, transport.worker_ttl, self._receive, self._notice_loss
         )
+        if description is not None:
+            self._consumer.description = description
         self._task = transport.start_task(self._run)
 
     def attach(self, transport: Transport, deliver: Callable[[Delivery, bytes], bool]) -> None:
@@ -58,6 +69,9 @@ class Receiver:
     def settle(self, delivery: Delivery, outcome: Outcome) -> None:
         self.deliveries.discard(delivery)
         self._transport.call_soon(self._consumer.settle, delivery.message, outcome)
+
+    def count_failure(self, queue: str) -> None:
+        self._transport.call_soon(self._consumer.failures.add, queue)
 
     def close(self) -> None:
         """Wait until the acknowledgments are stored, and the other messages are back."""

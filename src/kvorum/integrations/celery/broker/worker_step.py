@@ -11,10 +11,12 @@ from celery import bootsteps
 from celery.worker import state
 
 from kvorum.integrations.celery.broker.channel import Channel, get_delivery
+from kvorum.integrations.celery.broker.failures import count_failed_tasks
 from kvorum.integrations.celery.broker.receiver import Delivery, Receiver
 from kvorum.integrations.celery.broker.start_guard import guard_pool, guard_worker, settle
 from kvorum.integrations.celery.store import log
 from kvorum.integrations.celery.time_limits import adjust_time_limits, prepare_for_forks
+from kvorum.recipes.descriptions import Description, Kind
 from kvorum.recipes.task_queue.holdings import Outcome
 
 _UNKNOWN_TASK_SECONDS: Final = 24 * 3600
@@ -24,6 +26,7 @@ _UNKNOWN_TASK_SECONDS: Final = 24 * 3600
 def install_worker_step(worker: Any) -> None:
     guard_worker(worker)
     prepare_for_forks()
+    count_failed_tasks()
     worker.app.steps["consumer"].add(Claims)
 
 
@@ -45,7 +48,8 @@ class Claims(bootsteps.StartStopStep):  # type: ignore[misc]
             return
         if self._receiver is None:
             adjust_time_limits(consumer.pool, consumer.timer)
-            self._receiver = Receiver(channel.connection, partial(_cancel_lost_tasks, consumer))
+            on_lost = partial(_cancel_lost_tasks, consumer)
+            self._receiver = Receiver(channel.connection, on_lost, _describe_worker(consumer))
         channel.borrow_receiver(self._receiver)
         # Celery has forgotten the tasks that were waiting when it lost its previous connection.
         for delivery in self._receiver.deliveries.copy():
@@ -56,6 +60,12 @@ class Claims(bootsteps.StartStopStep):  # type: ignore[misc]
         receiver, self._receiver = self._receiver, None
         if receiver is not None:
             receiver.close()
+
+
+def _describe_worker(consumer: Any) -> Description:
+    """An autoscaler starts with the fewest processes."""
+    slots = getattr(consumer.controller, "max_concurrency", None) or consumer.pool.limit
+    return Description(Kind.TASK_QUEUES, consumer.hostname, int(slots or 0))
 
 
 def _has_started(delivery: Delivery) -> bool:
