@@ -5,7 +5,12 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any, Final
 
-from kvorum.common.metrics.definitions import AutopilotMetrics, BackupMetrics, MemberMetricGroups
+from kvorum.common.metrics.definitions import (
+    AutopilotMetrics,
+    BackupMetrics,
+    MemberMetricGroups,
+    QueueMetrics,
+)
 from kvorum.common.metrics.types import MetricFamily
 from kvorum.member.api.http.prometheus_exposition import MetricsHandler
 from scripts.reference.common import format_table, to_markdown
@@ -20,6 +25,7 @@ SECTIONS: Final = {
     "Kvorum's own checks and limits": ("kvorum_",),
     "Backups": ("kvorum_backup_",),
     "Autopilot": ("kvorum_autopilot_",),
+    "Queues": ("kvorum_queue_",),
     "Process": ("process_", "os_", "promhttp_"),
     "gRPC proxy": ("etcd_grpc_proxy_",),
     "v2 store": ("etcd_debugging_store_",),
@@ -29,6 +35,8 @@ NOTES: Final = {
     "Backups": "Only the member that currently takes the [backups](../operations/backups.md)"
     " reports these.",
     "Autopilot": "Only members that run the [autopilot](../operations/autopilot.md) report these.",
+    "Queues": "Members report these at `/metrics/queues`, for Celery and `Queue`. See"
+    " [Watch your queues](../operations/queues.md).",
     "gRPC proxy": "The [proxy](../operations/proxies.md) reports these at `/proxy/metrics`."
     " On a member, they are always 0.",
     "v2 store": "Kvorum has no v2 store, so these are 0 or absent.",
@@ -49,6 +57,7 @@ def _list_families() -> list[MetricFamily[Any]]:
     groups = MemberMetricGroups(extensive=True)
     BackupMetrics(groups.registry)
     AutopilotMetrics(groups.registry)
+    QueueMetrics(groups.registry)
     return [family for registry in MetricsHandler(groups).registries for family in registry]
 
 

@@ -34,6 +34,7 @@ interface Calls {
   "insight/events": [EventsRequest, EventsResponse];
   "insight/held": [HeldRequest, HeldResponse];
   "insight/members": [MembersRequest, MembersResponse];
+  "insight/queues": [QueuesRequest, QueuesResponse];
   "insight/rights": [RightsRequest, RightsResponse];
   "insight/space": [SpaceRequest, SpaceResponse];
   "insight/traffic": [TrafficRequest, TrafficResponse];
@@ -702,14 +703,25 @@ interface HeldLease {
 
 interface HeldLock {
   name?: string;
-  holder?: Waiter;
+  holders?: (Waiter)[];
   waiting?: (Waiter)[];
+  unknown?: (Waiter)[];
+  all_holders?: string;
+  all_waiting?: string;
+  all_unknown?: string;
+  kind?: "UNDESCRIBED" | "LOCK" | "SEMAPHORE" | "READ_WRITE_LOCK" | "BARRIER" | "PARTITIONS";
+  capacity?: string;
+  blocker?: string;
 }
 
 interface HeldRequest {
   limit?: string;
   local?: boolean;
   ending?: boolean;
+  offset?: string;
+  search?: string;
+  readable?: Readable;
+  times?: boolean;
 }
 
 interface HeldResponse {
@@ -717,6 +729,14 @@ interface HeldResponse {
   leases?: (HeldLease)[];
   all_leases?: string;
   locks?: (HeldLock)[];
+  all_locks?: string;
+  all_held?: string;
+  all_waiting?: string;
+  lines?: (HeldLock)[];
+  all_lines?: string;
+  counted?: string;
+  limited?: boolean;
+  leaderless?: boolean;
 }
 
 interface HistoryEstimate {
@@ -726,6 +746,12 @@ interface HistoryEstimate {
   freed?: string;
   total?: string;
   tombstones?: string;
+}
+
+interface Holding {
+  queue?: string;
+  taken?: string;
+  delayed?: string;
 }
 
 interface Integrity {
@@ -864,6 +890,48 @@ interface PrefixSize {
   history?: string;
   growth?: number;
   growth_history?: (number)[];
+}
+
+interface Queue {
+  kind?: "QUEUE" | "CELERY";
+  name?: string;
+  prefix?: string;
+  waiting?: string;
+  taken?: string;
+  delayed?: string;
+  failed?: string;
+  oldest_age?: number;
+  problem?: string;
+}
+
+interface QueuesRequest {
+  limit?: string;
+  offset?: string;
+  search?: string;
+  readable?: Readable;
+}
+
+interface QueuesResponse {
+  header?: ResponseHeader;
+  queues?: (Queue)[];
+  all_queues?: string;
+  all_waiting?: string;
+  workers?: (Worker)[];
+  all_workers?: string;
+  counted?: string;
+  limited?: boolean;
+  searching?: boolean;
+  too_many?: boolean;
+  leaderless?: boolean;
+}
+
+interface Readable {
+  spans?: (ReadableSpan)[];
+}
+
+interface ReadableSpan {
+  start?: string;
+  end?: string;
 }
 
 interface Retention {
@@ -1028,6 +1096,20 @@ interface Waiter {
   left?: string;
   writer?: Writer;
   name?: string;
+  kept_alive?: boolean;
+  since?: Writer;
+  mode?: string;
+  partitions?: (number)[];
+}
+
+interface Worker {
+  kind?: "QUEUE" | "CELERY";
+  prefix?: string;
+  name?: string;
+  lease?: string;
+  gone?: boolean;
+  slots?: string;
+  holds?: (Holding)[];
 }
 
 interface Writer {

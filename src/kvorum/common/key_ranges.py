@@ -84,6 +84,13 @@ class KeyRangeSet:
         i = bisect_right(self._starts, key) - 1
         return self._ends[i] if i >= 0 and key < self._ends[i] else key
 
+    def list_ranges(self) -> list[tuple[bytes, bytes | None]]:
+        """Return ranges for `add` that give the same set."""
+        ranges: list[tuple[bytes, bytes | None]] = list(zip(self._starts, self._ends, strict=True))
+        if self._unbounded_start is not None:
+            ranges.append((self._unbounded_start, None))
+        return ranges
+
     def __contains__(self, key: bytes) -> bool:
         # Only the last range that starts at or before the key can contain it.
         index = bisect_right(self._starts, key)

@@ -2215,29 +2215,93 @@ class WritersResponse(_message.Message):
 Global___WritersResponse: _TypeAlias = WritersResponse  # noqa: Y015
 
 @_typing.final
+class Readable(_message.Message):
+    """---- Leases and locks ----
+
+    The keys that the caller may read, if those are not all. The server replaces what a client sends.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class Span(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        START_FIELD_NUMBER: _builtins.int
+        END_FIELD_NUMBER: _builtins.int
+        start: _builtins.bytes
+        end: _builtins.bytes
+        """empty if there is no upper limit"""
+        def __init__(
+            self,
+            *,
+            start: _builtins.bytes = ...,
+            end: _builtins.bytes = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["end", b"end", "start", b"start"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    SPANS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def spans(self) -> _containers.RepeatedCompositeFieldContainer[Global___Readable.Span]: ...
+    def __init__(
+        self,
+        *,
+        spans: _abc.Iterable[Global___Readable.Span] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["spans", b"spans"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Readable: _TypeAlias = Readable  # noqa: Y015
+
+@_typing.final
 class HeldRequest(_message.Message):
-    """---- Leases and locks ----"""
+    """The caller gets the locks below whose names it may read all keys, and the leases that have only
+    keys that it may read.
+    """
 
     DESCRIPTOR: _descriptor.Descriptor
 
     LIMIT_FIELD_NUMBER: _builtins.int
     LOCAL_FIELD_NUMBER: _builtins.int
     ENDING_FIELD_NUMBER: _builtins.int
+    OFFSET_FIELD_NUMBER: _builtins.int
+    SEARCH_FIELD_NUMBER: _builtins.int
+    READABLE_FIELD_NUMBER: _builtins.int
+    TIMES_FIELD_NUMBER: _builtins.int
     limit: _builtins.int
-    """for leases and for locks; 0 is 100"""
+    """for each list; 0 is 100"""
     local: _builtins.bool
     ending: _builtins.bool
     """only leases that no client keeps alive, and no locks"""
+    offset: _builtins.int
+    """rows of each list to skip"""
+    search: _builtins.bytes
+    """only rows whose name or first key contains this"""
+    times: _builtins.bool
+    """between members: all leases, with only their times"""
+    @_builtins.property
+    def readable(self) -> Global___Readable: ...
     def __init__(
         self,
         *,
         limit: _builtins.int = ...,
         local: _builtins.bool = ...,
         ending: _builtins.bool = ...,
+        offset: _builtins.int = ...,
+        search: _builtins.bytes = ...,
+        readable: Global___Readable | None = ...,
+        times: _builtins.bool = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["readable", b"readable"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["ending", b"ending", "limit", b"limit", "local", b"local"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["ending", b"ending", "limit", b"limit", "local", b"local", "offset", b"offset", "readable", b"readable", "search", b"search", "times", b"times"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2251,7 +2315,27 @@ class HeldResponse(_message.Message):
     LEASES_FIELD_NUMBER: _builtins.int
     ALL_LEASES_FIELD_NUMBER: _builtins.int
     LOCKS_FIELD_NUMBER: _builtins.int
+    ALL_LOCKS_FIELD_NUMBER: _builtins.int
+    ALL_HELD_FIELD_NUMBER: _builtins.int
+    ALL_WAITING_FIELD_NUMBER: _builtins.int
+    LINES_FIELD_NUMBER: _builtins.int
+    ALL_LINES_FIELD_NUMBER: _builtins.int
+    COUNTED_FIELD_NUMBER: _builtins.int
+    LIMITED_FIELD_NUMBER: _builtins.int
+    LEADERLESS_FIELD_NUMBER: _builtins.int
     all_leases: _builtins.int
+    all_locks: _builtins.int
+    all_held: _builtins.int
+    """how many of those have a holder"""
+    all_waiting: _builtins.int
+    """the clients that wait for any of them"""
+    all_lines: _builtins.int
+    counted: _builtins.int
+    """a large store is not counted again for each request"""
+    limited: _builtins.bool
+    """the caller may not read all keys"""
+    leaderless: _builtins.bool
+    """the member has no leader, so it may lack the latest changes"""
     @_builtins.property
     def header(self) -> _etcdserverpb_pb2.ResponseHeader: ...
     @_builtins.property
@@ -2259,7 +2343,13 @@ class HeldResponse(_message.Message):
         """those that expire first come first"""
 
     @_builtins.property
-    def locks(self) -> _containers.RepeatedCompositeFieldContainer[Global___HeldLock]: ...
+    def locks(self) -> _containers.RepeatedCompositeFieldContainer[Global___HeldLock]:
+        """those with waiters first, and then by name"""
+
+    @_builtins.property
+    def lines(self) -> _containers.RepeatedCompositeFieldContainer[Global___HeldLock]:
+        """of the kind UNDESCRIBED, by name"""
+
     def __init__(
         self,
         *,
@@ -2267,10 +2357,18 @@ class HeldResponse(_message.Message):
         leases: _abc.Iterable[Global___HeldLease] | None = ...,
         all_leases: _builtins.int = ...,
         locks: _abc.Iterable[Global___HeldLock] | None = ...,
+        all_locks: _builtins.int = ...,
+        all_held: _builtins.int = ...,
+        all_waiting: _builtins.int = ...,
+        lines: _abc.Iterable[Global___HeldLock] | None = ...,
+        all_lines: _builtins.int = ...,
+        counted: _builtins.int = ...,
+        limited: _builtins.bool = ...,
+        leaderless: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["all_leases", b"all_leases", "header", b"header", "leases", b"leases", "locks", b"locks"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["all_held", b"all_held", "all_leases", b"all_leases", "all_lines", b"all_lines", "all_locks", b"all_locks", "all_waiting", b"all_waiting", "counted", b"counted", "header", b"header", "leaderless", b"leaderless", "leases", b"leases", "limited", b"limited", "lines", b"lines", "locks", b"locks"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2324,32 +2422,89 @@ Global___HeldLease: _TypeAlias = HeldLease  # noqa: Y015
 
 @_typing.final
 class HeldLock(_message.Message):
-    """A queue of keys, as created by etcd's clients and by the services Lock and Election. The oldest key
-    holds the lock, and the others are waiting.
+    """A lock, or another recipe whose clients have keys on their leases. Each list starts with the oldest
+    key, and may be cut off.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
 
+    class _Kind:
+        ValueType = _typing.NewType("ValueType", _builtins.int)
+        V: _TypeAlias = ValueType  # noqa: Y015
+
+    class _KindEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[HeldLock._Kind.ValueType], _builtins.type):
+        DESCRIPTOR: _descriptor.EnumDescriptor
+        UNDESCRIBED: HeldLock._Kind.ValueType  # 0
+        """Keys that are named after their leases, and do not say why. If they belong to a lock or an
+        election of etcd's clients, the oldest holds it.
+        """
+        LOCK: HeldLock._Kind.ValueType  # 1
+        """or an election"""
+        SEMAPHORE: HeldLock._Kind.ValueType  # 2
+        READ_WRITE_LOCK: HeldLock._Kind.ValueType  # 3
+        BARRIER: HeldLock._Kind.ValueType  # 4
+        PARTITIONS: HeldLock._Kind.ValueType  # 5
+
+    class Kind(_Kind, metaclass=_KindEnumTypeWrapper): ...
+    UNDESCRIBED: HeldLock.Kind.ValueType  # 0
+    """Keys that are named after their leases, and do not say why. If they belong to a lock or an
+    election of etcd's clients, the oldest holds it.
+    """
+    LOCK: HeldLock.Kind.ValueType  # 1
+    """or an election"""
+    SEMAPHORE: HeldLock.Kind.ValueType  # 2
+    READ_WRITE_LOCK: HeldLock.Kind.ValueType  # 3
+    BARRIER: HeldLock.Kind.ValueType  # 4
+    PARTITIONS: HeldLock.Kind.ValueType  # 5
+
     NAME_FIELD_NUMBER: _builtins.int
-    HOLDER_FIELD_NUMBER: _builtins.int
+    HOLDERS_FIELD_NUMBER: _builtins.int
     WAITING_FIELD_NUMBER: _builtins.int
+    UNKNOWN_FIELD_NUMBER: _builtins.int
+    ALL_HOLDERS_FIELD_NUMBER: _builtins.int
+    ALL_WAITING_FIELD_NUMBER: _builtins.int
+    ALL_UNKNOWN_FIELD_NUMBER: _builtins.int
+    KIND_FIELD_NUMBER: _builtins.int
+    CAPACITY_FIELD_NUMBER: _builtins.int
+    BLOCKER_FIELD_NUMBER: _builtins.int
     name: _builtins.bytes
+    all_holders: _builtins.int
+    all_waiting: _builtins.int
+    all_unknown: _builtins.int
+    kind: Global___HeldLock.Kind.ValueType
+    capacity: _builtins.int
+    """its permits, parties or partitions"""
+    blocker: _builtins.bytes
+    """another key below the name, which counts as a holder"""
     @_builtins.property
-    def holder(self) -> Global___Waiter: ...
+    def holders(self) -> _containers.RepeatedCompositeFieldContainer[Global___Waiter]: ...
     @_builtins.property
     def waiting(self) -> _containers.RepeatedCompositeFieldContainer[Global___Waiter]: ...
+    @_builtins.property
+    def unknown(self) -> _containers.RepeatedCompositeFieldContainer[Global___Waiter]:
+        """their keys do not show whether they hold or wait"""
+
     def __init__(
         self,
         *,
         name: _builtins.bytes = ...,
-        holder: Global___Waiter | None = ...,
+        holders: _abc.Iterable[Global___Waiter] | None = ...,
         waiting: _abc.Iterable[Global___Waiter] | None = ...,
+        unknown: _abc.Iterable[Global___Waiter] | None = ...,
+        all_holders: _builtins.int = ...,
+        all_waiting: _builtins.int = ...,
+        all_unknown: _builtins.int = ...,
+        kind: Global___HeldLock.Kind.ValueType = ...,
+        capacity: _builtins.int | None = ...,
+        blocker: _builtins.bytes = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["holder", b"holder"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_capacity", b"_capacity", "capacity", b"capacity"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["holder", b"holder", "name", b"name", "waiting", b"waiting"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_capacity", b"_capacity", "all_holders", b"all_holders", "all_unknown", b"all_unknown", "all_waiting", b"all_waiting", "blocker", b"blocker", "capacity", b"capacity", "holders", b"holders", "kind", b"kind", "name", b"name", "unknown", b"unknown", "waiting", b"waiting"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__capacity: _TypeAlias = _typing.Literal["capacity"]  # noqa: Y015
+    _WhichOneofArgType__capacity: _TypeAlias = _typing.Literal["_capacity", b"_capacity"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__capacity) -> _WhichOneofReturnType__capacity | None: ...
 
 Global___HeldLock: _TypeAlias = HeldLock  # noqa: Y015
 
@@ -2362,13 +2517,28 @@ class Waiter(_message.Message):
     LEFT_FIELD_NUMBER: _builtins.int
     WRITER_FIELD_NUMBER: _builtins.int
     NAME_FIELD_NUMBER: _builtins.int
+    KEPT_ALIVE_FIELD_NUMBER: _builtins.int
+    SINCE_FIELD_NUMBER: _builtins.int
+    MODE_FIELD_NUMBER: _builtins.int
+    PARTITIONS_FIELD_NUMBER: _builtins.int
     key: _builtins.bytes
     lease: _builtins.int
     left: _builtins.int
     name: _builtins.str
-    """the key's value if it is short text, which Kvorum's client sets to its host and process"""
+    """its host and process, or the key's value if that is short text"""
+    kept_alive: _builtins.bool
+    mode: _builtins.str
+    """"read" or "write", for a read-write lock"""
     @_builtins.property
-    def writer(self) -> Global___Writer: ...
+    def writer(self) -> Global___Writer:
+        """of its key, so this has the time at which it began to wait"""
+
+    @_builtins.property
+    def since(self) -> Global___Writer:
+        """the revision that has made it a holder; absent if that was compacted"""
+
+    @_builtins.property
+    def partitions(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
     def __init__(
         self,
         *,
@@ -2377,16 +2547,268 @@ class Waiter(_message.Message):
         left: _builtins.int | None = ...,
         writer: Global___Writer | None = ...,
         name: _builtins.str = ...,
+        kept_alive: _builtins.bool = ...,
+        since: Global___Writer | None = ...,
+        mode: _builtins.str = ...,
+        partitions: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_left", b"_left", "left", b"left", "writer", b"writer"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_left", b"_left", "left", b"left", "since", b"since", "writer", b"writer"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_left", b"_left", "key", b"key", "lease", b"lease", "left", b"left", "name", b"name", "writer", b"writer"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_left", b"_left", "kept_alive", b"kept_alive", "key", b"key", "lease", b"lease", "left", b"left", "mode", b"mode", "name", b"name", "partitions", b"partitions", "since", b"since", "writer", b"writer"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__left: _TypeAlias = _typing.Literal["left"]  # noqa: Y015
     _WhichOneofArgType__left: _TypeAlias = _typing.Literal["_left", b"_left"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType__left) -> _WhichOneofReturnType__left | None: ...
 
 Global___Waiter: _TypeAlias = Waiter  # noqa: Y015
+
+@_typing.final
+class QueuesRequest(_message.Message):
+    """---- Queues of Celery and of the recipe Queue ----
+
+    The caller gets the queues whose keys it may read. Celery's messages and results need not be
+    among those.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    LIMIT_FIELD_NUMBER: _builtins.int
+    OFFSET_FIELD_NUMBER: _builtins.int
+    SEARCH_FIELD_NUMBER: _builtins.int
+    READABLE_FIELD_NUMBER: _builtins.int
+    limit: _builtins.int
+    """for each list; 0 is 1000, and 10,000 is the most"""
+    offset: _builtins.int
+    """rows of each list to skip"""
+    search: _builtins.bytes
+    """only rows with a name that contains this"""
+    @_builtins.property
+    def readable(self) -> Global___Readable: ...
+    def __init__(
+        self,
+        *,
+        limit: _builtins.int = ...,
+        offset: _builtins.int = ...,
+        search: _builtins.bytes = ...,
+        readable: Global___Readable | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["readable", b"readable"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["limit", b"limit", "offset", b"offset", "readable", b"readable", "search", b"search"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___QueuesRequest: _TypeAlias = QueuesRequest  # noqa: Y015
+
+@_typing.final
+class QueuesResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    HEADER_FIELD_NUMBER: _builtins.int
+    QUEUES_FIELD_NUMBER: _builtins.int
+    ALL_QUEUES_FIELD_NUMBER: _builtins.int
+    ALL_WAITING_FIELD_NUMBER: _builtins.int
+    WORKERS_FIELD_NUMBER: _builtins.int
+    ALL_WORKERS_FIELD_NUMBER: _builtins.int
+    COUNTED_FIELD_NUMBER: _builtins.int
+    LIMITED_FIELD_NUMBER: _builtins.int
+    SEARCHING_FIELD_NUMBER: _builtins.int
+    TOO_MANY_FIELD_NUMBER: _builtins.int
+    LEADERLESS_FIELD_NUMBER: _builtins.int
+    all_queues: _builtins.int
+    all_waiting: _builtins.int
+    """in all of those"""
+    all_workers: _builtins.int
+    counted: _builtins.int
+    """a large backlog is not counted again for each request"""
+    limited: _builtins.bool
+    """the caller may not read all keys"""
+    searching: _builtins.bool
+    """queues may be missing; the next request continues the search"""
+    too_many: _builtins.bool
+    """queues are missing, because there are too many"""
+    leaderless: _builtins.bool
+    """the member has no leader, so it may lack the latest changes"""
+    @_builtins.property
+    def header(self) -> _etcdserverpb_pb2.ResponseHeader: ...
+    @_builtins.property
+    def queues(self) -> _containers.RepeatedCompositeFieldContainer[Global___Queue]:
+        """those with waiting work first, and then by name"""
+
+    @_builtins.property
+    def workers(self) -> _containers.RepeatedCompositeFieldContainer[Global___Worker]: ...
+    def __init__(
+        self,
+        *,
+        header: _etcdserverpb_pb2.ResponseHeader | None = ...,
+        queues: _abc.Iterable[Global___Queue] | None = ...,
+        all_queues: _builtins.int = ...,
+        all_waiting: _builtins.int = ...,
+        workers: _abc.Iterable[Global___Worker] | None = ...,
+        all_workers: _builtins.int = ...,
+        counted: _builtins.int = ...,
+        limited: _builtins.bool = ...,
+        searching: _builtins.bool = ...,
+        too_many: _builtins.bool = ...,
+        leaderless: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["all_queues", b"all_queues", "all_waiting", b"all_waiting", "all_workers", b"all_workers", "counted", b"counted", "header", b"header", "leaderless", b"leaderless", "limited", b"limited", "queues", b"queues", "searching", b"searching", "too_many", b"too_many", "workers", b"workers"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___QueuesResponse: _TypeAlias = QueuesResponse  # noqa: Y015
+
+@_typing.final
+class Queue(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    class _Kind:
+        ValueType = _typing.NewType("ValueType", _builtins.int)
+        V: _TypeAlias = ValueType  # noqa: Y015
+
+    class _KindEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[Queue._Kind.ValueType], _builtins.type):
+        DESCRIPTOR: _descriptor.EnumDescriptor
+        QUEUE: Queue._Kind.ValueType  # 0
+        CELERY: Queue._Kind.ValueType  # 1
+
+    class Kind(_Kind, metaclass=_KindEnumTypeWrapper): ...
+    QUEUE: Queue.Kind.ValueType  # 0
+    CELERY: Queue.Kind.ValueType  # 1
+
+    KIND_FIELD_NUMBER: _builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
+    PREFIX_FIELD_NUMBER: _builtins.int
+    WAITING_FIELD_NUMBER: _builtins.int
+    TAKEN_FIELD_NUMBER: _builtins.int
+    DELAYED_FIELD_NUMBER: _builtins.int
+    FAILED_FIELD_NUMBER: _builtins.int
+    OLDEST_AGE_FIELD_NUMBER: _builtins.int
+    PROBLEM_FIELD_NUMBER: _builtins.int
+    kind: Global___Queue.Kind.ValueType
+    name: _builtins.bytes
+    prefix: _builtins.bytes
+    """of its keys; the queues of a Celery application share one"""
+    waiting: _builtins.int
+    """due, and no live worker has them"""
+    taken: _builtins.int
+    """running, or prefetched by a Celery worker"""
+    delayed: _builtins.int
+    """not due yet"""
+    failed: _builtins.int
+    """for a Queue, those that are set aside; for Celery, in the last day"""
+    oldest_age: _builtins.float
+    """how long the oldest waiting one has been due; 0 if none waits"""
+    problem: _builtins.str
+    """why all figures are unknown"""
+    def __init__(
+        self,
+        *,
+        kind: Global___Queue.Kind.ValueType = ...,
+        name: _builtins.bytes = ...,
+        prefix: _builtins.bytes = ...,
+        waiting: _builtins.int | None = ...,
+        taken: _builtins.int | None = ...,
+        delayed: _builtins.int | None = ...,
+        failed: _builtins.int | None = ...,
+        oldest_age: _builtins.float | None = ...,
+        problem: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_delayed", b"_delayed", "_failed", b"_failed", "_oldest_age", b"_oldest_age", "_taken", b"_taken", "_waiting", b"_waiting", "delayed", b"delayed", "failed", b"failed", "oldest_age", b"oldest_age", "taken", b"taken", "waiting", b"waiting"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_delayed", b"_delayed", "_failed", b"_failed", "_oldest_age", b"_oldest_age", "_taken", b"_taken", "_waiting", b"_waiting", "delayed", b"delayed", "failed", b"failed", "kind", b"kind", "name", b"name", "oldest_age", b"oldest_age", "prefix", b"prefix", "problem", b"problem", "taken", b"taken", "waiting", b"waiting"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__delayed: _TypeAlias = _typing.Literal["delayed"]  # noqa: Y015
+    _WhichOneofArgType__delayed: _TypeAlias = _typing.Literal["_delayed", b"_delayed"]  # noqa: Y015
+    _WhichOneofReturnType__failed: _TypeAlias = _typing.Literal["failed"]  # noqa: Y015
+    _WhichOneofArgType__failed: _TypeAlias = _typing.Literal["_failed", b"_failed"]  # noqa: Y015
+    _WhichOneofReturnType__oldest_age: _TypeAlias = _typing.Literal["oldest_age"]  # noqa: Y015
+    _WhichOneofArgType__oldest_age: _TypeAlias = _typing.Literal["_oldest_age", b"_oldest_age"]  # noqa: Y015
+    _WhichOneofReturnType__taken: _TypeAlias = _typing.Literal["taken"]  # noqa: Y015
+    _WhichOneofArgType__taken: _TypeAlias = _typing.Literal["_taken", b"_taken"]  # noqa: Y015
+    _WhichOneofReturnType__waiting: _TypeAlias = _typing.Literal["waiting"]  # noqa: Y015
+    _WhichOneofArgType__waiting: _TypeAlias = _typing.Literal["_waiting", b"_waiting"]  # noqa: Y015
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__delayed) -> _WhichOneofReturnType__delayed | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__failed) -> _WhichOneofReturnType__failed | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__oldest_age) -> _WhichOneofReturnType__oldest_age | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__taken) -> _WhichOneofReturnType__taken | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__waiting) -> _WhichOneofReturnType__waiting | None: ...
+
+Global___Queue: _TypeAlias = Queue  # noqa: Y015
+
+@_typing.final
+class Worker(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    KIND_FIELD_NUMBER: _builtins.int
+    PREFIX_FIELD_NUMBER: _builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
+    LEASE_FIELD_NUMBER: _builtins.int
+    GONE_FIELD_NUMBER: _builtins.int
+    SLOTS_FIELD_NUMBER: _builtins.int
+    HOLDS_FIELD_NUMBER: _builtins.int
+    kind: Global___Queue.Kind.ValueType
+    prefix: _builtins.bytes
+    name: _builtins.str
+    """"celery@web1", or its host and process; empty if unknown"""
+    lease: _builtins.int
+    gone: _builtins.bool
+    """its lease has ended, and no worker has taken over its tasks yet"""
+    slots: _builtins.int
+    """how many tasks it runs at once"""
+    @_builtins.property
+    def holds(self) -> _containers.RepeatedCompositeFieldContainer[Global___Holding]: ...
+    def __init__(
+        self,
+        *,
+        kind: Global___Queue.Kind.ValueType = ...,
+        prefix: _builtins.bytes = ...,
+        name: _builtins.str = ...,
+        lease: _builtins.int = ...,
+        gone: _builtins.bool = ...,
+        slots: _builtins.int | None = ...,
+        holds: _abc.Iterable[Global___Holding] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_slots", b"_slots", "slots", b"slots"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_slots", b"_slots", "gone", b"gone", "holds", b"holds", "kind", b"kind", "lease", b"lease", "name", b"name", "prefix", b"prefix", "slots", b"slots"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__slots: _TypeAlias = _typing.Literal["slots"]  # noqa: Y015
+    _WhichOneofArgType__slots: _TypeAlias = _typing.Literal["_slots", b"_slots"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__slots) -> _WhichOneofReturnType__slots | None: ...
+
+Global___Worker: _TypeAlias = Worker  # noqa: Y015
+
+@_typing.final
+class Holding(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    QUEUE_FIELD_NUMBER: _builtins.int
+    TAKEN_FIELD_NUMBER: _builtins.int
+    DELAYED_FIELD_NUMBER: _builtins.int
+    queue: _builtins.bytes
+    taken: _builtins.int
+    delayed: _builtins.int
+    def __init__(
+        self,
+        *,
+        queue: _builtins.bytes = ...,
+        taken: _builtins.int = ...,
+        delayed: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["delayed", b"delayed", "queue", b"queue", "taken", b"taken"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Holding: _TypeAlias = Holding  # noqa: Y015
 
 @_typing.final
 class RightsRequest(_message.Message):

@@ -97,6 +97,7 @@ FORBIDDEN_REQUESTS: Final[dict[str, Any]] = {
     "Insight/Versions": insightpb.VersionsRequest(key=SECRET_KEY),
     "Insight/Writers": insightpb.WritersRequest(revisions=[2]),
     "Insight/Held": insightpb.HeldRequest(),
+    "Insight/Queues": insightpb.QueuesRequest(),
     "Insight/Backups": insightpb.BackupsRequest(),
     "Insight/Rights": insightpb.RightsRequest(prefix=SECRET_KEY),
     "Insight/Traffic": insightpb.TrafficRequest(),
@@ -195,6 +196,11 @@ async def test_every_method_rejects_unauthorized_callers(tmp_path: Path, caller:
             name = short_method_name(path)
             request = FORBIDDEN_REQUESTS[name] or UNPRIVILEGED_REQUESTS[name]
             if name in UNPRIVILEGED_REQUESTS and (not is_anonymous or name in PUBLIC_METHODS):
+                continue
+            if caller == "one" and name in ("Insight/Held", "Insight/Queues"):  # these filter
+                response = await call_method(client, path, request)
+                assert response.limited
+                assert SECRET_KEY not in response.SerializeToString(), name
                 continue
             assert rpc.access is not MethodAccessLevel.PUBLIC or name in LOGIN_METHODS, name
             with pytest.raises(RpcError) as caught:

@@ -494,6 +494,7 @@ def make_cluster_responses(*, degraded: bool) -> dict[str, Any]:
         "insight/traffic": lambda request: make_traffic_response(now, request, degraded=degraded),
         "insight/space": SPACE_RESPONSE,
         "insight/held": LEASES_RESPONSE,
+        "insight/queues": {},
         "insight/backups": BACKUPS_RESPONSE,
         **get_key_responses(),
     }

@@ -33,6 +33,7 @@ PAGE_FRAGMENTS = {
     "keys": "#/keys?open=/app/config/regions/%0A/prod/%0A/registry/"
     "&k=/app/config/database.json&v=14&vs=13",
     "users": "#/users?prefix=/prod/",
+    "queues": "#/queues",
     "leases": "#/leases",
     "traffic": "#/traffic?user=app",
     "space": "#/space",

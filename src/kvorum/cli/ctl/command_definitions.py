@@ -427,6 +427,12 @@ _CLUSTER_COMMANDS: Final = (
         Flag("since", DURATION, "how far to look back", default=3600.0),
     ),
     Command(
+        "queues [text]",
+        "Show the lengths of the queues whose names contain a text, and what their workers hold",
+        ".ctl.queues:run_queues",
+        Flag("metrics", BOOL, "print the metrics of /metrics/queues instead"),
+    ),
+    Command(
         "member",
         "Manage the members of the cluster",
         commands=(

@@ -27,6 +27,7 @@ EVENTS: Final = RpcMethod(f"{_SERVICE}/Events", pb.EventsResponse, retryable=Tru
 WRITERS: Final = RpcMethod(f"{_SERVICE}/Writers", pb.WritersResponse, retryable=True, local=True)
 BACKUPS: Final = RpcMethod(f"{_SERVICE}/Backups", pb.BackupsResponse, retryable=True, local=True)
 MEMBERS: Final = RpcMethod(f"{_SERVICE}/Members", pb.MembersResponse, retryable=True, local=True)
+QUEUES: Final = RpcMethod(f"{_SERVICE}/Queues", pb.QueuesResponse, retryable=True, local=True)
 VISIT: Final = RpcMethod(f"{_SERVICE}/Visit", pb.VisitResponse, retryable=True, local=True)
 
 UNKNOWN_METHOD: Final = "UNIMPLEMENTED"

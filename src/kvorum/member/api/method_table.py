@@ -259,6 +259,12 @@ _METHOD_SPECS: Final = (
         "insight/held",
         access=MethodAccessLevel.ROLES,
     ),
+    _INSIGHT.method(
+        "Queues",
+        lambda s: s.insight.forward_to_sidecar,
+        "insight/queues",
+        access=MethodAccessLevel.ROLES,
+    ),
     _INSIGHT.method("Rights", lambda s: s.insight.forward_to_sidecar, "insight/rights"),
     _INSIGHT.method("Traffic", lambda s: s.insight.forward_to_sidecar, "insight/traffic"),
     _INSIGHT.method("Space", lambda s: s.insight.forward_to_sidecar, "insight/space"),

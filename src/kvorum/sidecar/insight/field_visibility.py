@@ -123,12 +123,31 @@ FIELD_VISIBILITY: Final[Mapping[str, _FieldVisibility]] = {
     "insightpb.KeyVersion": _FieldVisibility(readers="kv deleted value_size writer"),
     "insightpb.Writer": _FieldVisibility(readers="revision time", root="user address"),
     "insightpb.WritersResponse": _FieldVisibility("header at", root="writers"),
-    "insightpb.HeldResponse": _FieldVisibility("header", readers="leases all_leases locks"),
+    "insightpb.HeldResponse": _FieldVisibility(
+        "header",
+        readers="leases all_leases locks all_locks all_held all_waiting lines all_lines counted"
+        " limited leaderless",
+    ),
     "insightpb.HeldLease": _FieldVisibility(
         readers="id keys first_key granted left kept_alive", root="user"
     ),
-    "insightpb.HeldLock": _FieldVisibility(readers="name holder waiting"),
-    "insightpb.Waiter": _FieldVisibility(readers="key lease left writer name"),
+    "insightpb.HeldLock": _FieldVisibility(
+        readers="name kind capacity holders all_holders waiting all_waiting unknown all_unknown"
+        " blocker"
+    ),
+    "insightpb.Waiter": _FieldVisibility(
+        readers="key lease left kept_alive writer name since mode partitions"
+    ),
+    "insightpb.QueuesResponse": _FieldVisibility(
+        "header",
+        readers="queues all_queues all_waiting workers all_workers counted limited searching"
+        " too_many leaderless",
+    ),
+    "insightpb.Queue": _FieldVisibility(
+        readers="kind name prefix waiting taken delayed failed oldest_age problem"
+    ),
+    "insightpb.Worker": _FieldVisibility(readers="kind prefix name lease gone slots holds"),
+    "insightpb.Holding": _FieldVisibility(readers="queue taken delayed"),
     "insightpb.RightsResponse": _FieldVisibility("header", root="rights users"),
     "insightpb.Right": _FieldVisibility(
         root="user reads reads_below writes writes_below roles last_seen"

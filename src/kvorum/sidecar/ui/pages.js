@@ -18,6 +18,7 @@ export const PAGES = [
   { name: "Space", path: "space", load: () => import("./pages/space.js") },
   { name: "Members", path: "members", load: () => import("./pages/members.js") },
   { name: "Users", path: "users", load: () => import("./pages/users.js") },
+  { name: "Queues", path: "queues", load: () => import("./pages/queues.js") },
   { name: "Leases", path: "leases", load: () => import("./pages/leases.js") },
   { name: "Events", path: "events", load: () => import("./pages/events.js") },
   { name: "Backups", path: "backups", load: () => import("./pages/backups.js") },

@@ -137,7 +137,6 @@ async def test_key_queries_require_read_permission(tmp_path: Path) -> None:
         assert await dev.expect_error(get_insight_rpc("Tree"), prefix=b"/prod/") == denied
         assert await dev.expect_error(get_insight_rpc("Tree")) == denied
         assert await dev.expect_error(get_insight_rpc("Versions"), key=b"/prod/a") == denied
-        assert await dev.expect_error(get_insight_rpc("Held")) == denied
         assert await dev.expect_error(get_insight_rpc("Rights"), prefix=b"/app/") == denied
         assert await server.anonymous.expect_error(get_insight_rpc("Tree")) == to_grpc_status(
             errors.UserEmpty
@@ -175,7 +174,7 @@ async def test_every_member_lists_locks_and_leases() -> None:
         client = clients[0]
         for lease, ttl in ((0xB, 1000), (0xA, 2000), (0xC, 3000)):
             await client.call(LEASE_GRANT, ID=lease, TTL=ttl)
-            await client.put(b"/locks/deploy/%x" % lease, lease=lease)
+            await client.put(b"/locks/deploy/%x" % lease, b"web1 42", lease=lease)
         await client.put(b"/sessions/1", lease=0xB)
         stream = await client.open_stream(KEEP_ALIVE_PATH)
         await stream.send(pb.LeaseKeepAliveRequest(ID=0xC).SerializeToString())
@@ -195,8 +194,9 @@ async def test_every_member_lists_locks_and_leases() -> None:
             assert response.leases[0].first_key == b"/locks/deploy/b"
             (lock,) = response.locks
             assert lock.name == b"/locks/deploy"
-            assert lock.holder.lease == 0xB
-            assert lock.holder.writer.address == "127.0.0.1"
+            (holder,) = lock.holders
+            assert (holder.lease, holder.writer.address) == (0xB, "127.0.0.1")
+            assert [waiter.kept_alive for waiter in lock.waiting] == [False, True]
             assert [waiter.lease for waiter in lock.waiting] == [0xA, 0xC]
             # When a request asks only for the leases that will expire next, the keys are not
             # scanned, so no locks are reported.

@@ -58,6 +58,7 @@ class HttpService:
         metrics = MetricsHandler(telemetry)
         self._monitoring_routes: dict[str, HttpHandler] = {
             "/metrics": metrics.handle,
+            "/metrics/queues": require_get_method(self._handle_queue_metrics),
             **health.build_routes(),
         }
         self._routes: dict[str, HttpHandler] = {
@@ -124,6 +125,12 @@ class HttpService:
         404."""
         prefixes = [prefix for prefix, _ in self._mounted]
         return redirect_to_clean_path(request, prefixes) or not_found_response()
+
+    def _handle_queue_metrics(self, request: HttpRequest) -> HttpResult:
+        # Imported at the first scrape, for a faster start.
+        from kvorum.member.api.http.queue_metrics import serve_queue_metrics
+
+        return serve_queue_metrics(self._server, request)
 
     def _handle_version(self, request: HttpRequest) -> HttpResponse:
         server = self._server

@@ -1,7 +1,7 @@
 """Forwards requests from clients and other members to the sidecar.
 
 The server checks permissions itself, so that revoking one takes effect immediately. The sidecar
-only learns whether the caller is root.
+only learns whether the caller is root, and for some methods which keys it may read.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from typing import Any, Final, ParamSpec
 
 from google.protobuf.message import Message
 
-from kvorum.common.errors import EtcdError
+from kvorum.common.errors import EtcdError, PermissionDenied
 from kvorum.common.key_ranges import ALL_KEYS, KeyRange, prefix_range
 from kvorum.common.types import Principal
 from kvorum.http2.server.http_messages import (
@@ -39,9 +39,10 @@ P = ParamSpec("P")
 _REQUIRED_READ_RANGES: Final[Mapping[str, Callable[[Any], KeyRange]]] = {
     "Tree": lambda request: prefix_range(request.prefix),
     "Versions": lambda request: (request.key, b""),
-    "Held": lambda request: ALL_KEYS,
 }
 """The range of keys that a user must be allowed to read, for the methods that return keys."""
+_FILTERED_METHODS: Final = frozenset({"Held", "Queues"})
+"""These return only what the user may read, which the server writes into the request."""
 
 
 class SidecarForwarder:
@@ -63,10 +64,25 @@ class SidecarForwarder:
             if method in _REQUIRED_READ_RANGES:
                 keys = _REQUIRED_READ_RANGES[method](request)
                 self._state.permissions.check_key_accesses(((False, *keys, NO_LEASE),), principal)
+            if method in _FILTERED_METHODS:
+                self._set_readable_keys(request, principal)
             data = request.SerializeToString()
             return await self._sidecar.call(
                 to_sidecar.CLIENT_REQUEST, method, data, self._is_root(principal)
             )
+
+    def _set_readable_keys(self, request: Any, principal: Principal) -> None:
+        """Raises EtcdError if the user is unknown, or may not read any key."""
+        request.ClearField("readable")
+        if not self._state.auth.enabled:
+            return
+        permissions = self._state.auth.get_user_permissions(principal)
+        if permissions.allows(*ALL_KEYS, write=False):
+            return
+        for start, end in permissions.read.keys.list_ranges():
+            request.readable.spans.add(start=start, end=end)
+        if not request.readable.spans:
+            raise PermissionDenied
 
     def _is_root(self, principal: Principal) -> bool:
         """Whether a user may see everything. Everyone may while authentication is disabled."""

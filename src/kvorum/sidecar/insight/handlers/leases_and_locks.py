@@ -1,205 +1,197 @@
-"""Implements the Held RPC: leases, and the locks and elections that are held with them.
-
-All etcd clients store locks in the same way. Each client that wants the lock creates a key
-`<name>/<lease in hex>`, attached to its lease. The oldest key holds the lock. Elections work the
-same way.
-"""
+"""Implements the Held RPC: leases, and the locks and other recipes that are held with them."""
 
 from __future__ import annotations
 
-from collections import defaultdict
-from collections.abc import Sequence
-from heapq import nlargest
-from itertools import chain, islice
-from typing import Final, NamedTuple
+from collections.abc import Iterator, Sequence
+from functools import cached_property
+from itertools import islice
+from typing import TYPE_CHECKING, Final, NamedTuple
 
-from kvorum.common.reserved_names import JOIN_USER_PREFIX, is_reserved_key
-from kvorum.common.types import LeaseID
-from kvorum.member.backend import Bucket
-from kvorum.member.ipc import to_server
-from kvorum.member.lease.record_codec import decode_record
-from kvorum.member.mvcc.kv_codec import decode_create_rev_and_version, decode_value
 from kvorum.member.mvcc.store_reader import StoreReader
 from kvorum.pb import insightpb as pb
+from kvorum.sidecar.insight import lease_list
+from kvorum.sidecar.insight.cached_result import BudgetedResult
 from kvorum.sidecar.insight.field_visibility import AccessLevel
 from kvorum.sidecar.insight.handlers.base import (
+    MAX_ROWS,
     CooperativeTask,
     InsightHandler,
     clamp_limit,
     run_in_time_slices,
 )
 from kvorum.sidecar.insight.handlers.revision_authors import fill_in_revision_authors
+from kvorum.sidecar.insight.readable_keys import ReadableKeys
 
-MAX_LOCK_KEY_BYTES: Final = 1024
-"""Maximum length of a lock's key. Longer keys are ignored."""
-MAX_NAME_BYTES: Final = 80
-"""A longer value of a lock's key is not shown as its name. A host name has up to 64 bytes."""
-LEASE_BATCH_SIZE: Final = 1000
-"""Number of leases per request to the server. One batch takes about a millisecond."""
+if TYPE_CHECKING:
+    from kvorum.sidecar.insight.lock_survey import Locks, LockSurveyor
+    from kvorum.sidecar.insight.service import InsightService
 
-
-class _LeaseInfo(NamedTuple):
-    """A lease. Only the leader knows its ``remaining_ttl``, and whether a client has ``renewed``
-    it."""
-
-    id: LeaseID
-    granted_ttl: int
-    remaining_ttl: float | None
-    renewed: bool
-
-    @property
-    def remaining_seconds(self) -> int | None:
-        return None if self.remaining_ttl is None else max(0, int(self.remaining_ttl))
-
-    @property
-    def is_kept_alive(self) -> bool:
-        """Whether a client keeps the lease alive. Clients renew leases after a third of their
-        TTL."""
-        return (
-            self.renewed
-            and self.remaining_ttl is not None
-            and 2 * int(self.remaining_ttl) >= self.granted_ttl
-        )
+MAX_LISTED_CLIENTS: Final = 2000
+"""How many holders the locks of a response list together, and how many waiters."""
+DEFAULT_ROWS: Final = 100
 
 
-class _LockQueueEntry(NamedTuple):
-    # This is the first field because entries are sorted by it: the oldest key holds the lock.
-    create_revision: int
-    key: bytes
-    lease: _LeaseInfo
-    name: str
+class _Count(NamedTuple):
+    leases: dict[int, pb.HeldLease]
+    """By ID, those that expire first come first."""
+    locks: Locks
+    time: float
 
 
 class LeasesAndLocksHandler(InsightHandler):
-    """Who holds each lock, and who is waiting. Only the leader knows when leases expire."""
+    """Who holds each lock, and who is waiting. Only the expiry times come from the leader."""
 
     method = "Held"
     request_type = pb.HeldRequest
     allows_peer_requests = True
     access_level = AccessLevel.READERS
 
+    def __init__(self, insight: InsightService) -> None:
+        super().__init__(insight)
+        self._count = BudgetedResult(self.context.loop, self._take_count)
+
+    @cached_property
+    def _surveyor(self) -> LockSurveyor:
+        # The recipes import the whole client, which most sidecars never need.
+        from kvorum.sidecar.insight.lock_survey import LockSurveyor
+
+        return LockSurveyor()
+
     async def handle(self, request: pb.HeldRequest) -> pb.HeldResponse:
-        response = await self._query_leader(request)
-        entries = [entry for lock in response.locks for entry in (lock.holder, *lock.waiting)]
-        await fill_in_revision_authors(self.insight, [entry.writer for entry in entries])
+        if request.ending and not (request.local or request.HasField("readable")):
+            answer = await self._ask_leader(pb.HeldRequest(limit=request.limit, ending=True))
+            if answer is not None:
+                return answer
+        request.times = False  # it would bypass the filter
+        response = await self.handle_local(request)
+        response.leaderless = not (await self.context.fetch_status()).leader
+        clients = [
+            one for lock in (*response.locks, *response.lines) for one in _list_clients(lock)
+        ]
+        writers = [client.writer for client in clients]
+        writers += [client.since for client in clients if client.HasField("since")]
+        await fill_in_revision_authors(self.insight, writers)
         return response
 
-    async def _query_leader(self, request: pb.HeldRequest) -> pb.HeldResponse:
-        status = await self.context.fetch_status()
-        if not (request.local or status.is_leader):
-            local_request = pb.HeldRequest(limit=request.limit, ending=request.ending, local=True)
-            result = await self.insight.peers.query_peer(
-                status.leader, self.method, local_request, pb.HeldResponse
-            )
-            if result is not None and result.response is not None:
-                return result.response  # type: ignore[no-any-return]
-        # Without the leader, the response still shows who holds each lock, but no expiry times.
-        return await self.handle_local(request)
+    async def _ask_leader(self, request: pb.HeldRequest) -> pb.HeldResponse | None:
+        """Return None if this member leads, or no leader responds."""
+        status, request.local = await self.context.fetch_status(), True
+        result = await self.insight.peers.query_peer(
+            status.leader, self.method, request, pb.HeldResponse
+        )
+        return None if result is None else result.response
 
     async def handle_local(self, request: pb.HeldRequest) -> pb.HeldResponse:
-        store = await self.context.files.refresh()
-        leases = await self._load_leases(store)
-        limit = clamp_limit(request.limit, 100)
-        # Sort by time to expiry, as etcd does.
-        leases.sort(key=lambda lease: (lease.remaining_ttl or 0.0, lease.id))
+        readable = ReadableKeys(request)
+        if request.times or (request.ending and not readable.is_limited):
+            return await self._list_own_leases(request)
+        count = await self._count.get()
+        leases = [lease for lease in count.leases.values() if request.search in lease.first_key]
+        if readable.is_limited:
+            store = await self.context.files.refresh()
+            leases = await run_in_time_slices(_filter_leases(store, leases, readable))
         if request.ending:
-            expiring = (
-                lease
-                for lease in leases
-                if not (lease.is_kept_alive or self._is_internal_lease(lease, store))
-            )
-            return pb.HeldResponse(
-                leases=[self._lease_to_proto(lease, store) for lease in islice(expiring, limit)]
-            )
-        leases = await run_in_time_slices(self._exclude_internal_leases(leases, store))
-        queues = await run_in_time_slices(_build_lock_queues(leases, store))
-        longest = nlargest(limit, queues, key=lambda name: len(queues[name]))
-        return pb.HeldResponse(
-            leases=[self._lease_to_proto(lease, store) for lease in leases[:limit]],
-            all_leases=len(leases),
-            locks=[
-                _lock_to_proto(name, sorted(queues[name])[: limit + 1]) for name in sorted(longest)
-            ],
-        )
+            ending = [lease for lease in leases if not lease.kept_alive]
+            return pb.HeldResponse(leases=ending[_get_page(request)], limited=True)
+        return _build_response(request, count, leases, readable)
 
-    def _is_internal_lease(self, lease: _LeaseInfo, store: StoreReader) -> bool:
-        """Whether Kvorum uses a lease for itself, to let a machine join."""
-        if keys := _get_lease_keys(store, lease.id):
-            return all(map(is_reserved_key, keys))
-        return self.insight.lease_owners.users.get(lease.id, "").startswith(JOIN_USER_PREFIX)
+    async def _list_own_leases(self, request: pb.HeldRequest) -> pb.HeldResponse:
+        """Return the times of all leases, or those that expire next. This reads few keys."""
+        store = await self.context.files.refresh()
+        leases = lease_list.read_leases(store)
+        await lease_list.add_own_times(self.insight, leases)
+        if request.times:
+            return pb.HeldResponse(leases=leases)
+        lease_list.sort_by_expiry(leases)
+        ending = self._iter_with_keys(store, [lease for lease in leases if not lease.kept_alive])
+        rows = islice(ending, clamp_limit(request.limit, DEFAULT_ROWS))
+        return pb.HeldResponse(leases=[lease for lease, _ in rows])
 
-    def _exclude_internal_leases(
-        self, leases: Sequence[_LeaseInfo], store: StoreReader
-    ) -> CooperativeTask[list[_LeaseInfo]]:
-        result = []
+    def _iter_with_keys(
+        self, store: StoreReader, leases: Sequence[pb.HeldLease]
+    ) -> Iterator[tuple[pb.HeldLease, list[bytes]]]:
+        """Complete the leases, and skip Kvorum's own."""
         for lease in leases:
-            if not self._is_internal_lease(lease, store):
-                result.append(lease)
+            keys = lease_list.list_keys(store, lease)
+            lease_list.add_details(self.insight, lease, keys)
+            if not lease_list.is_internal(lease, keys):
+                yield lease, keys
+
+    async def _take_count(self) -> _Count:
+        # A leader of an earlier release ignores `times`, and lists the first leases.
+        leader = await self._ask_leader(pb.HeldRequest(times=True, limit=MAX_ROWS))
+        store = await self.context.files.refresh()
+        leases = lease_list.read_leases(store)
+        if leader is None:
+            await lease_list.add_own_times(self.insight, leases)
+        else:
+            times = {lease.id: lease for lease in leader.leases}
+            for lease in leases:
+                lease_list.copy_times(times.get(lease.id), lease)
+        lease_list.sort_by_expiry(leases)
+        return await run_in_time_slices(self._survey(store, leases))
+
+    def _survey(self, store: StoreReader, leases: list[pb.HeldLease]) -> CooperativeTask[_Count]:
+        now, listed, entries = self.context.unix_time(), {}, []
+        for lease, keys in self._iter_with_keys(store, leases):
+            listed[lease.id] = lease
+            entries += self._surveyor.read_candidates(store, lease.id, keys)
             yield
-        return result
-
-    async def _load_leases(self, store: StoreReader) -> list[_LeaseInfo]:
-        records = [decode_record(value) for _, value in store.reader.range(Bucket.LEASE, b"", None)]
-        leases: list[_LeaseInfo] = []
-        for start in range(0, len(records), LEASE_BATCH_SIZE):
-            batch = records[start : start + LEASE_BATCH_SIZE]
-            times = await self.context.server.request(
-                to_server.LEASE_TIMES, [int(id) for id, _, _ in batch]
-            )
-            for (id, granted_ttl, _), time in zip(batch, times, strict=True):
-                leases.append(_LeaseInfo(id, granted_ttl, *(time or (None, False))))
-        return leases
-
-    def _lease_to_proto(self, lease: _LeaseInfo, store: StoreReader) -> pb.HeldLease:
-        keys = _get_lease_keys(store, lease.id)
-        return pb.HeldLease(
-            id=lease.id,
-            keys=len(keys),
-            first_key=min(keys, default=b"")[:MAX_LOCK_KEY_BYTES],
-            granted=lease.granted_ttl,
-            left=lease.remaining_seconds,
-            kept_alive=lease.is_kept_alive,
-            user=self.insight.lease_owners.users.get(lease.id),
-        )
+        return _Count(listed, (yield from self._surveyor.survey(store, entries)), now)
 
 
-def _get_lease_keys(store: StoreReader, lease: LeaseID) -> list[bytes]:
-    return list(chain.from_iterable(store.index.iter_lease_keys(lease)))
-
-
-def _build_lock_queues(
-    leases: Sequence[_LeaseInfo], store: StoreReader
-) -> CooperativeTask[dict[bytes, list[_LockQueueEntry]]]:
-    """Return the holder and the waiters of each lock."""
-    queues: dict[bytes, list[_LockQueueEntry]] = defaultdict(list)
+def _filter_leases(
+    store: StoreReader, leases: Sequence[pb.HeldLease], readable: ReadableKeys
+) -> CooperativeTask[list[pb.HeldLease]]:
+    """Return the leases that have keys, and only such as the caller may read."""
+    visible = []
     for lease in leases:
-        suffix = b"/%x" % lease.id
-        for key in _get_lease_keys(store, lease.id):
-            is_lock_key = len(key) <= MAX_LOCK_KEY_BYTES and key.endswith(suffix)
-            record = store.get(key) if is_lock_key else None
-            if record is not None:
-                create_revision = decode_create_rev_and_version(record)[0]
-                entry = _LockQueueEntry(create_revision, key, lease, _read_contender_name(record))
-                queues[key.removesuffix(suffix)].append(entry)
-        yield
-    return queues
+        if lease.keys and lease.first_key in readable.keys:
+            if not any(store.index.iter_lease_keys(lease.id, readable.keys)):
+                visible.append(lease)
+            yield
+    return visible
 
 
-def _read_contender_name(record: bytes) -> str:
-    value = decode_value(record)
-    name = value.decode(errors="surrogateescape") if len(value) <= MAX_NAME_BYTES else ""
-    return name if name.isprintable() else ""
+def _get_page(request: pb.HeldRequest) -> slice:
+    start = max(request.offset, 0)
+    return slice(start, start + clamp_limit(request.limit, DEFAULT_ROWS))
 
 
-def _lock_to_proto(name: bytes, entries: Sequence[_LockQueueEntry]) -> pb.HeldLock:
-    holder, *waiting = (
-        pb.Waiter(
-            key=entry.key,
-            lease=entry.lease.id,
-            left=entry.lease.remaining_seconds,
-            writer=pb.Writer(revision=entry.create_revision),
-            name=entry.name,
-        )
-        for entry in entries
+def _build_response(
+    request: pb.HeldRequest, count: _Count, leases: list[pb.HeldLease], readable: ReadableKeys
+) -> pb.HeldResponse:
+    def is_wanted(lock: pb.HeldLock) -> bool:
+        return request.search in lock.name and readable.has_prefix(lock.name + b"/")
+
+    locks, lines = (list(filter(is_wanted, one)) for one in count.locks)
+    locks.sort(key=lambda lock: not lock.waiting)
+    page = _get_page(request)
+    response = pb.HeldResponse(
+        leases=leases[page],
+        all_leases=len(leases),
+        locks=locks[page],
+        all_locks=len(locks),
+        all_held=sum(bool(lock.holders) for lock in locks),
+        all_waiting=sum(len(lock.waiting) for lock in locks),
+        lines=lines[page],
+        all_lines=len(lines),
+        counted=round(count.time * 1000),
+        limited=readable.is_limited,
     )
-    return pb.HeldLock(name=name, holder=holder, waiting=waiting)
+    rows = [*response.locks, *response.lines]
+    for lock in rows:
+        _cut_off(lock, max(MAX_LISTED_CLIENTS // len(rows), 1))
+        for client in _list_clients(lock):
+            lease_list.copy_times(count.leases.get(client.lease), client)
+    return response
+
+
+def _cut_off(lock: pb.HeldLock, limit: int) -> None:
+    lock.all_holders, lock.all_waiting = len(lock.holders), len(lock.waiting)
+    lock.all_unknown = len(lock.unknown)
+    del lock.holders[limit:], lock.waiting[limit:], lock.unknown[limit:]
+
+
+def _list_clients(lock: pb.HeldLock) -> list[pb.Waiter]:
+    return [*lock.holders, *lock.waiting, *lock.unknown]

@@ -16,6 +16,7 @@ from kvorum.sidecar.insight.handlers.permissions import (
     PrefixPermissionsHandler,
     UserLastSeenHandler,
 )
+from kvorum.sidecar.insight.handlers.queues import QueuesHandler
 from kvorum.sidecar.insight.handlers.revision_authors import RevisionAuthorsHandler
 from kvorum.sidecar.insight.handlers.space_usage import SpaceUsageHandler
 from kvorum.sidecar.insight.handlers.traffic import TrafficHandler
@@ -30,6 +31,7 @@ HANDLER_TYPES: Final[tuple[type[InsightHandler], ...]] = (
     KeyHistoryHandler,
     RevisionAuthorsHandler,
     LeasesAndLocksHandler,
+    QueuesHandler,
     PrefixPermissionsHandler,
     UserLastSeenHandler,
     BackupsHandler,

@@ -74,10 +74,12 @@ def _merge_author_reports(reports: Sequence[pb.Writer]) -> pb.Writer:
 
 
 async def fill_in_revision_authors(insight: InsightService, writers: Sequence[pb.Writer]) -> None:
-    """Complete up to `MAX_REVISIONS` messages that have only a revision."""
-    requested = writers[:MAX_REVISIONS]
-    if requested:
-        request = pb.WritersRequest(revisions=[writer.revision for writer in requested])
+    """Complete messages that have only a revision."""
+    revisions = sorted({writer.revision for writer in writers})
+    resolved: dict[int, pb.Writer] = {}
+    for start in range(0, len(revisions), MAX_REVISIONS):
+        request = pb.WritersRequest(revisions=revisions[start : start + MAX_REVISIONS])
         response = await insight.query(RevisionAuthorsHandler.method, request)
-        for writer, resolved in zip(requested, response.writers, strict=True):
-            writer.CopyFrom(resolved)
+        resolved.update(zip(request.revisions, response.writers, strict=True))
+    for writer in writers:
+        writer.CopyFrom(resolved[writer.revision])

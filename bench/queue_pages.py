@@ -1,0 +1,100 @@
+"""How fast the pages Queues and Leases load with a large backlog, and what an open one costs the
+member and its sidecar. It also checks their counts. Run ``python -m bench.queue_pages``."""
+
+from __future__ import annotations
+
+import argparse
+import socket
+import struct
+import time
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Final
+
+from playwright.sync_api import Browser
+
+from bench.process_usage import read_cpu_usage
+from kvorum import Client, embed
+from kvorum.recipes import Queue
+from kvorum.recipes.task_queue.messages import Message
+from kvorum.recipes.task_queue.publisher import Publisher
+from kvorum.testing import Factory
+from tests.e2e.ui.browser import DashboardTab, launch_chromium
+from tests.e2e.ui.test_ui_command import run_ui
+
+TASK_QUEUES, TASKS_PER_QUEUE = 100, 1000
+JOB_QUEUES, JOBS_PER_QUEUE = 100, 10
+LOCKS: Final = 1000
+_TASKS_PER_REQUEST: Final = 50
+_TASK: Final = b"x" * 800
+_WAITING: Final = TASK_QUEUES * TASKS_PER_QUEUE + JOB_QUEUES * JOBS_PER_QUEUE
+_EXPECTED: Final = {
+    "queues": f"{TASK_QUEUES + JOB_QUEUES}, with {_WAITING:,} waiting",
+    "leases": f"{LOCKS:,} held, 0 waiting",
+}
+
+
+@contextmanager
+def fill(db: Client) -> Iterator[None]:
+    publisher = Publisher(db.namespace("celery/"))
+    for number in range(TASK_QUEUES * TASKS_PER_QUEUE // _TASKS_PER_REQUEST):
+        messages = [Message(f"tasks-{number % TASK_QUEUES}", _TASK)] * _TASKS_PER_REQUEST
+        publisher.publish(messages, is_accepted_work=False)
+    for number in range(JOB_QUEUES):
+        Queue(db, f"jobs-{number}").put_many(["job"] * JOBS_PER_QUEUE)
+    with ExitStack() as locks:
+        for number in range(LOCKS):
+            # With a long TTL, so that renewals do not count as the page's cost.
+            locks.enter_context(db.lock(f"locks/{number}", ttl=3600))
+        yield
+
+
+def measure_cpu_share(pid: int, seconds: float) -> float:
+    before = read_cpu_usage(pid)
+    time.sleep(seconds)
+    return sum(read_cpu_usage(pid).since(before)) / seconds
+
+
+def measure(browser: Browser, url: str, pid: int, seconds: float) -> None:
+    for page, text in _EXPECTED.items():
+        tab, started_at = DashboardTab(browser, url), time.monotonic()
+        tab.page.goto(f"{url}/ui/#/{page}")
+        tab.page.get_by_text(text).wait_for()
+        print(f"{page}: loaded in {time.monotonic() - started_at:.2f} s")
+        print(f"{page}: {measure_cpu_share(pid, seconds):.1%} of a core")
+        tab.close()
+    print(f"without a page: {measure_cpu_share(pid, seconds / 2):.1%} of a core")
+
+
+def find_local_member(directory: Path) -> int:
+    """Return the process that listens on the store's socket."""
+    with socket.socket(socket.AF_UNIX) as connection:
+        connection.connect(str(next(path for path in directory.rglob("*") if path.is_socket())))
+        credentials = connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12)
+    return int(struct.unpack("3i", credentials)[0])
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("store", choices=("member", "local"), nargs="?", default="local")
+    parser.add_argument("--seconds", type=float, default=30, help="how long each page stays open")
+    options = parser.parse_args()
+    with ExitStack() as stack:
+        directory = Path(stack.enter_context(TemporaryDirectory()))
+        if options.store == "local":
+            db: Client = stack.enter_context(embed.local(directory))
+            url = stack.enter_context(run_ui(KVORUM_DIR=str(directory)))
+            pid = find_local_member(directory)
+        else:
+            member = stack.enter_context(stack.enter_context(Factory()).member())
+            assert member._process is not None
+            db, url = stack.enter_context(Client(member.url)), member.url
+            pid = member._process.pid
+        stack.enter_context(fill(db))
+        measure(stack.enter_context(launch_chromium()), url, pid, options.seconds)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,82 @@
+"""Serves /metrics/queues: the lengths and ages of the applications' queues.
+
+They are not part of /metrics, which needs no login and must not wait for the sidecar. The names of
+queues are keys, so each user only gets those that their roles can read.
+"""
+
+from __future__ import annotations
+
+from base64 import b64decode
+from typing import TYPE_CHECKING, Final
+
+from kvorum.common import errors
+from kvorum.common.metrics.definitions import QueueMetrics
+from kvorum.common.metrics.types import MetricRegistry
+from kvorum.common.types import ANONYMOUS, Principal
+from kvorum.http2.server.http_messages import HttpRequest, HttpResponse, text_response
+from kvorum.member.api.http.prometheus_exposition import CONTENT_TYPE, PrometheusTextRenderer
+from kvorum.pb import insightpb as pb
+
+if TYPE_CHECKING:
+    from kvorum.member.server.server import Server
+
+_ALL_QUEUES: Final = 2**31 - 1
+_CHALLENGE: Final = ("WWW-Authenticate", 'Basic realm="kvorum", charset="UTF-8"')
+
+
+async def serve_queue_metrics(server: Server, request: HttpRequest) -> HttpResponse:
+    client = request.peer.rpartition(":")[0]
+    try:
+        principal = await _identify(server, request, client)
+        query = pb.QueuesRequest(limit=_ALL_QUEUES)
+        data = await server.insight.forward_rpc("Queues", query, principal, client)
+    except (errors.AuthFailed, errors.PermissionDenied) as error:
+        response = text_response(401, error.message)
+        response.headers.append(_CHALLENGE)
+        return response
+    except errors.EtcdError as error:
+        return text_response(503, error.message)
+    queues = pb.QueuesResponse.FromString(data)
+    if queues.leaderless:
+        return text_response(503, "this member has no leader, so its counts may be out of date")
+    return HttpResponse(200, render_queue_metrics(queues), [("Content-Type", CONTENT_TYPE)])
+
+
+async def _identify(server: Server, request: HttpRequest, client: str) -> Principal:
+    """Check the password of basic authentication, because Prometheus cannot log in for a token."""
+    if not server.state.auth.enabled:
+        return ANONYMOUS
+    scheme, _, encoded = request.header("authorization").partition(" ")
+    try:
+        user, password = b64decode(encoded).decode().split(":", 1)
+    except ValueError:
+        raise errors.AuthFailed from None
+    # Before the check, so that a password that changes in the meantime does not count.
+    principal = Principal(user, server.state.auth.revision)
+    if scheme.lower() == "basic" and await server.authn.logins.verify_password(
+        user, password, client
+    ):
+        return principal
+    raise errors.AuthFailed
+
+
+def render_queue_metrics(response: pb.QueuesResponse) -> bytes:
+    """A figure that is unknown has no sample."""
+    registry = MetricRegistry()
+    metrics = QueueMetrics(registry)
+    families = {
+        "waiting": metrics.waiting,
+        "taken": metrics.taken,
+        "delayed": metrics.delayed,
+        "failed": metrics.failed,
+        "oldest_age": metrics.oldest_age,
+    }
+    for queue in response.queues:
+        names = (name.decode(errors="backslashreplace") for name in (queue.prefix, queue.name))
+        labels = pb.Queue.Kind.Name(queue.kind).lower(), *names
+        for field, value in queue.ListFields():
+            if field.name in families:
+                families[field.name].with_labels(*labels).value = value
+    is_cut_off = response.too_many or len(response.queues) < response.all_queues
+    metrics.complete.value = 0 if response.searching or is_cut_off else 1
+    return PrometheusTextRenderer([registry]).render()

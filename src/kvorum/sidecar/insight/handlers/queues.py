@@ -1,0 +1,110 @@
+"""Implements the Queues RPC: how much work waits in each queue, and which workers have the rest."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from functools import cached_property
+from typing import TYPE_CHECKING, Final, NamedTuple
+
+from kvorum.member.mvcc.store_reader import StoreReader
+from kvorum.pb import insightpb as pb
+from kvorum.sidecar.insight.cached_result import BudgetedResult
+from kvorum.sidecar.insight.field_visibility import AccessLevel
+from kvorum.sidecar.insight.handlers.base import (
+    MAX_ROWS,
+    CooperativeTask,
+    InsightHandler,
+    run_in_time_slices,
+)
+from kvorum.sidecar.insight.handlers.revision_authors import fill_in_revision_authors
+from kvorum.sidecar.insight.readable_keys import ReadableKeys
+from kvorum.sidecar.insight.store_keys import MemberStoreKeys
+
+if TYPE_CHECKING:
+    from kvorum.recipes.survey.queue_reports import QueueReport, Survey
+    from kvorum.sidecar.insight.queue_finder import QueueFinder
+    from kvorum.sidecar.insight.service import InsightService
+
+MAX_QUEUE_ROWS: Final = 10_000
+"""More than for other responses, because the metrics need all queues at once."""
+
+
+class _Count(NamedTuple):
+    surveys: list[Survey]
+    time: float
+
+
+class QueuesHandler(InsightHandler):
+    """Any member can count, because it only needs its own copy of the keys."""
+
+    method = "Queues"
+    request_type = pb.QueuesRequest
+    access_level = AccessLevel.READERS
+
+    def __init__(self, insight: InsightService) -> None:
+        super().__init__(insight)
+        self._count = BudgetedResult(self.context.loop, self._take_count)
+
+    @cached_property
+    def _finder(self) -> QueueFinder:
+        # The recipes import the whole client, which most sidecars never need.
+        from kvorum.sidecar.insight.queue_finder import QueueFinder
+
+        return QueueFinder()
+
+    async def handle_local(self, request: pb.QueuesRequest) -> pb.QueuesResponse:
+        count, readable = await self._count.get(), ReadableKeys(request)
+        if self._finder.is_searching:
+            self._count.invalidate()
+        surveys = [one for one in count.surveys if all(map(readable.has_prefix, one.sources))]
+        queues = [report.queue for one in surveys for report in one.queues]
+        queues = [queue for queue in queues if request.search in queue.name]
+        workers = [w for one in surveys for w in one.workers if _is_match(w, request.search)]
+        queues.sort(key=lambda queue: (not queue.waiting, queue.name, queue.prefix))
+        workers.sort(key=lambda worker: (not worker.gone, worker.name, worker.prefix))
+        start = max(request.offset, 0)
+        end = start + (min(request.limit, MAX_QUEUE_ROWS) if request.limit > 0 else MAX_ROWS)
+        return pb.QueuesResponse(
+            queues=queues[start:end],
+            all_queues=len(queues),
+            all_waiting=sum(queue.waiting for queue in queues),
+            workers=workers[start:end],
+            all_workers=len(workers),
+            counted=round(count.time * 1000),
+            limited=readable.is_limited,
+            searching=self._finder.is_searching,
+            too_many=self._finder.has_too_many,
+            leaderless=not (await self.context.fetch_status()).leader,
+        )
+
+    async def _take_count(self) -> _Count:
+        store = await self.context.files.refresh()
+        now = self.context.unix_time()
+        surveys = await run_in_time_slices(self._survey(store))
+        await self._add_ages([report for one in surveys for report in one.queues], now)
+        return _Count(surveys, now)
+
+    def _survey(self, store: StoreReader) -> CooperativeTask[list[Survey]]:
+        from kvorum.recipes.survey.queues import survey
+
+        yield from self._finder.update(store)
+        surveys = []
+        for root in self._finder.list_roots():
+            surveys.append(survey(MemberStoreKeys(store), root))
+            yield
+        return surveys
+
+    async def _add_ages(self, reports: Sequence[QueueReport], now: float) -> None:
+        """An age stays unknown if no member remembers when a job was added."""
+        revisions = {since.revision for report in reports for since in report.waiting_since}
+        writers = [pb.Writer(revision=revision) for revision in revisions - {0}]
+        await fill_in_revision_authors(self.insight, writers)
+        times = {0: 0.0} | {one.revision: one.time / 1000 for one in writers if one.time}
+        for queue, moments in reports:
+            if not queue.problem and all(revision in times for revision, _ in moments):
+                since = [times[revision] + seconds for revision, seconds in moments]
+                queue.oldest_age = round(now - min([now, *since]), 3)
+
+
+def _is_match(worker: pb.Worker, search: bytes) -> bool:
+    return search in worker.name.encode() or any(search in one.queue for one in worker.holds)
