@@ -12,7 +12,7 @@ from kvorum.common.futures import shield
 
 CACHE_TTL_SECONDS: Final = 1.0
 """Seconds for which a shared result is reused."""
-BUDGET_CPU_SHARE: Final = 0.02
+BUDGET_CPU_SHARE: Final = 0.015
 """Of one core, for each `BudgetedResult`, however many pages are open."""
 BUDGET_BURST_SECONDS: Final = 5.0
 """How many seconds of that share may be used in advance."""
