@@ -52,7 +52,7 @@ nav:
       - operations/production.md
       - operations/security.md
       - operations/monitoring.md
-      - operations/queues.md
+      - operations/backlog.md
       - operations/troubleshooting.md
       - operations/backups.md
       - operations/members.md

@@ -36,7 +36,7 @@ NOTES: Final = {
     " reports these.",
     "Autopilot": "Only members that run the [autopilot](../operations/autopilot.md) report these.",
     "Queues": "Members report these at `/metrics/queues`, for Celery and `Queue`. See"
-    " [Watch your queues](../operations/queues.md).",
+    " [Watch your queues](../operations/backlog.md).",
     "gRPC proxy": "The [proxy](../operations/proxies.md) reports these at `/proxy/metrics`."
     " On a member, they are always 0.",
     "v2 store": "Kvorum has no v2 store, so these are 0 or absent.",

@@ -23,6 +23,7 @@ from tests.harness.user_project import ROOT, TempUserProject, parse_pytest_summa
 
 DOC_PAGES: Final = (ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md")))
 TESTED_ELSEWHERE: Final = {
+    "backlog.md": "covered by tests/integration/sidecar/insight/test_queues_and_locks.py",
     "backups.md": "covered by tests/integration/backup and tests/e2e/backup",
     "README.md": "only `make run` and build commands",
     "compose.md": "tests/e2e/local/test_compose_example.py runs its programs",
