@@ -155,6 +155,7 @@ def run_space_commands(shell: UserShell, suggest: Suggestions, db: Client) -> No
 def run_diagnosis_commands(shell: UserShell, suggest: Suggestions) -> None:
     assert "n1 started" in shell.run(suggest.of_page("listEvents", "3h"))
     assert "n1" in shell.run(f"{suggest.of_finding('TOP')} --once --interval 100ms")
+    shell.run(suggest.of_page("listQueues"))
     assert shell.read_first_line(suggest.of_page("openDashboard")).endswith("/ui/\n")
     shell.run(suggest.of_finding("COMPARE_HASHES"))
     assert suggest.of_page("doctor") == suggest.of_finding("DOCTOR")

@@ -26,16 +26,19 @@ class SameOriginChecker:
 
     def is_trusted_same_origin(self, request: HttpRequest) -> bool:
         """Whether a request comes from one of the member's own pages."""
-        return self.is_same_origin(request) and (request.secure or self._is_trusted_host(request))
+        return self.is_same_origin(request) and self.is_trusted_host(request)
 
     def is_same_origin(self, request: HttpRequest) -> bool:
         """Whether a browser considers the page of a request to be one of the member's own."""
         origin, host = request.header("origin"), request.header("host")
         return origin.partition("://")[2].lower() == host.lower()
 
-    def _is_trusted_host(self, request: HttpRequest) -> bool:
+    def is_trusted_host(self, request: HttpRequest) -> bool:
+        """Whether a request was sent to a name that no website can have made its own."""
+        if request.secure:
+            return True
         try:
-            name = urlsplit(request.header("origin")).hostname or ""
+            name = urlsplit(f"//{request.header('host')}").hostname or ""
         except ValueError:  # such as an IPv6 address without its closing bracket
             return False
         # Browsers resolve all names below localhost to this machine, without using DNS.

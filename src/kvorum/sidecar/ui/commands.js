@@ -71,6 +71,7 @@ export const commands = {
   doctor: () => ctl("doctor"),
   /** @param {string} since */
   listEvents: (since) => ctl("events", [], ["--since", quote(since)]),
+  listQueues: () => ctl("queues"),
   openDashboard: () => ctl("ui"),
   createJoinToken: () => ctl("member token"),
 

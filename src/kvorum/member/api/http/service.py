@@ -48,7 +48,7 @@ lg = get_logger(__name__)
 
 class HttpService:
     """Serves HTTP requests: `handle` for client listeners, and `handle_metrics` for metrics
-    listeners. The latter check neither host nor origin, and serve fewer paths."""
+    listeners. The latter serve fewer paths, and check the host only for those with keys."""
 
     def __init__(self, server: Server, telemetry: MemberMetricGroups) -> None:
         self._server = server
@@ -58,6 +58,7 @@ class HttpService:
         metrics = MetricsHandler(telemetry)
         self._monitoring_routes: dict[str, HttpHandler] = {
             "/metrics": metrics.handle,
+            "/metrics/queues": require_get_method(self._handle_queue_metrics),
             **health.build_routes(),
         }
         self._routes: dict[str, HttpHandler] = {
@@ -124,6 +125,16 @@ class HttpService:
         404."""
         prefixes = [prefix for prefix, _ in self._mounted]
         return redirect_to_clean_path(request, prefixes) or not_found_response()
+
+    def _handle_queue_metrics(self, request: HttpRequest) -> HttpResult:
+        # Imported at the first scrape, for a faster start.
+        from kvorum.member.api.http.queue_metrics import serve_queue_metrics
+
+        # The names of queues are keys, and browsers send no origin with a page's own GET requests.
+        if not (self._server.state.auth.enabled or self._access.is_trusted_host(request)):
+            host = parse_host_header(request.header("host"))
+            return text_response(421, _UNKNOWN_HOST_MESSAGE.format(host=host))
+        return serve_queue_metrics(self._server, request)
 
     def _handle_version(self, request: HttpRequest) -> HttpResponse:
         server = self._server
@@ -192,6 +203,9 @@ class HostOriginPolicy:
 
     def is_host_allowed(self, host: str) -> bool:
         return self._hosts is None or host in self._hosts
+
+    def is_trusted_host(self, request: HttpRequest) -> bool:
+        return self._same_origin.is_trusted_host(request)
 
     def is_origin_allowed(self, request: HttpRequest) -> bool:
         """Whether the origin of a request may access this member."""
