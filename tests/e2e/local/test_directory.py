@@ -57,6 +57,7 @@ def test_all_clients_reach_the_store(
         assert asyncio.run(read()) == other.get("key", default="").text == "value"
         assert "value" in run_ctl(member_dir, "kvorumctl get key")
     assert "is stopped" in run_ctl(member_dir, "kvorumctl get key", code=1)
+    assert "is stopped" in run_ctl(member_dir, "kvorumctl doctor", code=2)
 
 
 def test_tools_work_but_cannot_make_it_a_cluster(machine: Machine, etcd35: EtcdBinaries) -> None:

@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from typing import Final
 
 from kvorum.cli.framework.argparser import Invocation
-from kvorum.cli.framework.errors import EXIT_BAD_ARGS, CommandError
+from kvorum.cli.framework.errors import EXIT_BAD_ARGS, EXIT_BAD_CONNECTION, EXIT_ERROR, CommandError
 from kvorum.common.member_env_file import (
     DIR_ENV_VAR,
     MEMBERS_VARIABLE,
@@ -53,7 +53,11 @@ def apply_local_member_defaults(invocation: Invocation, environ: Mapping[str, st
             variables = read_member_client_env(environ[DIR_ENV_VAR])
         except ValueError as error:
             raise CommandError(str(error), EXIT_BAD_ARGS) from None
-        _check_local_store_runs(environ[DIR_ENV_VAR])
+        # To a monitoring program, doctor's exit code 1 would mean that the store still works.
+        is_doctor = invocation.path[-1].name == "doctor"
+        _check_local_store_runs(
+            environ[DIR_ENV_VAR], EXIT_BAD_CONNECTION if is_doctor else EXIT_ERROR
+        )
     elif "ETCDCTL_ENDPOINTS" in environ:
         raise CommandError("ETCDCTL_ENDPOINTS is set, but empty", EXIT_BAD_ARGS)
     elif _SECURITY_FLAGS.intersection(invocation.explicit_flags):
@@ -75,7 +79,7 @@ def apply_local_member_defaults(invocation: Invocation, environ: Mapping[str, st
     ]
 
 
-def _check_local_store_runs(directory: str) -> None:
+def _check_local_store_runs(directory: str, exit_code: int) -> None:
     if find_directory_mode(directory) is not DirectoryMode.LOCAL:
         return
     try:
@@ -93,7 +97,9 @@ def _check_local_store_runs(directory: str) -> None:
         state = "is stopped. It runs while a program that has called embed.local uses it"
         if reason := load_wait_reason(MemberDir(directory)):  # embed.join has been called instead
             state = f"is waiting: {reason}"
-        raise CommandError(f"the store in {os.path.abspath(directory)} {state}") from None
+        raise CommandError(
+            f"the store in {os.path.abspath(directory)} {state}", exit_code
+        ) from None
     except BlockingIOError:
         pass  # it is busy
     except OSError as error:
