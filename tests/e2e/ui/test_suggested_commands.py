@@ -227,6 +227,17 @@ def test_commands_of_key_and_palette_reach_local_store(
         assert "slashed" in shell.run(entry.inner_text())
 
 
+def test_advice_to_take_backups_names_the_directory(
+    open_tab: Callable[..., DashboardTab], host: SimulatedHost, tmp_path: Path
+) -> None:
+    """Without it, ``kvorum up`` would create an empty cluster in the default directory."""
+    shell = UserShell(tmp_path)
+    start_member(host, shell, "kvorum up")
+    with run_ui(KVORUM_DIR=host.member_dir.path) as link:
+        command = open_tab(link).open("#/backups").locator(".command code").inner_text()
+    assert shell.split(command)[:3] == [f"KVORUM_DIR={host.member_dir.path}", "kvorum", "up"]
+
+
 def test_pages_take_their_commands_from_one_module() -> None:
     literal = re.compile(r"""["`']kvorum(?:ctl|utl)? [a-z$].*|\{Command\} text=".*""")
     comment = re.compile(r"(?s:/\*\*.*?\*/)|(?<!\S)// .*")

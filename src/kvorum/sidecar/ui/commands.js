@@ -105,7 +105,11 @@ export const commands = {
   saveSnapshot: () => ctl("snapshot save", ["backup.db"]),
   restoreSnapshot: () => "kvorumutl restore-local backup.db --data-dir new",
   /** @param {string} archive */
-  startWithBackups: (archive) => `kvorum up --backup-to ${quote(archive)}`,
+  startWithBackups(archive) {
+    // Without the directory, this would create an empty cluster in the default one.
+    const directory = findDirectory(serverInfo.member);
+    return `${directory && `KVORUM_DIR=${directory} `}kvorum up --backup-to ${quote(archive)}`;
+  },
   /** @param {RestoreSource} source */
   restoreLocal: (source) => `kvorumutl restore-local ${arrangeWords([quote(source.archive)], listRestoreFlags(source))}`,
   /** @param {RestoreSource} source @param {pb.MemberReport} own @param {pb.MemberReport[]} members of the new cluster */
