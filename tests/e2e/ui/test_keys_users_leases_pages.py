@@ -167,6 +167,7 @@ def test_missing_read_permission_is_explained(
         ).wait_for()
         command = "kvorumctl role grant-permission dev read /prod/ --prefix"
         assert command in page.locator(".command").inner_text()
+        page.get_by_text("also gives access to all other users with the role dev").wait_for()
         tab.screenshot_and_check("keys-refused")
         page.get_by_role("link", name="Go to /app/").click()
         page.get_by_role("link", name="a", exact=True).click()

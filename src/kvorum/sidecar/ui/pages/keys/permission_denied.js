@@ -56,6 +56,7 @@ function PermissionDeniedNotice({ prefix, roles, readable }) {
       <header><h2>To get access</h2></header>
       <p class="step"><b>Ask a user with the role root</b> to run:</p>
       <${Command} text=${command} />
+      ${roles.length > 0 && html`<p class="quiet">This also gives access to all other users with the role ${roles[0]}.</p>`}
       ${readable.map((range) => html`<p class="step"><a href=${buildRangeUrl(range)}>Go to <${KeyRangeText} range=${range} /></a>, which you can read</p>`)}
     </section>
   <//>`;
