@@ -47,6 +47,41 @@ def test_overview_does_not_vouch_for_a_diagnosis_that_is_overdue(open_tab: TabFa
         route.abort()
 
 
+def test_overview_keeps_updating_after_many_clicks(open_tab: TabFactory) -> None:
+    tab = open_tab()
+    tab.mock_responses(make_cluster_responses(degraded=False), clock_runs=True)
+    page = tab.open()
+    page.evaluate("""async () => {
+      const { refetchQuery } = await import("./queries.js");
+      for (let click = 0; click < 200; click += 1) {
+        refetchQuery("insight/diagnose", {});
+        await new Promise((resolve) => setTimeout(resolve, 10));
+      }
+    }""")
+    with page.expect_request("**/v3/**", timeout=10_000):
+        page.clock.run_for(5000)
+
+
+def test_overview_does_not_take_no_growth_for_no_keys(open_tab: TabFactory) -> None:
+    page = open_mocked(open_tab, "#/", space={"live": "100", "counted": "1"}).page
+    expect(page.get_by_role("table", name="Fastest growth")).to_contain_text("No growing prefix")
+
+
+def test_recover_names_the_directory_of_the_survivor(open_tab: TabFactory) -> None:
+    tab, responses = open_tab(), make_cluster_responses(degraded=False)
+    finding = {"severity": "WARNING", "figures": "Run `kvorumctl recover` on n2.", "on": "n2"}
+    responses["insight/diagnose"] = {"findings": [finding]}
+    responses["insight/members"] = {
+        "members": [{"name": "n2", "managed": True, "data_dir": "/srv/n2/data"}]
+    }
+    tab.mock_responses(responses)
+    tab.context.add_init_script(
+        "addEventListener('readystatechange', () => {"
+        " document.documentElement.dataset.manager = 'up'; }, true)"
+    )
+    expect(tab.open().locator("code.inline")).to_have_text("KVORUM_DIR=/srv/n2 kvorumctl recover")
+
+
 def test_pages_name_a_killed_member_once(open_tab: TabFactory, kvorum_cluster: Cluster) -> None:
     host, killed, _ = kvorum_cluster.members
     killed.kill()

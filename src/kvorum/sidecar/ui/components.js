@@ -162,9 +162,12 @@ export function Command({ text: command, on: machine }) {
   </span>`;
 }
 
-/** Advice from a member, in which backticks enclose commands and file names. @param {{ text?: string }} props */
-export function AdviceText({ text = "" }) {
-  return text.split(/`([^`]+)`/).map((part, index) => (index % 2 ? html`<code class="inline">${addDirectory(part)}</code>` : part));
+/**
+ * Advice from a member, in which backticks enclose commands and file names.
+ * @param {{ text?: string, on?: string }} props `on` is the machine on which to run the commands
+ */
+export function AdviceText({ text = "", on }) {
+  return text.split(/`([^`]+)`/).map((part, index) => (index % 2 ? html`<code class="inline">${addDirectory(part, on)}</code>` : part));
 }
 
 // ---- Inline charts ----

@@ -1,5 +1,5 @@
 // Queries that are repeated while the page is visible. All queries of a page together make one request per second. A new
-// query is sent immediately, and later ones wait correspondingly longer.
+// query is sent immediately, and later ones wait a little longer.
 
 import { signal } from "@preact/signals";
 import { useEffect, useMemo } from "preact/hooks";
@@ -12,6 +12,8 @@ const RETRY_INTERVAL_SECONDS = 5;
 const DUE_TOLERANCE_MS = 500;
 /** Maximum number of queries to cache, so that going back shows the old results immediately. */
 const MAX_CACHED_QUERIES = 40;
+/** Queries that later ones make up for. Without a limit, a page would stand still for a second per click before it. */
+const MAX_REQUEST_DEBT = 2;
 
 /**
  * @template {keyof pb.Calls} M
@@ -39,7 +41,7 @@ class PolledQuery {
     this.isPending = true;
     // Counted from now, and not from the response, so that a slow member is queried just as often.
     this.due = Date.now() + this.intervalSeconds * 1000;
-    requestBudget -= 1;
+    requestBudget = Math.max(requestBudget - 1, -MAX_REQUEST_DEBT);
     try {
       const response = await callRpc(this.method, this.request);
       lastResponseTime.value = getMemberTime();

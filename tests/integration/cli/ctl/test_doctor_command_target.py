@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from kvorum import embed
-from kvorum.testing import Factory
+from kvorum.testing import Cluster, Factory
 from tests.e2e.ui.user_shell import AWKWARD, UserShell
 from tests.harness.polling import wait_for
 
@@ -37,3 +37,13 @@ def test_command_repeats_directory(tmp_path: Path) -> None:
         program = f"KVORUM_DIR={shlex.quote(AWKWARD)} kvorumctl"
         shell.run(f"{program} autopilot pause")
         shell.run(wait_for_command(shell, f"{program} doctor", "resume"))
+
+
+def test_recover_gets_no_endpoints(kvorum_cluster: Cluster, tmp_path: Path) -> None:
+    """It works on the survivor's files, and refuses them."""
+    shell, (survivor, *others) = UserShell(tmp_path), kvorum_cluster.members
+    for member in others:
+        member.kill()
+    doctor = f"kvorumctl --endpoints {survivor.url} doctor || true"
+    advice = wait_for(lambda: re.search("`([^`]*recover)`", shell.run(doctor)), "the last resort")
+    assert advice[1] == "kvorumctl recover"

@@ -35,7 +35,9 @@ def add_target_to_commands(
             start += _PROGRAM
         if finding.command.startswith(f"{_PROGRAM} "):
             finding.command = start + finding.command.removeprefix(_PROGRAM)
-        finding.figures = finding.figures.replace(f"`{_PROGRAM} ", f"`{here} ")
+        # Without a command of its own, a finding's machine is that of the commands in its text.
+        inline = here if finding.command else start
+        finding.figures = finding.figures.replace(f"`{_PROGRAM} ", f"`{inline} ")
 
 
 def _format_directory(directory: str) -> str:

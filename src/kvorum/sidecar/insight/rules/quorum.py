@@ -88,6 +88,7 @@ def _make_force_new_cluster_finding(
         f" cluster from {best.name}{reason}.",
         figures=f"First confirm that {subject} switched off and will stay off, or you will have two"
         f" clusters with different data. Then {steps}",
+        on=best.name,
     )
 
 

@@ -93,7 +93,7 @@ function NoKeysNotice() {
     <section class="part">
       <header><h2>Get started</h2></header>
       <ul class="steps columns">
-        <li><span><b>Write a key.</b> It appears here immediately.</span><${Command} text=${commands.putExample()} /></li>
+        <li><span><b>Write a key.</b> It appears here within seconds.</span><${Command} text=${commands.putExample()} /></li>
         <li><span><b>Import keys from a file.</b></span><${Command} text=${commands.importKeys()} /></li>
         ${members?.length === 1 && members[0]?.has_tokens && html`<li><span><b>Add two members</b> for fault tolerance.</span><${Command} text=${commands.createJoinToken()} /></li>`}
       </ul>

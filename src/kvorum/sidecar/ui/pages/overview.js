@@ -126,7 +126,7 @@ function FindingRow({ finding }) {
   return html`<li class="three ${ended ? "quiet" : ""}">
     <p class="both">
       <${SeverityIcon} severity=${displaySeverity} />
-      <span><b>${fault}</b> <${AdviceText} text=${figures} />${ended && " This message will disappear in a minute."}</span>
+      <span><b>${fault}</b> <${AdviceText} text=${figures} on=${command ? undefined : on} />${ended && " This message will disappear in a minute."}</span>
       ${since && html`<span class="quiet when"><${FindingTime} at=${toNumber(ended ?? since)} hasEnded=${Boolean(ended)} /></span>`}
     </p>
     ${!ended && html`<p>${command ? html`<${Command} text=${command} on=${on} />` : link.startsWith("#/") && html`<a href=${link}>${label}</a>`}</p>`}
@@ -301,6 +301,7 @@ function FastestGrowth() {
     { header: "History", width: 77, isNumeric: true, cell: (row) => formatPercent(toNumber(row.history), totalSize(row)) },
     { header: "Per day", width: 89, isNumeric: true, cell: ({ growth: more }) => (more === undefined ? undefined : formatGrowth(more)) },
   ];
+  const noRows = toNumber(state.response?.live) ? "No growing prefix is known." : "There are no keys yet.";
   return html`<${Section} title="Fastest growth" note=${state.response?.estimated ? "Estimated" : undefined} more=${html`<a href="#/space">All space</a>`}>
     <${DataState} state=${state}>
       <${Table}
@@ -308,7 +309,7 @@ function FastestGrowth() {
         columns=${columns}
         rows=${state.response && (state.response.prefixes ?? []).slice(0, MAX_ROWS)}
         placeholderRows=${MAX_ROWS}
-        empty=${state.response?.counted ? "There are no keys yet." : "Counting the keys. This can take a few minutes."}
+        empty=${state.response?.counted ? noRows : "Counting the keys. This can take a few minutes."}
         id=${(/** @type {pb.PrefixSize} */ { prefix }) => prefix ?? ""}
         to=${(/** @type {pb.PrefixSize} */ { prefix }) => buildUrl("keys", { below: decodeKey(prefix) })}
       />
