@@ -103,6 +103,13 @@ def test_traffic_says_where_the_data_of_a_restarted_member_starts(open_tab: TabF
     expect(page.get_by_text("The data of n2 before 10:13:08 is missing.")).to_be_visible()
 
 
+def test_traffic_from_before_the_start_is_not_called_idle(
+    open_tab: TabFactory, fresh_member: Member
+) -> None:
+    page = open_tab(fresh_member.url).open("#/traffic?until=1000000000000")
+    expect(page.get_by_text("No data for this time.").first).to_be_visible()
+
+
 def test_what_only_root_may_see_is_not_called_empty(
     open_tab: TabFactory, fresh_member: Member
 ) -> None:

@@ -200,7 +200,8 @@ class _Proxy:
             except Error as error:
                 text = error.message
                 if isinstance(error, Unavailable):
-                    text += "\nIf the cluster has other members by now, run kvorumctl ui again."
+                    advice = "If the cluster has other members by now, run kvorumctl ui again."
+                    text = f"{text.removesuffix('.')}.\n{advice}"
                 is_fatal = error.message == errors.AuthFailed.message  # the password has changed
                 header = _LAST_PROXY_HEADER if is_fatal else _PROXY_HEADER
                 _write_error(writer, "502 Bad Gateway", text, header)

@@ -5,10 +5,14 @@ from __future__ import annotations
 import re
 import shlex
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
 from kvorum import embed
+from kvorum.cli.ctl.doctor.command_target import add_target_to_commands
+from kvorum.cli.ctl.local_member_defaults import OTHER_MEMBERS_KEY
+from kvorum.pb import insightpb as pb
 from kvorum.testing import Cluster, Factory
 from tests.e2e.ui.user_shell import AWKWARD, UserShell
 from tests.harness.polling import wait_for
@@ -47,3 +51,10 @@ def test_recover_gets_no_endpoints(kvorum_cluster: Cluster, tmp_path: Path) -> N
     doctor = f"kvorumctl --endpoints {survivor.url} doctor || true"
     advice = wait_for(lambda: re.search("`([^`]*recover)`", shell.run(doctor)), "the last resort")
     assert advice[1] == "kvorumctl recover"
+
+
+def test_advice_to_start_names_directory() -> None:
+    diagnosis = pb.DiagnoseResponse(findings=[pb.Finding(figures="`kvorum up` moves the member.")])
+    invocation = Mock(explicit_flags={OTHER_MEMBERS_KEY: []})
+    add_target_to_commands(diagnosis, invocation, {"KVORUM_DIR": "/srv/my data"})
+    assert "`KVORUM_DIR='/srv/my data' kvorum up`" in diagnosis.findings[0].figures

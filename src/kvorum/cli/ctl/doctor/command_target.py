@@ -11,6 +11,7 @@ from kvorum.cli.framework.argparser import Invocation
 from kvorum.common.member_env_file import DIR_ENV_VAR
 from kvorum.common.shell_commands import format_command
 from kvorum.pb import insightpb as pb
+from kvorum.sidecar.insight.rules.commands import START_MEMBER
 
 _PROGRAM: Final = "kvorumctl"
 _CONNECTION_FLAGS: Final = (
@@ -38,6 +39,9 @@ def add_target_to_commands(
         # Without a command of its own, a finding's machine is that of the commands in its text.
         inline = here if finding.command else start
         finding.figures = finding.figures.replace(f"`{_PROGRAM} ", f"`{inline} ")
+        # Without the directory, this would create an empty cluster in the default one.
+        up = f"`{_format_directory(directory)}{START_MEMBER}"
+        finding.figures = finding.figures.replace(f"`{START_MEMBER}", up)
 
 
 def _format_directory(directory: str) -> str:

@@ -163,11 +163,12 @@ function LoadTable({ of: { kind, header, list }, response }) {
   ];
   /** @param {pb.Load} load */
   const isSelected = (load) => Boolean(getLoadName(load, kind)) && route.value.params[kind] === getLoadName(load, kind);
+  const isRecorded = response?.lines?.some(({ values = [] }) => values.some((value) => value >= 0));
   return html`<${Table}
     label="By ${header.toLowerCase()}"
     columns=${columns}
     rows=${response && (response[list] ?? [])}
-    empty="No requests."
+    empty=${isRecorded ? "No requests." : "No data for this time."}
     id=${(/** @type {pb.Load} */ load) => getLoadName(load, kind)}
     to=${(/** @type {pb.Load} */ load) => getLoadName(load, kind) && buildUrlWithParams({ [kind]: isSelected(load) ? "" : getLoadName(load, kind) })}
     isSelected=${isSelected}
