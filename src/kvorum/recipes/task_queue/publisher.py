@@ -16,6 +16,7 @@ from typing import Final, NamedTuple, TypeVar
 
 from kvorum.client import Client, CommitResult, Get, Key, Put, TxnGuard, TxnOp
 from kvorum.client.errors import (
+    AccessDenied,
     Compacted,
     Error,
     OutcomeUnknown,
@@ -106,6 +107,7 @@ class Publisher:
         self._backlog = Backlog()
         self._fence: CommitResult | None = None
         self._fence_read_at = 0.0
+        self._may_describe = True
         self._last_microseconds = 0
 
     def publish(
@@ -220,6 +222,10 @@ class Publisher:
                 result = self._attempt(context, transaction, fence)
             except Unavailable as error:
                 context.wait_before_retry(error)
+            except AccessDenied:
+                if not self._should_describe(fence):
+                    raise
+                self._may_describe = False  # a role may only allow writing to some queues
             except (OutcomeUnknown, QuotaExceeded) as error:
                 # A write that crosses the quota can take effect and still raise the latter.
                 if isinstance(error, QuotaExceeded) and not waits:
@@ -231,7 +237,7 @@ class Publisher:
                     return CommitResult(True, 0, {}, 0)
             else:
                 if result or result.found.get(_FENCE) == fence.found.get(_FENCE):
-                    self._fence = fence if _is_described(fence) else None
+                    self._fence = None if self._should_describe(fence) else fence
                     return result
 
     def _read_fence(self, context: RecipeCallContext) -> CommitResult:
@@ -252,14 +258,14 @@ class Publisher:
         db = derive(context.db, ends_at=context.get_halfway_time())
         return db.commit(
             *transaction.ops,
-            *([] if _is_described(fence) else [_DESCRIBE]),
+            *([_DESCRIBE] if self._should_describe(fence) else []),
             when=[unchanged, *transaction.conditions],
             otherwise=[Get(_FENCE), *probes],
         )
 
-
-def _is_described(fence: CommitResult) -> bool:
-    return _FENCE in fence.found and fence.found[_FENCE].raw == _DESCRIBE.value
+    def _should_describe(self, fence: CommitResult) -> bool:
+        entry = fence.found.get(_FENCE)
+        return self._may_describe and (entry is None or entry.raw != _DESCRIBE.value)
 
 
 def _has_succeeded(

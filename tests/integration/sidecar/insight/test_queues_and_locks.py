@@ -18,6 +18,7 @@ from uuid import uuid4
 import pytest
 
 from kvorum import Client, Put
+from kvorum.client.errors import AccessDenied
 from kvorum.client.internal import send
 from kvorum.client.lock_keys import get_host_and_pid
 from kvorum.client.rpc_methods import RpcMethod
@@ -315,6 +316,28 @@ def test_users_see_only_what_they_can_read(kvorum_factory: Factory) -> None:
             with pytest.raises(HTTPError, match="401") as refusal:
                 scrape(login)
             refusal.value.close()
+
+
+def test_producers_need_not_be_allowed_to_write_descriptions(kvorum_factory: Factory) -> None:
+    with kvorum_factory.member(bcrypt_cost=4) as member, ExitStack() as stack:
+        db = stack.enter_context(Client(member.url, user="root", password="root"))
+        for name in "root", "web":
+            db.auth.add_user(name, password=name)
+            db.auth.add_role(name)
+            db.auth.grant_role(name, name)
+        db.auth.grant_permission("web", "read", prefix="app/")
+        for prefix in "mails/jobs/", "queues/q/", "bodies/":
+            db.auth.grant_permission("web", "write", prefix=f"app/{prefix}")
+        db.auth.enable()
+        web = stack.enter_context(Client(member.url, user="web", password="web")).namespace("app/")
+        publisher = Publisher(web)
+        for _ in range(2):
+            Queue(web, "mails").put("")
+            publisher.publish([Message("q", b"")], is_accepted_work=False)
+        with pytest.raises(AccessDenied):
+            Publisher(web).publish([Message("other", b"")], is_accepted_work=False)
+        for prefix in "mails/", "queues/":
+            assert len(list(web.range(prefix=prefix))) == 2
 
 
 def test_names_of_queues_are_not_served_under_a_websites_name(kvorum_factory: Factory) -> None:
