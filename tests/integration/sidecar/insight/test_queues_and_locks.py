@@ -22,6 +22,7 @@ from kvorum.client.errors import AccessDenied
 from kvorum.client.internal import send
 from kvorum.client.lock_keys import get_host_and_pid
 from kvorum.client.rpc_methods import RpcMethod
+from kvorum.integrations.celery.broker.channel import get_delivery
 from kvorum.pb import insightpb as pb
 from kvorum.recipes import Barrier, Partitions, Queue, ReadWriteLock, Semaphore
 from kvorum.recipes.task_queue.messages import Message
@@ -138,6 +139,17 @@ def test_tasks_count_by_what_happens_to_them_next(site: writers.Site) -> None:
     assert worker.name == THIS_PROCESS
     assert list(worker.holds) == [pb.Holding(queue=b"celery", taken=1, delayed=1)]
     assert "secret" not in str(send(site.db, QUEUES, pb.QueuesRequest()))
+
+
+def test_task_that_is_reported_twice_has_failed_once(site: writers.Site) -> None:
+    app = writers.create_task_app(site)
+    receive = writers.consume(site, app, "twice", "once")
+    for queue, reports in ("twice", 2), ("once", 1):
+        app.tasks["add"].apply_async((1, 1), queue=queue)
+        delivery = get_delivery(receive())
+        for _ in range(reports):
+            delivery.count_failure()
+    expect_queues(site, {"twice": (0, 1, 0, 1), "once": (0, 1, 0, 1)})
 
 
 def test_oldest_task_can_have_a_low_priority(site: writers.Site) -> None:

@@ -20,6 +20,7 @@ class Delivery:
         self._receiver, self.message = receiver, message
         self.request: Any = None
         """Celery's request, once it has been passed to the pool."""
+        self._has_failed = False
 
     @property
     def is_settled(self) -> bool:
@@ -34,7 +35,10 @@ class Delivery:
         self._receiver.settle(self, outcome)
 
     def count_failure(self) -> None:
-        self._receiver.count_failure(self.message.ticket.base_queue)
+        """Only once, because Celery reports a hard time limit as two failures."""
+        if not self._has_failed:
+            self._has_failed = True
+            self._receiver.count_failure(self.message.ticket.base_queue)
 
 
 class Receiver:
