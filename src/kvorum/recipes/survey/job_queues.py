@@ -38,6 +38,13 @@ def survey(store: StoreKeys, prefix: bytes) -> Survey:
     return Survey([prefix], [QueueReport(queue, since)], workers)
 
 
+def has_receipts(store: StoreKeys, name: bytes) -> bool:
+    """Whether the keys below a name are those that a queue's workers leave for finished jobs. They
+    are named after their leases, like the keys of a lock."""
+    queue, _, directory = name.rpartition(b"/")
+    return directory == b"done" and bool(read_description(store.get(queue + b"/fence"), Kind.QUEUE))
+
+
 def _iter_due_times(store: StoreKeys, prefix: bytes) -> Iterator[Moment]:
     """Yield when the first job with each delay became due, if it has."""
     delayed = prefix + b"jobs-delayed/"

@@ -13,7 +13,7 @@ from kvorum.member.mvcc.revision import REV_KEY_LEN, main_revision
 from kvorum.member.mvcc.store_reader import StoreReader
 from kvorum.pb import insightpb as pb
 from kvorum.pb.mvccpb import KeyValue
-from kvorum.recipes.survey import locks
+from kvorum.recipes.survey import job_queues, locks
 from kvorum.recipes.survey.keys import MAX_KEY_BYTES
 from kvorum.recipes.survey.locks import Recipe, Turn
 from kvorum.sidecar.insight.handlers.base import CooperativeTask
@@ -61,7 +61,9 @@ class LockSurveyor:
                 described.append(lock)
                 explained.update(keys)
             yield
-        return Locks(described, _list_undescribed(participants, explained))
+        lines = _list_undescribed(participants, explained)
+        lines = [x for x in lines if not job_queues.has_receipts(MemberStoreKeys(store), x.name)]
+        return Locks(described, lines)
 
     def _add_handover(
         self, store: StoreReader, turn: Turn, known: dict[tuple[bytes, int], int]

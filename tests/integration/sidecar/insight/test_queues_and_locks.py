@@ -287,6 +287,19 @@ def test_keys_without_a_description_are_no_locks(site: writers.Site) -> None:
     assert [(one.all_holders, one.all_unknown) for one in response.lines] == [(0, 3)]
 
 
+def test_receipts_of_a_queue_are_not_listed_as_a_possible_lock(site: writers.Site) -> None:
+    queue = Queue(site.db, "mails")
+    queue.put("")
+    with queue.take(ttl=writers.TTL):
+        pass
+    lease = site.stack.enter_context(site.db.lease(ttl=writers.TTL))
+    for name in "mails", "other":  # the worker's own lease may be released at any time
+        site.db.put(f"{name}/done/{lease.id:x}", "7", lease=lease)
+    request = pb.HeldRequest(search=get_prefix(site))
+    lines = wait_for(lambda: send(site.db, HELD, request).lines, "the other keys")
+    assert [one.name for one in lines] == [get_prefix(site) + b"other/done"]
+
+
 # --- permissions --------------------------------------------------------------------------------
 
 
