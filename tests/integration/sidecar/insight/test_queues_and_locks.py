@@ -18,9 +18,11 @@ from uuid import uuid4
 import pytest
 
 from kvorum import Client, Put
+from kvorum.client.errors import AccessDenied
 from kvorum.client.internal import send
 from kvorum.client.lock_keys import get_host_and_pid
 from kvorum.client.rpc_methods import RpcMethod
+from kvorum.integrations.celery.broker.channel import get_delivery
 from kvorum.pb import insightpb as pb
 from kvorum.recipes import Barrier, Partitions, Queue, ReadWriteLock, Semaphore
 from kvorum.recipes.task_queue.messages import Message
@@ -137,6 +139,17 @@ def test_tasks_count_by_what_happens_to_them_next(site: writers.Site) -> None:
     assert worker.name == THIS_PROCESS
     assert list(worker.holds) == [pb.Holding(queue=b"celery", taken=1, delayed=1)]
     assert "secret" not in str(send(site.db, QUEUES, pb.QueuesRequest()))
+
+
+def test_task_that_is_reported_twice_has_failed_once(site: writers.Site) -> None:
+    app = writers.create_task_app(site)
+    receive = writers.consume(site, app, "twice", "once")
+    for queue, reports in ("twice", 2), ("once", 1):
+        app.tasks["add"].apply_async((1, 1), queue=queue)
+        delivery = get_delivery(receive())
+        for _ in range(reports):
+            delivery.count_failure()
+    expect_queues(site, {"twice": (0, 1, 0, 1), "once": (0, 1, 0, 1)})
 
 
 def test_oldest_task_can_have_a_low_priority(site: writers.Site) -> None:
@@ -274,6 +287,19 @@ def test_keys_without_a_description_are_no_locks(site: writers.Site) -> None:
     assert [(one.all_holders, one.all_unknown) for one in response.lines] == [(0, 3)]
 
 
+def test_receipts_of_a_queue_are_not_listed_as_a_possible_lock(site: writers.Site) -> None:
+    queue = Queue(site.db, "mails")
+    queue.put("")
+    with queue.take(ttl=writers.TTL):
+        pass
+    lease = site.stack.enter_context(site.db.lease(ttl=writers.TTL))
+    for name in "mails", "other":  # the worker's own lease may be released at any time
+        site.db.put(f"{name}/done/{lease.id:x}", "7", lease=lease)
+    request = pb.HeldRequest(search=get_prefix(site))
+    lines = wait_for(lambda: send(site.db, HELD, request).lines, "the other keys")
+    assert [one.name for one in lines] == [get_prefix(site) + b"other/done"]
+
+
 # --- permissions --------------------------------------------------------------------------------
 
 
@@ -315,6 +341,28 @@ def test_users_see_only_what_they_can_read(kvorum_factory: Factory) -> None:
             with pytest.raises(HTTPError, match="401") as refusal:
                 scrape(login)
             refusal.value.close()
+
+
+def test_producers_need_not_be_allowed_to_write_descriptions(kvorum_factory: Factory) -> None:
+    with kvorum_factory.member(bcrypt_cost=4) as member, ExitStack() as stack:
+        db = stack.enter_context(Client(member.url, user="root", password="root"))
+        for name in "root", "web":
+            db.auth.add_user(name, password=name)
+            db.auth.add_role(name)
+            db.auth.grant_role(name, name)
+        db.auth.grant_permission("web", "read", prefix="app/")
+        for prefix in "mails/jobs/", "queues/q/", "bodies/":
+            db.auth.grant_permission("web", "write", prefix=f"app/{prefix}")
+        db.auth.enable()
+        web = stack.enter_context(Client(member.url, user="web", password="web")).namespace("app/")
+        publisher = Publisher(web)
+        for _ in range(2):
+            Queue(web, "mails").put("")
+            publisher.publish([Message("q", b"")], is_accepted_work=False)
+        with pytest.raises(AccessDenied):
+            Publisher(web).publish([Message("other", b"")], is_accepted_work=False)
+        for prefix in "mails/", "queues/":
+            assert len(list(web.range(prefix=prefix))) == 2
 
 
 def test_names_of_queues_are_not_served_under_a_websites_name(kvorum_factory: Factory) -> None:
