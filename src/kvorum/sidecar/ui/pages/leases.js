@@ -24,7 +24,7 @@ export function Page() {
       <//>
       ${(response?.all_lines || selection.only === "lines") &&
       html`<${LongList} name="lines" title="Other keys that are named after their leases" selection=${selection} rows=${response?.lines} total=${response?.all_lines}>
-        <p class="refused">They do not say what they are for. If they belong to a lock or an election of etcd's clients, the oldest holds it.</p>
+        <p class="refused">They do not say what they are for. If they belong to db.lead, or to a lock or an election of etcd's clients, the oldest holds it.</p>
         <${LineTable} lines=${response && (response.lines ?? [])} />
       <//>`}
       <${LongList}
