@@ -5,6 +5,7 @@ from __future__ import annotations
 
 import asyncio
 import http.client
+import json
 from pathlib import Path
 from typing import Any, Final
 
@@ -71,7 +72,10 @@ async def test_gateway_rejects_same_callers_as_grpc(tmp_path: Path, caller: str)
             for url_path in rpc.gateway_paths:
                 status, response = await asyncio.to_thread(send_post, port, url_path, body, token)
                 is_rejected = status != 200 or not response or b'"canceled":true' in response
-                assert is_rejected, (url_path, status, response)
+                if caller == "one" and name in ("Insight/Held", "Insight/Queues"):  # these filter
+                    assert json.loads(response).keys() == {"header", "counted", "limited"}, url_path
+                else:
+                    assert is_rejected, (url_path, status, response)
                 assert not any(secret in response for secret in SENSITIVE_NAMES), url_path
                 checked += 1
         assert checked > 40
