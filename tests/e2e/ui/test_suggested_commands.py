@@ -226,6 +226,7 @@ def test_commands_of_key_and_palette_reach_local_store(
         page.get_by_role("dialog").locator("input").fill(f"/{AWKWARD}")
         entry = page.get_by_role("option").filter(has_text="kvorumctl get").locator(".key")
         assert "slashed" in shell.run(entry.inner_text())
+        page.goto("about:blank")  # or it would report that its watch has lost the proxy
 
 
 def test_advice_to_take_backups_names_the_directory(
