@@ -148,7 +148,8 @@ def test_large_delete_takes_several_batches_but_is_published_once(harness: Appli
     # The batch ends here, so that a commit can start before the next transaction does.
     last = harness.applier.apply(entries, fake_apply_conf_change)
     assert last.index == entries[0].index
-    assert (len(last.changes), [bulk.count for bulk in last.bulk_deletes]) == (1000, [1500])
+    assert 1000 <= len(last.changes) < 2000
+    assert [bulk.count for bulk in last.bulk_deletes] == [2500 - len(last.changes)]
 
 
 def test_compaction_is_not_batched_with_deferred_response(harness: ApplierHarness) -> None:

@@ -195,7 +195,9 @@ def test_revisions_are_sorted_and_compared_without_records(meter: CostMeter, tar
 
 
 @pytest.mark.parametrize("is_flushed", [False, True])
-def test_deleted_keys_cost_nothing_in_empty_range(meter: CostMeter, is_flushed: bool) -> None:
+def test_deleted_keys_cost_one_short_page_in_empty_range(
+    meter: CostMeter, is_flushed: bool
+) -> None:
     meter.put_keys(12_000)
     meter.measure_write(make_txn(delete_op(b"k", b"l")))
     if is_flushed:
@@ -203,7 +205,7 @@ def test_deleted_keys_cost_nothing_in_empty_range(meter: CostMeter, is_flushed: 
     compares = [make_compare(target, "EQUAL", 0, b"k", b"l") for target in ("VERSION", "LEASE")]
     request = pb.TxnRequest(compare=compares, success=[delete_op(b"k", b"l"), put_op(b"done")])
     run_steps(MeteredReader(meter.store.snapshot(), 1).read_all_input(from_message(request)))
-    assert meter.measure_write(request).scanned_keys == 0
+    assert meter.measure_write(request).scanned_keys <= 64
     assert meter.store.get(b"done")
 
 

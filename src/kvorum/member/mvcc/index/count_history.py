@@ -34,7 +34,16 @@ class CountHistory:
         """Record the newest change. It is a deletion if ``rev`` is a tombstone."""
         self._revs.append(rev)
         self._keys.append(key)
-        self._bytes += len(key) + _CHANGE_OVERHEAD_BYTES
+        self._grow(len(key) + _CHANGE_OVERHEAD_BYTES)
+
+    def extend(self, revs: list[RevKey], keys: list[bytes]) -> None:
+        """Like `add`, for several changes."""
+        self._revs += revs
+        self._keys += keys
+        self._grow(sum(map(len, keys)) + len(keys) * _CHANGE_OVERHEAD_BYTES)
+
+    def _grow(self, size: int) -> None:
+        self._bytes += size
         while self._bytes > MAX_HISTORY_BYTES:
             self.discard_through(self._revs[len(self._revs) // 8])
 

@@ -61,6 +61,8 @@ KEYS_PER_PAGE: Final = 1000
 """How many keys to read at a time if it is unknown how many are needed."""
 _FIRST_LEASE_PAGE_KEYS: Final = 8
 """Most leases have few keys, and a check of permissions needs only one."""
+_FIRST_DELETE_PAGE_KEYS: Final = 64
+"""Most ranges end within this page, and need not be counted."""
 _MISSING_ENTRY: Final = new_entry(RevKey(bytes(REV_KEY_LEN)), TOMBSTONE_MARK, 0, 0)
 KEYS_PER_RUN: Final = 15_000
 """The size of a `TombstoneRun`. Each is written to the file separately, which bounds the memory of
@@ -304,17 +306,18 @@ class LayeredIndex:
         Otherwise, overlapping deletes would go through the same tombstones again and again.
         """
         assert end, "not a range"
-        # This avoids reading deleted keys after the last live one.
-        remaining = self.count(key, end)
         upper = None if end == OPEN_RANGE_END else end
         start: bytes | None = key
-        while remaining and start is not None:
-            keys, entries, start = self._read_page(emptied.skip(start), upper, KEYS_PER_PAGE)
+        size = min(_FIRST_DELETE_PAGE_KEYS, KEYS_PER_PAGE)
+        while start is not None:
+            keys, entries, start = self._read_page(emptied.skip(start), upper, size)
             if keys:
                 emptied.add(key, keys[-1] + b"\0")
-            page = filter_live_keys(keys, entries)
-            remaining -= len(page[0])
-            yield page
+            # This avoids reading deleted keys after the last live one.
+            if start is not None and not self.count(start, end):
+                start = None
+            size = KEYS_PER_PAGE
+            yield filter_live_keys(keys, entries)
 
     def delete(self, live: LiveKeys, main: int, sub: int, *, as_run: bool = False) -> list[RevKey]:
         """Delete at least one key, and return the tombstones, whose sub revisions start at `sub`.
@@ -328,8 +331,7 @@ class LayeredIndex:
             self._waiting_changes += 2 * len(keys)  # as in a memtable
         else:
             self._active.delete(keys, entries, tombstones)
-        for i, key in enumerate(keys):
-            self._history.add(tombstones[i], key)
+        self._history.extend(tombstones, keys)
         return tombstones
 
     def _get_open_run(self, key: bytes, main: int, sub: int) -> TombstoneRun:
