@@ -13,6 +13,8 @@ from kvorum.common.current_process import count_major_faults
 
 MAX_STEP_SECONDS: Final = 0.005
 """After this many seconds, the next read from the disk ends a step."""
+_CHECKS_PER_STEP: Final = 50
+"""How often reads are counted in each further `MAX_STEP_SECONDS`, because that is a system call."""
 
 
 class StepTimer:
@@ -25,9 +27,13 @@ class StepTimer:
 
     def is_over(self) -> bool:
         """Whether the caller should stop reading. Once this is true, it stays true."""
-        if perf_counter() < self._deadline:
+        now = perf_counter()
+        if now < self._deadline:
             return False
         faults = count_major_faults()
         if self._faults < 0:
             self._faults = faults
-        return faults > self._faults
+        if faults > self._faults:
+            return True
+        self._deadline = now + MAX_STEP_SECONDS / _CHECKS_PER_STEP
+        return False

@@ -212,11 +212,11 @@ class DiskIndex:
         row_keys, values = self._tables[LEASE_TO_KEYS_TABLE].read_rows(
             prefix + position, None if end == _MIN_KEY else end, size
         )
-        keys = [
-            (decode_lmdb_item(row_key, values[i])[0] if values[i] else row_key)[len(prefix) :]
-            for i, row_key in enumerate(row_keys)
-        ]
-        return keys, row_keys[-1][len(prefix) :] + b"\0" if len(keys) == size else None
+        rows, skipped = row_keys, len(prefix)
+        if any(values):  # only the rows of long keys have one
+            rows = [decode_lmdb_item(row_key, values[i])[0] for i, row_key in enumerate(row_keys)]
+        keys = [row[skipped:] for row in rows]
+        return keys, row_keys[-1][skipped:] + b"\0" if len(keys) == size else None
 
     def get_lease_id(self, key: bytes) -> int:
         """Return the lease of a key, or 0 unless both tables of leases have it."""

@@ -12,7 +12,7 @@ a time.
 from __future__ import annotations
 
 import gc
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from functools import cache
 from itertools import islice
 from typing import Any, Concatenate, Final, ParamSpec, TypeVar
@@ -63,8 +63,10 @@ class SubprocessIndexWriter:
         self._write_count += 1
         for name in SENT_ATTRIBUTES:
             entries = getattr(memtable, name)
-            items = iter(entries.items() if isinstance(entries, dict) else entries)
-            while batch := list(islice(items, ENTRIES_PER_MESSAGE)):
+            # A dictionary is pickled without a tuple for each entry.
+            collect = dict if isinstance(entries, dict) else list
+            items = iter(entries.items() if collect is dict else entries)
+            while batch := collect(islice(items, ENTRIES_PER_MESSAGE)):
                 self.call(MemtableWriter.add_entries, name, batch)
         return self.call(MemtableWriter.start_write, self.write_id, checkpoint)
 
@@ -97,7 +99,7 @@ class MemtableWriter:
         self._memtable = Memtable()
         self._parts: list[FlushStep] = []
 
-    def add_entries(self, name: str, entries: list[Any]) -> None:
+    def add_entries(self, name: str, entries: Iterable[Any]) -> None:
         """Add a batch of entries to the memtable."""
         getattr(self._memtable, name).update(entries)
 

@@ -10,6 +10,7 @@ from itertools import accumulate, islice, pairwise
 
 from sortedcontainers import SortedList
 
+from kvorum.common.key_ranges import get_prefix_range_end
 from kvorum.common.types import RevKey
 from kvorum.member.backend import LMDB_MAX_KEY_BYTES
 from kvorum.member.mvcc.index.key_index import KeyIndex, entry_after_delete, has_lease
@@ -124,11 +125,12 @@ class Memtable(IndexLayer):
     def read_lease_keys(self, lease: int, position: bytes, size: int) -> LeaseKeyPage:
         """Like `DiskIndex.read_lease_keys`."""
         prefix = encode_lease_id(lease)
-        keys: list[bytes] = []
-        for row in islice(self.lease_keys.irange(prefix + position), size):
-            if not row.startswith(prefix):
-                break
-            keys.append(row[len(prefix) :])
+        end, skipped = get_prefix_range_end(prefix), len(prefix)
+        rows = self.lease_keys.irange(
+            prefix + position, None if end == b"\0" else end, (True, False)
+        )
+        page: list[bytes] = list(islice(rows, size))
+        keys = [row[skipped:] for row in page]
         return keys, keys[-1] + b"\0" if len(keys) == size else None
 
     def find_entry(self, key: bytes) -> KeyIndex | None:

@@ -24,7 +24,6 @@ from typing import Any, Final, NamedTuple
 from google.protobuf.message import DecodeError
 
 from kvorum.common import errors, failpoint
-from kvorum.common.sorting import sort_in_batches
 from kvorum.common.types import LeaseID, Term
 from kvorum.member.lease.lessor import (
     CheckpointResetRequiredError,
@@ -42,7 +41,6 @@ from kvorum.member.server.consensus.awaitable_requests import (
     wait_for_read_index,
 )
 from kvorum.member.server.consensus.proposer import Proposer
-from kvorum.member.server.kv.range_requests import KEYS_PER_STEP
 from kvorum.member.server.leadership.tracker import LeaderTracker
 from kvorum.member.server.task_manager import TaskCoroutine
 from kvorum.pb import etcdserverpb as pb
@@ -398,7 +396,7 @@ class LeaseForwarder:
             async with self._key_listing_lock, store.backend.index_file.lock:
                 await self._wait_for_write_txn()
                 index = store.index.copy_leases()
-                for keys in sort_in_batches(index.iter_lease_keys(id), KEYS_PER_STEP):
+                for keys in index.iter_lease_keys(id):  # etcd does not sort them either
                     response.keys.extend(keys)
                     await asyncio.sleep(0)
         if not (response.keys or self.lessor.has_lease(id)):
