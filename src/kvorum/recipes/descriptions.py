@@ -8,7 +8,9 @@ the same.
 from __future__ import annotations
 
 import json
+import os
 from enum import StrEnum
+from functools import lru_cache
 from typing import Final, NamedTuple
 
 from kvorum.client.lock_keys import get_host_and_pid
@@ -62,4 +64,10 @@ class Description(NamedTuple):
 
 def describe_process(kind: Kind, capacity: int = 0) -> bytes:
     """Return the value for a key on this process's lease."""
+    return _describe_process(kind, capacity, os.getpid())
+
+
+@lru_cache(maxsize=64)
+def _describe_process(kind: Kind, capacity: int, pid: int) -> bytes:
+    """``pid`` keeps a fork from using its parent's values."""
     return Description(kind, get_host_and_pid(), capacity).encode()
