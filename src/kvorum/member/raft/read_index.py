@@ -59,7 +59,7 @@ def _confirm_read(r: Raft, m: Message) -> None:
     """Respond to a read, either now or once a quorum has confirmed that this member is still the
     leader."""
     lease_based = r.config.read_only_option is ReadOnlyOption.LEASE_BASED
-    if lease_based or r.tracker.is_singleton() or _is_confirmed_by_sender(r, m):
+    if lease_based or r.tracker.is_sole_voter(r.id) or _is_confirmed_by_sender(r, m):
         _send_read_index_response(r, m, r.log.committed)
     elif len(r.read_only) < MAX_WAITING_READS:
         # The current commit index is sufficient, because it covers all writes that were

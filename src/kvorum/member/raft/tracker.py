@@ -94,9 +94,9 @@ class ProgressTracker:
         """Return an empty in-flight window for a new member."""
         return Inflights(self.max_inflight, self.max_inflight_bytes)
 
-    def is_singleton(self) -> bool:
-        """Whether the configuration has only one voter, which decides alone."""
-        return self._sole_voter is not None
+    def is_sole_voter(self, member: MemberID) -> bool:
+        """Whether a member decides alone. A leader that was removed may leave one voter, too."""
+        return self._sole_voter is not None and member in self.config.voters
 
     def reset_progress(self, self_id: MemberID, last: Index) -> None:
         """Reset the progress for a new term, in which only this member's own log is known.

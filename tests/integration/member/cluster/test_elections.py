@@ -7,8 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from kvorum.member.raft.types import MsgType
+from kvorum.member.raft.types import ConfChange, ConfChangeType, MsgType
 from kvorum.member.server.consensus.raftnode import RaftNode
+from kvorum.member.server.event_dispatcher import EventDispatcher
 from tests.harness.embedded_member import async_test
 from tests.harness.inprocess_cluster import run_inprocess_cluster
 
@@ -69,6 +70,27 @@ async def test_isolated_leader_is_replaced_and_rejoins_as_follower(tmp_path: Pat
         await cluster.wait_for_same_state()
         assert old_leader.get_local("k") == "after"
         assert old_leader.server.telemetry.server.leader_changes.value >= 2
+
+
+@pytest.mark.interpreted_only
+@async_test
+async def test_removed_leader_of_two_serves_no_stale_read(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A removed member runs for up to a second, in which the other one can take over."""
+    monkeypatch.setattr(EventDispatcher, "on_self_removed", lambda _: None)
+    async with run_inprocess_cluster(tmp_path, "ab") as cluster:
+        removed = await cluster.wait_for_leader()
+        [survivor] = cluster.get_followers(removed)
+        await removed.put("k", "before")
+        await removed.propose_conf_change(ConfChange(ConfChangeType.REMOVE_NODE, removed.id))
+        await cluster.wait_until("a new leader", lambda: survivor.server.consensus.raft.is_leader)
+        await survivor.put("k", "after")
+        reads, read = removed.server.consensus.reads, asyncio.create_task(removed.get("k"))
+        await cluster.wait_until("a read", lambda: read.done() or reads.is_awaiting_read_index)
+        assert not read.done(), read.result()
+        assert not reads.is_state_current()
+        read.cancel()
 
 
 @async_test

@@ -399,6 +399,14 @@ def test_read_does_not_wait_for_in_flight_write(harness: RaftNodeHarness) -> Non
     assert harness.events == ["read x", "apply a"]
 
 
+def test_removed_leader_serves_no_read_on_arrival(harness: RaftNodeHarness) -> None:
+    assert harness.reads.is_state_current()
+    harness.node.apply_conf_change(ConfChange(ConfChangeType.ADD_NODE, MemberID(6)))
+    harness.node.apply_conf_change(ConfChange(ConfChangeType.REMOVE_NODE, LOCAL_ID))
+    assert harness.raft.is_leader
+    assert not harness.reads.is_state_current()
+
+
 def test_single_member_holds_reads_during_slow_write(harness: RaftNodeHarness) -> None:
     harness.propose_put("a")
     harness.loop.run_once()

@@ -430,7 +430,7 @@ class RaftNode:
         """A sole voter's read index is its commit index, for which it has nobody to ask."""
         raft = self._node.raft
         return (
-            raft.tracker.is_singleton()
+            raft.tracker.is_sole_voter(self.id)
             and raft.state is StateType.LEADER
             and raft.has_committed_in_term()
             and self._applier.index >= raft.log.committed
