@@ -99,8 +99,8 @@ COMPILED_MODULES = {
     "member/server/authn": "authenticator",
     "member/server/cluster": "transport_callbacks",
     "member/server/consensus": (
-        "applied_feed inbox linearizable_reads message_filter outbox proposer raftnode"
-        " request_codec"
+        "applied_feed apply_driver inbox linearizable_reads log_persister message_filter outbox"
+        " proposer raftnode request_codec"
     ),
     "member/server/disk": "aio_fsync wal_writer",
     "member/server/kv": (

@@ -43,7 +43,7 @@ from kvorum.member.mvcc.index import disk_index, file_manager, layered_index
 from kvorum.member.server import event_dispatcher
 from kvorum.member.server.apply import applier
 from kvorum.member.server.autopilot import measurements
-from kvorum.member.server.consensus import raftnode
+from kvorum.member.server.consensus import apply_driver
 from kvorum.member.server.disk import aio_fsync
 from kvorum.member.server.kv import range_requests, txn
 from kvorum.member.server.maintenance import index_flush
@@ -131,7 +131,7 @@ def _list_overrides(system: FakeStdlibModules, *, checks_index: bool) -> list[tu
     """Return the module, name and value of each global that differs in the simulation."""
     return [
         (event_dispatcher, "MAX_UNCOMMITTED_BYTES", MAX_UNCOMMITTED_BYTES),
-        (raftnode, "MAX_UNAPPLIED_BYTES", MAX_UNCOMMITTED_BYTES),
+        (apply_driver, "MAX_UNAPPLIED_BYTES", MAX_UNCOMMITTED_BYTES),
         (range_requests, "KEYS_PER_STEP", KEYS_PER_STEP),
         (txn, "OPS_PER_STEP", KEYS_PER_STEP),
         (layered_index, "KEYS_PER_PAGE", KEYS_PER_STEP),

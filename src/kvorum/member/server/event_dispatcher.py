@@ -224,7 +224,7 @@ class EventDispatcher:
         """Handle a batch of applied entries: check this member's own limits, then notify the
         subscribers."""
         # After each batch, because nothing else makes the backend and the index grow as fast.
-        self._consensus.raft.apply_paused = self._should_pause_apply()
+        self._consensus.raft.applying.is_paused = self._should_pause_apply()
         if self._state.backend.uncommitted_bytes > MAX_UNCOMMITTED_BYTES // 2:
             self._state.backend.commit_soon()
         self._state.quota.update_headroom()
@@ -236,7 +236,7 @@ class EventDispatcher:
         # Only now, because the commit includes the checksum that a subscriber has just updated.
         self._state.backend.start_postponed_commit()
         # Normally, a flush starts after a commit, but then clients would have to wait for that.
-        if self._consensus.raft.apply_paused and not self._consensus.applier.has_open_entry:
+        if self._consensus.raft.applying.is_paused and not self._consensus.applier.has_open_entry:
             self._maintenance.index_flush.flush_if_due()
         for change in batch.member_changes:
             # Only after the subscribers, so that a client that requested the removal through this
@@ -281,8 +281,8 @@ class EventDispatcher:
         """Check whether entries can be applied again, because less data is waiting for the
         disk."""
         raft = self._consensus.raft
-        if raft.apply_paused:
-            raft.apply_paused = self._should_pause_apply()
+        if raft.applying.is_paused:
+            raft.applying.is_paused = self._should_pause_apply()
             # Entries may have been held back until now.
             raft.wake()
 

@@ -301,7 +301,7 @@ class Server:
         consensus.raft.stop()
         try:
             if not self.failure.done():
-                consensus.raft.finish_open_entry()
+                consensus.raft.applying.finish_open_entry()
         except Exception as error:
             self.events.on_fatal_error(error)
         self.health.handle(HealthEvent.MEMBER_STOPPED)
@@ -386,7 +386,7 @@ class Server:
         """Fail the requests that have timed out, and publish this member's name again if that
         request was lost."""
         oldest = self.loop.time() - self.config.request_timeout
-        if self.consensus.applier.has_open_entry and not self.consensus.raft.blocked_by:
+        if self.consensus.applier.has_open_entry and not self.consensus.raft.applying.blocked_by:
             oldest -= LONG_ENTRY_SECONDS
         self.consensus.proposer.expire(oldest, self.peers.timeout_classifier.classify)
         if self.consensus.raft.leader:

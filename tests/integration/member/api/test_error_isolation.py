@@ -49,7 +49,7 @@ STATE_CHANGING_FUNCTIONS: Final = frozenset(
         "Applier.apply",
         "Backend.put",
         "RaftNode._step_and_process_ready",
-        "RaftNode._on_wal_write_done",
+        "LogPersister._on_wal_write_done",
         "EventDispatcher.after_commit",
         "EventDispatcher.before_commit",
     )

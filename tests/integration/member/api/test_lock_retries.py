@@ -35,9 +35,9 @@ both_methods = pytest.mark.parametrize("method", [LOCK, CAMPAIGN], ids=["lock", 
 def pause_applying(member: Member) -> Iterator[None]:
     """Hold committed entries back, as during the installation of a snapshot."""
     raft = member.server.consensus.raft
-    raft._installing_index = raft.committed
+    raft.applying._installing_index = raft.committed
     yield
-    raft._installing_index = None
+    raft.applying._installing_index = None
     raft.wake()
 
 

@@ -10,7 +10,7 @@ import pytest
 from kvorum.common import errors
 from kvorum.member.backend.backend import RECORD_OVERHEAD_BYTES
 from kvorum.member.server import event_dispatcher
-from kvorum.member.server.consensus import raftnode
+from kvorum.member.server.consensus import apply_driver
 from kvorum.member.server.wiring import consensus
 from tests.harness.embedded_member import async_test
 from tests.harness.inprocess_cluster import InProcessNode, RequestFailedError, run_inprocess_cluster
@@ -37,7 +37,7 @@ def small_limits(monkeypatch: pytest.MonkeyPatch) -> None:
 async def write_past_limit(node: InProcessNode) -> None:
     """Write `5 * LIMIT_BYTES`, then keep committing until the node resumes applying entries."""
     await asyncio.gather(*(node.put(f"key{i}", LARGE_VALUE) for i in range(100)))
-    while node.server.consensus.raft.apply_paused:
+    while node.server.consensus.raft.applying.is_paused:
         await node.server.state.backend.commit()
 
 
@@ -78,7 +78,7 @@ async def test_stalled_follower_eventually_stops_accepting_entries(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """If the follower kept accepting entries that it cannot apply, they would pile up in memory."""
-    monkeypatch.setattr(raftnode, "MAX_UNAPPLIED_BYTES", LIMIT_BYTES)
+    monkeypatch.setattr(apply_driver, "MAX_UNAPPLIED_BYTES", LIMIT_BYTES)
     async with run_inprocess_cluster(tmp_path) as cluster:
         leader = await cluster.wait_for_leader()
         slow = cluster.get_followers(leader)[0]
@@ -88,7 +88,7 @@ async def test_stalled_follower_eventually_stops_accepting_entries(
                 await write_past_limit(leader)
             missing = (
                 leader.server.consensus.raft.committed
-                - slow.server.consensus.raft._storage.last_index()
+                - slow.server.consensus.raft._persister._storage.last_index()
             )
             assert missing > 100
         await cluster.wait_for_same_state()
@@ -99,7 +99,7 @@ async def test_stalled_follower_eventually_stops_accepting_entries(
 async def test_stalled_single_member_delays_and_then_rejects_writes(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(raftnode, "MAX_UNAPPLIED_BYTES", LIMIT_BYTES)
+    monkeypatch.setattr(apply_driver, "MAX_UNAPPLIED_BYTES", LIMIT_BYTES)
     async with run_inprocess_cluster(tmp_path, "a") as cluster:
         node = await cluster.wait_for_leader()
         with stall_commits(node.server.state.backend):

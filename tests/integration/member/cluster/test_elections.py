@@ -55,7 +55,7 @@ async def test_isolated_leader_is_replaced_and_rejoins_as_follower(tmp_path: Pat
         await old_leader.put("k", "before")
         cluster.network.isolate(old_leader.id)
         await cluster.wait_until(
-            "an idle log", lambda: not old_leader.server.consensus.raft._writes_in_flight
+            "an idle log", lambda: not old_leader.server.consensus.raft._persister.writes_in_flight
         )
         assert not old_leader.server.consensus.reads.is_state_current()
         new_leader = await cluster.wait_for_leader(*followers)

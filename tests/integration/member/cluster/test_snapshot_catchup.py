@@ -19,7 +19,7 @@ from kvorum.common.types import Index, MemberID, Term
 from kvorum.http2.server.http_messages import HttpRequest
 from kvorum.member.membership import ClusterMember
 from kvorum.member.raft.types import Message, MsgType, Snapshot, SnapshotMetadata
-from kvorum.member.server.consensus import raftnode
+from kvorum.member.server.consensus import apply_driver, log_persister, raftnode
 from kvorum.member.server.disk import wal_writer
 from kvorum.member.server.snapshots import index_subprocess, install, sender
 from kvorum.member.server.snapshots.install import SnapshotInstaller
@@ -443,7 +443,7 @@ async def test_member_recovers_from_crash_during_snapshot_install(
     ):
         with monkeypatch.context() as patch:
             fake_failpoint = make_member_failpoints(lagging, crash_at_failpoint)
-            for module in (raftnode, wal_writer, install):
+            for module in (raftnode, log_persister, apply_driver, wal_writer, install):
                 patch.setattr(module, "failpoint", fake_failpoint)
             cluster.network.heal()
             assert isinstance(await lagging.server.failure, SimulatedCrashError)
@@ -464,7 +464,8 @@ class SimulatedCrashError(Exception):
 def make_member_failpoints(node: InProcessNode, on_hit: Callable[[str], None]) -> Any:
     """Return a fake failpoint module that calls `on_hit` only for failpoints reached by `node`."""
     consensus = node.server.consensus
-    components = (consensus.raft, consensus.writer, node.server.peers.installer)
+    raft, installer = consensus.raft, node.server.peers.installer
+    components = (raft, raft._persister, raft.applying, consensus.writer, installer)
 
     def hit_if_target_member(name: str) -> failpoint.FailpointEffect:
         frame = sys._getframe(1)

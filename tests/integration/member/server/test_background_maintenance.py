@@ -368,7 +368,7 @@ async def test_slow_index_flush_does_not_deadlock_apply(
         raft, backend = member.server.consensus.raft, member.server.state.backend
 
         async def run_after_apply_pauses(self: KeyIndexFile, work: Any) -> Any:
-            while is_first and not (raft.apply_paused and not backend.uncommitted_bytes):  # noqa: ASYNC110
+            while is_first and (not raft.applying.is_paused or backend.uncommitted_bytes):  # noqa: ASYNC110
                 await asyncio.sleep(0.01)
             is_first.clear()
             return await in_thread(self, work)

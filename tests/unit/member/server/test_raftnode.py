@@ -27,7 +27,7 @@ from kvorum.member.raft.types import (
     Snapshot,
     SnapshotMetadata,
 )
-from kvorum.member.server.consensus import raftnode
+from kvorum.member.server.consensus import apply_driver, log_persister
 from kvorum.member.wal.errors import WALWriteError
 from tests.unit.member.server.caller_and_store_fixtures import RecordingCaller
 from tests.unit.member.server.raftnode_harness import LOCAL_ID, RaftNodeHarness
@@ -252,11 +252,11 @@ def test_snapshot_discards_unapplied_entries() -> None:
     newer member list."""
     harness = RaftNodeHarness(initial_entries=3, applied=1)
     voters = harness.applier.conf_state = ConfState((LOCAL_ID, MemberID(6)))
-    harness.raft.apply_paused = True
+    harness.raft.applying.is_paused = True
     harness.raft.start()
     snapshot = Snapshot(metadata=SnapshotMetadata(voters, Index(5), Term(2)))
     harness.raft.receive(Message(MsgType.SNAP, LOCAL_ID, MemberID(6), Term(2), snapshot=snapshot))
-    harness.raft.apply_paused = False
+    harness.raft.applying.is_paused = False
     harness.loop.run_until_idle()
     assert (harness.applier.index, get_acked_indexes(harness)) == (1, [])
     harness.run_until_idle()
@@ -315,12 +315,12 @@ def test_commit_index_is_persisted_on_request(harness: RaftNodeHarness) -> None:
 def test_apply_is_deferred_under_backpressure(harness: RaftNodeHarness) -> None:
     caller = harness.propose_put("a")
     harness.loop.run_once()
-    harness.raft.apply_paused = True
+    harness.raft.applying.is_paused = True
     harness.run_until_idle()
     harness.request_read("x")
     harness.run_until_idle()
     assert (caller.responses, harness.events) == ([], [])
-    harness.raft.apply_paused = False
+    harness.raft.applying.is_paused = False
     harness.raft.wake()
     harness.run_until_idle()
     assert harness.events == ["apply a", "read x"]
@@ -341,7 +341,7 @@ def test_slow_apply_batch_is_split(harness: RaftNodeHarness) -> None:
 def make_slow_applying_leader(monkeypatch: pytest.MonkeyPatch) -> RaftNodeHarness:
     """Return a leader that has time to apply only one entry per event loop iteration."""
     harness = RaftNodeHarness(max_apply_size=1, apply_seconds=0.5)
-    monkeypatch.setattr(raftnode, "perf_counter", lambda: harness.applier.index)
+    monkeypatch.setattr(apply_driver, "perf_counter", lambda: harness.applier.index)
     return harness.become_leader()
 
 
@@ -351,9 +351,9 @@ def test_apply_backlog_is_spread_over_loop_iterations(monkeypatch: pytest.Monkey
     for name in "abc":
         harness.propose_put(name)
     harness.loop.run_once()
-    harness.raft.apply_paused = True
+    harness.raft.applying.is_paused = True
     harness.run_until_idle()
-    harness.raft.apply_paused = False
+    harness.raft.applying.is_paused = False
     harness.raft.wake()
     for number in range(1, 4):
         harness.loop.run_once()
@@ -367,14 +367,14 @@ def test_apply_backlog_is_spread_over_loop_iterations(monkeypatch: pytest.Monkey
 def test_proposals_resume_once_part_of_backlog_is_applied(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(raftnode, "MAX_UNAPPLIED_BYTES", 200)
+    monkeypatch.setattr(apply_driver, "MAX_UNAPPLIED_BYTES", 200)
     harness = make_slow_applying_leader(monkeypatch)
-    harness.raft.apply_paused = True
+    harness.raft.applying.is_paused = True
     while not harness.proposer.apply_backlog_full:
         assert harness.propose_put("a").responses == []
         harness.run_until_idle()
     assert harness.propose_put("b").error_message == errors.RequestTooManyRequests.message
-    harness.raft.apply_paused = False
+    harness.raft.applying.is_paused = False
     harness.raft.wake()
     for _ in range(3):
         harness.loop.run_once()
@@ -451,7 +451,7 @@ def test_reads_block_while_disk_is_stalled(harness: RaftNodeHarness) -> None:
     harness.applier.conf_state = ConfState((LOCAL_ID, MemberID(6)))
     caller = harness.propose_put("a")
     harness.loop.run_once()
-    timeout_ticks = raftnode.STALL_ELECTION_TIMEOUTS * harness.node.raft.config.election_tick
+    timeout_ticks = log_persister.STALL_ELECTION_TIMEOUTS * harness.node.raft.config.election_tick
     for _ in range(timeout_ticks):
         harness.raft.tick()
     assert not harness.raft.is_wal_stalled

@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import asyncio
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from kvorum.common import errors
 from kvorum.common.types import Index
 from kvorum.member.server.consensus.applied_feed import AppliedBatch, AppliedFeed
-from kvorum.member.server.consensus.raftnode import LogApplier, RaftNode
+from kvorum.member.server.consensus.raftnode import RaftNode
+
+if TYPE_CHECKING:
+    from kvorum.member.server.consensus.interfaces import LogApplier
 
 APPLY_TIMEOUT_SECONDS: Final = 1.0
 """Maximum time to wait, in seconds, as in etcd."""

@@ -15,7 +15,7 @@ So each database records which history it belongs to:
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
-from typing import Final, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple
 from zlib import crc32
 
 from kvorum.common.types import Index
@@ -25,8 +25,10 @@ from kvorum.member.raft.log import RaftLog
 from kvorum.member.raft.types import NO_LIMIT, Entry
 from kvorum.member.server.apply.meta_bucket import MetaBucketBackend
 from kvorum.member.server.consensus.applied_feed import AppliedBatch
-from kvorum.member.server.consensus.raftnode import LogApplier
 from kvorum.member.server.errors import LogDatabaseMismatchError
+
+if TYPE_CHECKING:
+    from kvorum.member.server.consensus.interfaces import LogApplier
 
 UNKNOWN: Final = 0
 """The origin of a database that came from etcd after its first request."""

@@ -197,12 +197,12 @@ class RepairService:
         def resume_applying(is_repaired: bool) -> None:
             if is_repaired:
                 self._blocked_since = None
-            self.raft.resume_applying()
+            self.raft.applying.resume()
 
         self.record_repairer.call_when_repaired(error, resume_applying, blocks_apply=True)
 
     def _check_blocked_apply(self) -> None:
-        if self.raft.blocked_by is None:
+        if self.raft.applying.blocked_by is None:
             self._blocked_since = None
         since = self._blocked_since
         blocked_for = 0.0 if since is None else self._loop.time() - since

@@ -42,7 +42,7 @@ entry is still sent. Encoding a message blocks the event loop, so this limits ho
 blocked."""
 MAX_APPLY_BATCH_BYTES: Final = 512 * 1024
 """Maximum size of the committed entries that Raft hands over to be applied at once, in bytes. Small
-entries reach `raftnode.BATCH_ALIGNMENT` first."""
+entries reach `apply_driver.BATCH_ALIGNMENT` first."""
 MAX_INFLIGHT_BYTES: Final = 4 * 1024 * 1024
 """Maximum size of the log entries sent to one follower but not yet acknowledged, in bytes. Sending
 more would not make a slow follower faster: the entries would only wait in its queues."""
@@ -151,7 +151,7 @@ def make_peer_components(
         backend=state.backend,
         loop=loop,
         restore_state=events.restore_from_snapshot,
-        on_installed=raft.on_snapshot_installed,
+        on_installed=raft.applying.on_snapshot_installed,
         on_fatal_error=events.on_fatal_error,
         in_progress=deps.telemetry.server.snapshot_applying,
     )

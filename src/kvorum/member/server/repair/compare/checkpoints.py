@@ -8,15 +8,18 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable
 from operator import itemgetter
-from typing import Final, NamedTuple
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from google_crc32c import value as crc32c
 
 from kvorum.member.backend.bucket import RECORD_CHECKSUM_KEY, Bucket
 from kvorum.member.server.apply.meta_bucket import MetaBucketBackend
 from kvorum.member.server.consensus.applied_feed import AppliedBatch
-from kvorum.member.server.consensus.raftnode import BATCH_ALIGNMENT, LogApplier
+from kvorum.member.server.consensus.apply_driver import BATCH_ALIGNMENT
 from kvorum.member.server.repair.compare.digest import TableDigest
+
+if TYPE_CHECKING:
+    from kvorum.member.server.consensus.interfaces import LogApplier
 
 MAX_RETAINED_CHECKPOINTS: Final = 256
 """How many recent checkpoints are kept, and how many aligned ones."""
