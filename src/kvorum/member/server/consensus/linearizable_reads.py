@@ -82,8 +82,8 @@ class LinearizableReadQueue:
         self._next_id = next_id
         self.request_read_index: Callable[[bytes], None] = noop
         self.wake: Callable[[], None] = noop
-        self.is_state_current: Callable[[], bool] = bool
-        """Whether Raft would confirm the applied state at once. The owner may set this."""
+        self.is_state_current: Callable[[], bool] = lambda: False
+        """Whether Raft would confirm the applied state at once. Never, unless the owner sets it."""
         self._clock = clock
         self._next_batch: list[PendingRead] = []
         self._next_batch_started_at = 0.0  # when the first of these arrived
