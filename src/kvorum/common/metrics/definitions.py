@@ -435,39 +435,6 @@ class BackupMetrics:
         )
 
 
-class QueueMetrics:
-    """The applications' queues, for one scrape of /metrics/queues."""
-
-    def __init__(self, r: MetricRegistry) -> None:
-        labels = "kind", "prefix", "queue"
-        self.waiting = r.gauge_family(
-            "kvorum_queue_waiting", "Tasks or jobs that are due, and that no worker has.", *labels
-        )
-        self.taken = r.gauge_family(
-            "kvorum_queue_taken",
-            "Tasks or jobs that workers are running, or that Celery's workers have prefetched.",
-            *labels,
-        )
-        self.delayed = r.gauge_family(
-            "kvorum_queue_delayed", "Tasks or jobs that wait for their ETA, or a retry.", *labels
-        )
-        self.failed = r.gauge_family(
-            "kvorum_queue_failed",
-            "Jobs that have no attempts left, or Celery's tasks that have failed in the last day.",
-            *labels,
-        )
-        self.oldest_age = r.gauge_family(
-            "kvorum_queue_oldest_age_seconds",
-            "How long the oldest waiting task or job has been due, or 0 if none waits.",
-            *labels,
-        )
-        self.complete = r.gauge(
-            "kvorum_queue_list_complete",
-            "0 if queues may be missing, because the member is still searching its keys, or has"
-            " found too many.",
-        )
-
-
 class AutopilotMetrics:
     """The autopilot. Only members with ``--autopilot`` have these metrics."""
 

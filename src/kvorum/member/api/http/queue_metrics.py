@@ -10,7 +10,6 @@ from base64 import b64decode
 from typing import TYPE_CHECKING, Final
 
 from kvorum.common import errors
-from kvorum.common.metrics.definitions import QueueMetrics
 from kvorum.common.metrics.types import MetricRegistry
 from kvorum.common.types import ANONYMOUS, Principal
 from kvorum.http2.server.http_messages import HttpRequest, HttpResponse, text_response
@@ -22,6 +21,39 @@ if TYPE_CHECKING:
 
 _ALL_QUEUES: Final = 2**31 - 1
 _CHALLENGE: Final = ("WWW-Authenticate", 'Basic realm="kvorum", charset="UTF-8"')
+
+
+class QueueMetrics:
+    """The applications' queues, for one scrape of /metrics/queues."""
+
+    def __init__(self, r: MetricRegistry) -> None:
+        labels = "kind", "prefix", "queue"
+        self.waiting = r.gauge_family(
+            "kvorum_queue_waiting", "Tasks or jobs that are due, and that no worker has.", *labels
+        )
+        self.taken = r.gauge_family(
+            "kvorum_queue_taken",
+            "Tasks or jobs that workers are running, or that Celery's workers have prefetched.",
+            *labels,
+        )
+        self.delayed = r.gauge_family(
+            "kvorum_queue_delayed", "Tasks or jobs that wait for their ETA, or a retry.", *labels
+        )
+        self.failed = r.gauge_family(
+            "kvorum_queue_failed",
+            "Jobs that have no attempts left, or Celery's tasks that have failed in the last day.",
+            *labels,
+        )
+        self.oldest_age = r.gauge_family(
+            "kvorum_queue_oldest_age_seconds",
+            "How long the oldest waiting task or job has been due, or 0 if none waits.",
+            *labels,
+        )
+        self.complete = r.gauge(
+            "kvorum_queue_list_complete",
+            "0 if queues may be missing, because the member is still searching its keys, or has"
+            " found too many.",
+        )
 
 
 async def serve_queue_metrics(server: Server, request: HttpRequest) -> HttpResponse:
