@@ -27,6 +27,12 @@ def rebalance_all(assignments: list[PartitionAssignment]) -> list[set[int]]:
     ]
 
 
+def test_keys_of_workers_have_only_the_count(db: Client, name: str) -> None:
+    """The previous release refuses to join if any of these keys has another value."""
+    with Partitions(db, name, 3).join():
+        assert [entry.text for entry in db.range(prefix=f"{name}/workers/")] == ["3"]
+
+
 @pytest.mark.parametrize("count", [7, 300])
 def test_partitions_rebalance_as_workers_join_and_leave(db: Client, name: str, count: int) -> None:
     partitions = Partitions(db, name, count)

@@ -21,7 +21,7 @@ from kvorum.client import (
 )
 from kvorum.client.validation import check_int, check_nonempty_str
 from kvorum.recipes.aio.call_context import RecipeCallContext, check_client_type
-from kvorum.recipes.descriptions import Kind, describe_process
+from kvorum.recipes.descriptions import Kind, make_about_put
 
 _MAX_PARTIES: Final = 128
 """A single transaction releases all parties. This is etcd's default for --max-txn-ops."""
@@ -78,7 +78,7 @@ class AsyncBarrier:
                 return number
             key = self._make_key(lease.id)
             arrivals[:] = [(key, await context.retry_while_unavailable(context.db.revision))]
-            about = describe_process(Kind.BARRIER, self._parties)
+            about = make_about_put(self._name, lease, Kind.BARRIER, self._parties)
             await context.create_leased_key(key, lease, _WAITING_VALUE, about)
             return await self._wait_for_release(key, context)
 

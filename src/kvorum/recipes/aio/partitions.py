@@ -25,7 +25,7 @@ from kvorum.client.lock_keys import check_has_lease
 from kvorum.client.validation import check_int, check_nonempty_str
 from kvorum.recipes.aio.call_context import RecipeCallContext, check_client_type
 from kvorum.recipes.claim_types import Partition
-from kvorum.recipes.descriptions import Kind, describe_process
+from kvorum.recipes.descriptions import Kind, make_about_put
 
 _MAX_PARTITIONS: Final = 1024
 """Every call of `AsyncPartitionAssignment.rebalance` reads one key for each partition."""
@@ -79,7 +79,7 @@ class AsyncPartitions:
 
         async def register_worker(lease: Lease) -> AsyncPartitionAssignment:
             key = _make_worker_key(self._name, lease.id)
-            about = describe_process(Kind.PARTITIONS, self._count)
+            about = make_about_put(self._name, lease, Kind.PARTITIONS, self._count)
             await context.create_leased_key(key, lease, b"%d" % self._count, about)
             state = await context.commit(Get(prefix=f"{self._name}/workers/"))
             for worker in _list_workers(self._name, state):

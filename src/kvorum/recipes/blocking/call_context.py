@@ -39,7 +39,6 @@ from kvorum.client.internal import derive, get_view
 from kvorum.client.txn_ops import EQUAL, Condition
 from kvorum.client.validation import check_callback, check_seconds
 from kvorum.common.backoff import Backoff
-from kvorum.recipes.descriptions import ABOUT_SUFFIX
 
 T = TypeVar("T")
 
@@ -265,11 +264,10 @@ class RecipeCallContext:
             partial(self.db.commit, *ops, when=when, otherwise=otherwise, retry=True)
         )
 
-    def create_leased_key(self, key: str, lease: Lease, value: bytes, about: bytes) -> None:
-        """Create a key that belongs to the lease, and is written only once. Another one gets the
-        description ``about``."""
-        puts = Put(key, value, lease=lease), Put(key + ABOUT_SUFFIX, about, lease=lease)
-        self.commit(*puts, when=Key(key).missing)
+    def create_leased_key(self, key: str, lease: Lease, value: bytes, about: Put) -> None:
+        """Create a key that belongs to the lease, and is written only once. ``about`` describes
+        it."""
+        self.commit(Put(key, value, lease=lease), about, when=Key(key).missing)
 
     def write_at_most_once(
         self,

@@ -27,7 +27,7 @@ from kvorum.client.lock_keys import check_has_lease
 from kvorum.client.validation import check_int, check_nonempty_str
 from kvorum.recipes.blocking.call_context import RecipeCallContext, check_client_type
 from kvorum.recipes.claim_types import Partition
-from kvorum.recipes.descriptions import Kind, describe_process
+from kvorum.recipes.descriptions import Kind, make_about_put
 
 _MAX_PARTITIONS: Final = 1024
 """Every call of `PartitionAssignment.rebalance` reads one key for each partition."""
@@ -81,7 +81,7 @@ class Partitions:
 
         def register_worker(lease: Lease) -> PartitionAssignment:
             key = _make_worker_key(self._name, lease.id)
-            about = describe_process(Kind.PARTITIONS, self._count)
+            about = make_about_put(self._name, lease, Kind.PARTITIONS, self._count)
             context.create_leased_key(key, lease, b"%d" % self._count, about)
             state = context.commit(Get(prefix=f"{self._name}/workers/"))
             for worker in _list_workers(self._name, state):

@@ -21,7 +21,7 @@ _SUFFIXES: Final = {
     Kind.SEMAPHORE: (b"/%x",),
     Kind.READ_WRITE_LOCK: (b"/read/%x", b"/write/%x"),
     Kind.BARRIER: (b"/%x" + _ABOUT,),
-    Kind.PARTITIONS: (b"/workers/%x" + _ABOUT,),
+    Kind.PARTITIONS: (b"/%x" + _ABOUT,),
 }
 """What follows a recipe's name in the key with a description, given the lease."""
 _SIDE: Final = re.compile(rb"(read|write)/-?[0-9a-f]{1,20}")
@@ -138,11 +138,12 @@ def _place(
 def _iter_participants(
     lock: pb.HeldLock, entries: list[KeyValue], prefix: bytes, kind: Kind
 ) -> Iterator[tuple[KeyValue, pb.Waiter]]:
-    """Yield the keys that are named after their leases, and have their descriptions beside them."""
+    """Yield the keys that are named after their leases, with the names in their descriptions."""
     by_key = {entry.key: entry for entry in entries}
     for entry in entries:
         if entry.key == b"%b%x" % (prefix, entry.lease):
-            if description := read_description(by_key.get(entry.key + _ABOUT), kind):
+            about = by_key.get(b"%b/%x%b" % (lock.name, entry.lease, _ABOUT))
+            if description := read_description(about, kind):
                 lock.capacity = lock.capacity or description.capacity
             yield entry, make_waiter(entry, description.by if description else "")
 
