@@ -13,9 +13,9 @@ from pathlib import Path
 
 import pytest
 
+from tests.e2e.join.moves import assign_addresses, create_on_loopback, wait_for_members
 from tests.e2e.up import conftest as up_fixtures
 from tests.e2e.up.bad_year import back_up_now
-from tests.e2e.up.moves import assign_addresses, create_on_loopback, wait_for_members
 from tests.e2e.up.writer_processes import (
     WriterAppProcess,
     WriterFactory,

@@ -24,6 +24,7 @@ import pytest
 from kvorum import AccessDenied, Unavailable, embed
 from kvorum.provisioning.admin_access import AdminConnectionSettings
 from kvorum.provisioning.member_dir import MemberDir
+from tests.e2e.join.moves import HOST_NAMES
 from tests.e2e.up.bad_year import (
     TIMEOUT_SECONDS,
     Traffic,
@@ -34,7 +35,6 @@ from tests.e2e.up.bad_year import (
     wait_for_advice,
     wait_until_backed_up,
 )
-from tests.e2e.up.moves import HOST_NAMES
 from tests.e2e.up.writer_processes import find_child_pids, is_running, send_signal
 from tests.harness.named_machines import Lan, NamedMachine
 from tests.harness.polling import wait_for

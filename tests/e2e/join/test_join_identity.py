@@ -8,8 +8,13 @@ import signal
 
 import pytest
 
+from tests.e2e.join.moves import (
+    assign_addresses,
+    create_on_lan,
+    create_on_loopback,
+    wait_for_members,
+)
 from tests.e2e.up.bad_year import recover_as_advised
-from tests.e2e.up.moves import assign_addresses, create_on_lan, create_on_loopback, wait_for_members
 from tests.e2e.up.writer_processes import (
     WriterAppProcess,
     WriterFactory,

@@ -7,8 +7,8 @@ from pathlib import Path
 
 from kvorum.member.backend import DB_FILE_NAME, Bucket
 from kvorum.provisioning.source_database import open_database_readonly
+from tests.e2e.join.moves import create_on_lan, create_on_loopback
 from tests.e2e.up.bad_year import back_up_now
-from tests.e2e.up.moves import create_on_lan, create_on_loopback
 from tests.e2e.up.writer_processes import (
     CLUSTER_SECRET,
     TIMEOUT_SECONDS,

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
-from tests.e2e.up.django_sites import DjangoSite
+from tests.e2e.join.django_sites import DjangoSite
 from tests.harness.free_ports import free_port
 from tests.harness.polling import wait_for
 from tests.harness.postgres import DROP_PRIVILEGES, find_postgres_bin_dir

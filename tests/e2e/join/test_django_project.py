@@ -16,7 +16,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.up.django_sites import DjangoSite
+from tests.e2e.join.django_sites import DjangoSite
 from tests.e2e.up.writer_processes import allocate_addresses, find_child_pids, is_running
 from tests.harness.free_ports import free_port
 from tests.harness.polling import HANG_SECONDS, wait_for
