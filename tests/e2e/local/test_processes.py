@@ -195,9 +195,11 @@ def test_member_outlives_the_link_through_which_it_was_started(machine: Machine)
     (release / "data").symlink_to(machine.data_dir)
     machine.hold(OPEN, cwd=release)
     with embed.local(machine.data_dir) as db:
+        members = machine.find_members()
         shutil.rmtree(release)
         time.sleep(0.5)
         db.put("key", "")
+        assert machine.find_members() == members != []
 
 
 def test_only_one_process_restarts_the_member(machine: Machine) -> None:

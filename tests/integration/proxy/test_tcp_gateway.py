@@ -240,9 +240,13 @@ def test_endpoint_equal_to_listen_address_is_rejected(
     )
 
 
-def test_other_hosts_may_have_the_same_port(members: MemberFactory) -> None:
+@async_test
+async def test_other_hosts_may_have_the_same_port(members: MemberFactory) -> None:
+    server, port = await start_echo_server()
     gateway = create_proxy_process(members, "gateway")
     # Resolving the second host fails locally, so the test makes no DNS query.
     hosts = "127.0.0.2", "[fe80::1%nowhere]"
     gateway.flags += [f"--endpoints={host}:{gateway.client_port}" for host in hosts]
-    gateway.start()
+    gateway.flags.append(f"--endpoints=127.0.0.1:{port}")
+    async with server:
+        assert await count_connections_by_port(gateway.start(), 3) == {port: 3}
