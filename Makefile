@@ -3,10 +3,11 @@ PYTHON ?= python3
 VENV := $(or $(INSTALLED),.venv)
 BIN := $(VENV)/bin
 PYTEST = $(BIN)/python -m pytest
-PYTEST_COMPILED = KVORUM_NO_EXTENSIONS= $(PYTEST)
+PYTEST_COMPILED = $(PYTEST) --compiled
 CLIENT_TESTS := tests/integration/client tests/integration/recipes
 GEVENT_TESTS ?= $(patsubst %,tests/integration/%.py,client/test_leases_and_locks client/test_watches recipes/test_queues)
 MINUTES ?= 10
+WITHIN_TIME = $(if $(BASE),--changed-since=$(BASE)) --slow-minutes=$(or $(SLOW_MINUTES),$(MINUTES))
 unexport PYTHONDONTWRITEBYTECODE # without bytecode, pytest takes three times as long to start
 
 .PHONY: $(shell sed -n 's/^\([a-z0-9-]*\):.*/\1/p' Makefile)
@@ -49,7 +50,7 @@ etcd37: $(VENV)/.ready ## Build etcd 3.7, which many tests compare Kvorum with (
 	@$(BIN)/python -m tests.harness.etcd37_build
 
 ##@ More tests
-test-all: test test-compiled test-variants test-conformance ## Run all tests, also those that CI only runs every week
+test-all: test test-compiled test-variants test-conformance ## Run all tests, as CI does every week
 test-variants: # in parallel, because the tests under gevent mostly wait
 	@$(MAKE) --jobs=2 --output-sync --no-print-directory test-gevent test-patched test-portable
 # etcd's tests have fixed deadlines, which a slow machine misses if they share it with other tests.
@@ -57,11 +58,12 @@ test-conformance: setup ## Run a sample of etcd's own tests
 	$(BIN)/python -m tests.conformance --jobs=1 @tests/conformance/ci_sample.txt
 test-compiled: setup etcd37 ## Run the medium and slow tests with the compiled modules, and the quick tests of those modules
 	$(PYTEST_COMPILED) tests $(if $(INSTALLED),,-m "compiled_package or not quick")
-test-ci: setup etcd37 ## Like test-compiled, but without tests/scheduled.txt
-	$(PYTEST_COMPILED) tests -m "(compiled_package or not quick) and not scheduled" --durations=50
+test-medium: setup ## Run the medium tests with the compiled modules, and the quick tests of those modules
+	$(PYTEST_COMPILED) -m "medium or (quick and compiled_package)" --durations=20
+test-slow: setup etcd37 ## Run slow tests for some minutes, first those of what has changed since BASE= (SLOW_MINUTES=)
+	$(PYTEST_COMPILED) tests -m "slow and not quick" $(WITHIN_TIME) --durations=20
 test-patched: etcd37 ## Run the tests that patch compiled modules, and therefore need the sources
-	$(PYTEST) -n 0 -m "interpreted_only and $(PATCHED)" $$(grep -rl interpreted_only tests --include='test_*.py')
-test-patched: PATCHED = not quick # `make test` runs those
+	$(PYTEST) -n 0 -m "interpreted_only and not quick" $(if $(SLOW_MINUTES),$(WITHIN_TIME)) $$(grep -rl interpreted_only tests --include='test_*.py')
 test-portable: $(VENV)/.ready ## Test the client with Linux and the server's packages hidden from it
 	KVORUM_PORTABLE=1 $(PYTEST) -m "not (etcd or slow)" $(CLIENT_TESTS)
 test-gevent: $(VENV)/.ready ## Test the client under gevent (GEVENT_TESTS=, and TLS= to disable TLS)
@@ -108,7 +110,7 @@ torch: ## Test the backend for torchrun (downloads PyTorch, unless TORCH_PYTHON=
 arm: $(VENV)/.ready ## Test on emulated ARM: a mixed cluster, then the quick and medium tests (ARGS=; see scripts/build_arm.sh)
 	scripts/build_arm.sh $(BIN)
 	$(PYTEST) tests/e2e/platforms/test_arm_cluster.py --arm-venv=build/arm/venv
-	INSTALLED=1 KVORUM_NO_EXTENSIONS= build/arm/venv/bin/python -m pytest -n 0 -m "quick or medium" -k "not ($(NOT_EMULATED))" $(ARGS)
+	INSTALLED=1 build/arm/venv/bin/python -m pytest --compiled -n 0 -m "quick or medium" -k "not ($(NOT_EMULATED))" $(ARGS)
 # qemu-user ignores RLIMIT_AS, leaves most of /proc/self/stat at zero, and cannot send SIGRTMAX. The last test starts
 # ruff, which would need its own emulator. The tests of asynchronous I/O skip themselves.
 arm: NOT_EMULATED = fit_address_space_limit or hidden_from_process_list or process_metrics_are_accurate \

@@ -25,9 +25,10 @@ import pytest
 ROOT: Final = Path(__file__).resolve().parents[1]
 LOG_DIR: Final = ROOT / "build" / "races"
 DEFAULT_MARKERS: Final = {
-    "sources": "(smoke or (interpreted_only and not quick)) and not scheduled",
-    "compiled": "not quick and not scheduled",
+    "sources": "smoke or (interpreted_only and not quick)",
+    "compiled": "not quick",
 }
+SAMPLE: Final = "--slow-minutes=8"
 BUSY_LOOP: Final = "import os, sys\nwhile os.getppid() == int(sys.argv[1]): pass"
 """It ends by itself if this script is killed."""
 FAILURE_LINE: Final = re.compile(
@@ -89,7 +90,7 @@ def main() -> int:
         with run_busy_loops(loops or 0):
             for number, build in product(range(1, rounds + 1), DEFAULT_MARKERS):
                 name, compiled = f"{load}-{number}-{build}", build == "compiled"
-                selection = options.selection or ["tests", "-m", DEFAULT_MARKERS[build]]
+                selection = options.selection or ["tests", "-m", DEFAULT_MARKERS[build], SAMPLE]
                 for test in run_round(selection, LOG_DIR / f"{name}.log", compiled=compiled):
                     rounds_by_test[test].append(name)
     for test, names in sorted(rounds_by_test.items()):

@@ -53,13 +53,18 @@ jobs:
       image: python:3.11-trixie
       options: --privileged --init
     steps:
-      - *checkout
+      - uses: actions/checkout@v6
+        with:
+          persist-credentials: false
+          fetch-depth: 0 # to find what the push has changed
       - uses: actions/setup-go@v6
         with:
           go-version-file: tests/interop/etcd37/go.mod
           cache-dependency-path: tests/interop/etcd37/go.sum
       - run: git config --global --add safe.directory "$PWD" # it belongs to the runner's user
       - run: PYTHON=python3 .ci/run # the image's Python is also an optimized build
+        env:
+          BASE: ${{ github.event.pull_request.base.sha || github.event.before }}
 
   raft:
     name: Replay etcd's Raft traces

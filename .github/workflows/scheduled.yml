@@ -22,7 +22,7 @@ jobs:
       fail-fast: false
       matrix:
         include:
-          - name: all-tests # including those in tests/scheduled.txt
+          - name: all-tests
             command: .ci/run --all
           # `.ci/run` installs the programs that the tests need.
           - name: races-idle

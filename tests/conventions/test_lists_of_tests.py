@@ -1,18 +1,14 @@
-"""Checks the lists of the smoke tests, and of the tests that do not run on every push."""
+"""Checks which tests `make test` and a push run."""
 
-from pathlib import Path
+import os
+import re
+import subprocess
+import sys
 
 import pytest
 
-from tests.harness import pytest_plugin
-from tests.harness.pytest_plugin import SCHEDULED_FILE, SMOKE_FILE, read_test_list
-from tests.harness.random_seeds import SEED_ENV_VAR
-
-
-def test_every_line_names_an_existing_path() -> None:
-    prefixes = [line.rpartition("% ")[2] for line in read_test_list(SCHEDULED_FILE)]
-    paths = [prefix.partition("::")[0].partition("*")[0] for prefix in prefixes]
-    assert [path for path in paths if not (SCHEDULED_FILE.parent / path).exists()] == []
+from tests.harness.changed_code import FEATURE_TESTS, ROOT, find_tests
+from tests.harness.pytest_plugin import SMOKE_FILE, read_test_list
 
 
 @pytest.mark.parametrize("line", read_test_list(SMOKE_FILE))
@@ -22,18 +18,46 @@ def test_smoke_test_exists_where_pytest_looks(line: str, pytestconfig: pytest.Co
     assert f"tests/{path}".startswith(tuple(pytestconfig.getini("testpaths")))
 
 
-def test_sample_depends_on_seed_and_first_matching_line(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    (tmp_path / "scheduled.txt").write_text("# a comment\n\na/*[never\n40% a/\n")
-    monkeypatch.setattr(pytest_plugin, "SCHEDULED_FILE", tmp_path / "scheduled.txt")
-    shares = pytest_plugin._read_ci_shares()
+@pytest.mark.parametrize("code", FEATURE_TESTS)
+def test_code_and_its_tests_exist(code):
+    assert (ROOT / code).exists()
+    for start in FEATURE_TESTS[code].split():
+        assert any((ROOT / "tests").glob(f"{start}*")), start
 
-    def sample(name: str, seed: int) -> set[int]:
-        monkeypatch.setenv(SEED_ENV_VAR, str(seed))
-        return {n for n in range(1000) if pytest_plugin._runs_in_ci(f"tests/{name}{n}]", shares)}
 
-    assert len(sample("b/test[", 1)) == 1000
-    assert not sample("a/test[never", 1)
-    assert 350 < len(sample("a/test[", 1)) < 450
-    assert sample("a/test[", 1) == sample("a/test[", 1) != sample("a/test[", 2)
+@pytest.mark.parametrize(
+    ("changed", "test", "is_found"),
+    [
+        ("src/kvorum/proxy/cache.py", "integration/proxy/test_a.py", True),
+        ("src/kvorum/proxy/cache.py", "interop/test_proxies.py", True),
+        ("src/kvorum/proxy/cache.py", "integration/client/test_a.py", False),
+        ("src/kvorum/member/auth/store.py", "e2e/auth/test_a.py", True),
+        ("src/kvorum/member/auth/store.py", "e2e/crash/test_a.py", True),
+        ("tests/e2e/up/test_a.py", "e2e/up/test_a.py", True),
+        ("tests/e2e/up/test_a.py", "e2e/up/test_b.py", False),
+        ("tests/e2e/up/conftest.py", "e2e/up/test_b.py", True),
+        ("LICENSE", "e2e/docs/test_a.py", False),
+    ],
+)
+def test_changed_file_leads_to_its_tests(changed, test, is_found):
+    assert f"tests/{test}::test".startswith(find_tests([changed])) == is_found
+
+
+@pytest.mark.realtime
+def test_push_starts_with_changed_code_and_stops_in_time(tmp_path):
+    git = tmp_path / "git"
+    git.write_text("#!/bin/sh\nprintf 'src/kvorum/proxy/cache.py\\0'\n")
+    git.chmod(0o755)
+    files = "tests/interop/test_tracing.py", "tests/interop/test_proxies.py"
+    options = "-n0", "-vv", "--changed-since=base", "--slow-minutes=0"
+    output = subprocess.check_output(
+        [sys.executable, "-m", "pytest", *options, *files],
+        cwd=ROOT,
+        env=os.environ | {"PATH": f"{tmp_path}:{os.environ['PATH']}"},
+        text=True,
+    )
+    order = re.findall(r"^(tests/\S+\.py)::.* SKIPPED", output, re.MULTILINE)
+    assert list(dict.fromkeys(order)) == [files[1], files[0]]
+    assert "tests of changed code" in output
+    assert "tests of unchanged code" in output
+    assert " passed" not in output

@@ -9,9 +9,9 @@ from __future__ import annotations
 import gc
 import os
 import random
-import re
 import signal
 import sys
+import time
 from collections import deque
 from collections.abc import Generator
 from importlib import import_module
@@ -20,7 +20,7 @@ from typing import Final
 
 import pytest
 
-from tests.harness import hide_nonportable_apis, random_seeds, realtime_guard
+from tests.harness import changed_code, hide_nonportable_apis, random_seeds, realtime_guard
 
 FIXTURE_MARKERS: Final = {
     "etcd35": "etcd",
@@ -35,7 +35,6 @@ COMPILED_PACKAGE_TESTS: Final = tuple(
     for kind in ("unit", "integration")
     for name in ("common", "config", "http2", "member", "net", "pb")
 )
-SCHEDULED_FILE: Final = Path(__file__).parents[1] / "scheduled.txt"
 SMOKE_FILE: Final = Path(__file__).parents[1] / "smoke.txt"
 QUICK_SEED: Final = 1
 """With a fixed seed, `make test` runs the same tests on every machine. CI tries other seeds."""
@@ -44,12 +43,17 @@ MAX_LOG_FILES: Final = 10
 MAX_LOG_LINES: Final = 30
 
 _START_TIME_KEY: Final = pytest.StashKey[float]()
+_IS_CHANGED_KEY: Final = pytest.StashKey[bool]()
+_STARTED_AT: Final = time.monotonic()
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     add = parser.getgroup("kvorum").addoption
     add("--seed", type=int, help="seed for all randomized tests")
     add("--long", action="store_true", help="also run the variants that are too slow for CI")
+    add("--compiled", action="store_true", help="test the compiled modules, not their sources")
+    add("--changed-since", metavar="COMMIT", help="start with the tests of what has changed")
+    add("--slow-minutes", type=float, help="start no slow test after this time")
     add("--kvorum", metavar="PATH", help="server under test (KVORUM_BIN)")
     add("--etcd35", metavar="DIR", help="directory with etcd, etcdctl and etcdutl")
     add("--raft-traces", metavar="DIR", help="checkout of etcd-io/raft")
@@ -74,7 +78,7 @@ def pytest_xdist_auto_num_workers(config: pytest.Config) -> int:
     is_single_file = len(config.args) == 1 and not Path(config.args[0]).is_dir()
     if is_single_file or config.getoption("capture") == "no":
         return 0
-    per_core = 3.5 if config.option.file_or_dir and not os.environ["KVORUM_NO_EXTENSIONS"] else 2
+    per_core = 2 if os.environ["KVORUM_NO_EXTENSIONS"] else 3.5
     cores = len(os.sched_getaffinity(0)) if sys.platform == "linux" else os.cpu_count() or 1
     return min(MAX_WORKERS, int(per_core * cores))
 
@@ -87,7 +91,7 @@ def pytest_configure(config: pytest.Config) -> None:
         os.environ.setdefault(random_seeds.SEED_ENV_VAR, str(QUICK_SEED))
     config.option.seed = random_seeds.get_session_seed()
     config.option.hypothesis_seed = config.option.hypothesis_seed or config.option.seed
-    _configure_hypothesis(examples=50 if _get_sampling_marker(config) is None else 20)
+    _configure_hypothesis(examples=20 if config.option.markexpr or _is_quick_run(config) else 50)
     # If pytest runs as a background job, the shell starts it with SIGINT ignored. Restore the
     # default handler, or the programs under test would ignore SIGINT too.
     if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
@@ -103,15 +107,6 @@ def pytest_configure(config: pytest.Config) -> None:
 def _is_quick_run(config: pytest.Config) -> bool:
     markers = config.option.markexpr
     return markers == "quick" or not (config.option.file_or_dir or markers)
-
-
-def _get_sampling_marker(config: pytest.Config) -> str | None:
-    """Return the ``-m`` option of this run, if it is one with fewer Hypothesis examples."""
-    if _is_quick_run(config):
-        return "quick"
-    if config.option.markexpr == "quick or medium":
-        return "quick or medium"
-    return "not scheduled" if config.option.markexpr.endswith("not scheduled") else None
 
 
 def _configure_hypothesis(examples: int) -> None:
@@ -183,7 +178,6 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     only_quick = _is_quick_run(config)
     test_paths = tuple(config.getini("testpaths"))
     smoke_tests = set(read_test_list(SMOKE_FILE))
-    shares = _read_ci_shares()
     selected: list[pytest.Item] = []
     deselected: list[pytest.Item] = []
     for item in items:
@@ -197,8 +191,8 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
             item.add_marker("quick")
         elif item.nodeid.startswith(test_paths) and not marks & SLOW_MARKERS:
             item.add_marker("medium" if "realtime" in marks else "quick")
-        elif not _runs_in_ci(item.nodeid, shares):
-            item.add_marker("scheduled")
+        else:
+            item.add_marker("slow")
         is_quick = item.get_closest_marker("quick") is not None
         if item.nodeid.startswith(COMPILED_PACKAGE_TESTS):
             item.add_marker("compiled_package")
@@ -206,10 +200,33 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         is_excluded = lacks_sources or (only_quick and not is_quick)
         (deselected if is_excluded else selected).append(item)
     config.hook.pytest_deselected(items=deselected)
-    # Interop tests wait the longest. The files of short tests at the end keep all workers busy.
-    slow_files = {item.path for item in selected if not _is_short(item)}
-    items[:] = sorted(
-        selected,
+    base = config.option.changed_since
+    is_sample = base or config.option.slow_minutes is not None
+    items[:] = _put_changed_first(selected, base) if is_sample else _put_longest_first(selected)
+
+
+def _put_changed_first(items: list[pytest.Item], base: str | None) -> list[pytest.Item]:
+    """Otherwise, the order of the files depends only on the seed, so all workers agree on it."""
+    changed = changed_code.find_tests(changed_code.list_changed_files(base) if base else ())
+    seed = random_seeds.get_session_seed()
+    places = {
+        file: (not file.startswith(changed), random.Random(f"{seed} {file}").random())
+        for file in set(map(_get_file, items))
+    }
+    for item in items:
+        item.stash[_IS_CHANGED_KEY] = item.nodeid.startswith(changed)
+    return sorted(items, key=lambda item: places[_get_file(item)])
+
+
+def _get_file(item: pytest.Item) -> str:
+    return item.nodeid.partition("::")[0]
+
+
+def _put_longest_first(items: list[pytest.Item]) -> list[pytest.Item]:
+    """Interop tests wait the longest. The files of short tests at the end keep all workers busy."""
+    slow_files = {item.path for item in items if not _is_short(item)}
+    return sorted(
+        items,
         key=lambda item: (
             not item.nodeid.startswith("tests/interop/"),
             item.path not in slow_files,
@@ -233,24 +250,6 @@ def _matches_list(test_id: str, tests: set[str]) -> bool:
     return name in tests or name.partition("[")[0] in tests
 
 
-def _read_ci_shares() -> dict[re.Pattern[str], float]:
-    """Return the patterns of `SCHEDULED_FILE`, each with the share of its tests that CI runs."""
-    shares: dict[re.Pattern[str], float] = {}
-    for line in read_test_list(SCHEDULED_FILE):
-        percent, _, prefix = line.rpartition("% ")
-        pattern = re.escape(f"tests/{prefix}").replace(r"\*", ".*")
-        shares[re.compile(pattern)] = int(percent or 0) / 100
-    return shares
-
-
-def _runs_in_ci(test_id: str, shares: dict[re.Pattern[str], float]) -> bool:
-    """The choice depends only on the seed and the ID, so all workers agree on it, and so does the
-    command that repeats a failed test."""
-    share = next((share for pattern, share in shares.items() if pattern.match(test_id)), 1)
-    seed = f"{random_seeds.get_session_seed()} sample {test_id}"
-    return share == 1 or random.Random(seed).random() < share
-
-
 def _get_fixture_names(item: pytest.Item) -> list[str]:
     """Return the names of a test's fixtures.
 
@@ -272,7 +271,17 @@ def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_runtest_setup(item: pytest.Item) -> None:
+    _skip_if_out_of_time(item)
     random.seed(f"{random_seeds.get_session_seed()} {item.nodeid}")
+
+
+def _skip_if_out_of_time(item: pytest.Item) -> None:
+    minutes = item.config.option.slow_minutes
+    if minutes is None or time.monotonic() - _STARTED_AT < 60 * minutes:
+        return
+    if item.get_closest_marker("slow") and not item.get_closest_marker("smoke"):
+        code = "changed" if item.stash.get(_IS_CHANGED_KEY, False) else "unchanged"
+        pytest.skip(f"no time was left for these slow tests of {code} code")
 
 
 @pytest.hookimpl(wrapper=True)
@@ -293,10 +302,11 @@ def pytest_runtest_makereport(
         command = f"pytest '{item.nodeid}' --seed {random_seeds.get_session_seed()}"
         if item.config.getoption("long"):
             command += " --long"
-        if marker := _get_sampling_marker(item.config):
+        if marker := "quick" if _is_quick_run(item.config) else item.config.option.markexpr:
             command += f" -m '{marker}'"  # use the same number of Hypothesis examples
-        prefix = "" if os.environ.get("KVORUM_NO_EXTENSIONS", "1") else "KVORUM_NO_EXTENSIONS= "
-        report.sections.append(("to repeat this test", prefix + command))
+        if not os.environ.get("KVORUM_NO_EXTENSIONS", "1"):
+            command += " --compiled"
+        report.sections.append(("to repeat this test", command))
     return report
 
 
@@ -311,8 +321,10 @@ def _find_logs_since(directory: Path, started_at: float) -> list[Path]:
     return sorted(recent)[:MAX_LOG_FILES]
 
 
-# Test the Python sources by default, even if they have been compiled. Set this variable to an empty
-# string to test the compiled modules.
+# Test the Python sources by default, even if they have been compiled. Kvorum is imported before
+# pytest has parsed its options. Workers and other subprocesses inherit the choice.
+if "--compiled" in sys.argv:
+    os.environ["KVORUM_NO_EXTENSIONS"] = ""
 os.environ.setdefault("KVORUM_NO_EXTENSIONS", "1")
 # Disable grpcio's fork support, since no child process uses grpcio. Otherwise, if a test forked
 # while a channel was open, grpcio would restart its threads in the child, and then abort when the
