@@ -3,6 +3,12 @@
 If compiling is impossible or fails, the build falls back to pure Python. With ``KVORUM_COMPILE=1``
 it fails instead, and with ``KVORUM_COMPILE=0`` it does not try. At run time,
 ``src/kvorum/compiled_modules.py`` chooses between the compiled and the pure Python modules.
+
+mypyc does not support metaclasses, class attributes in subclasses of ``dict``, attributes that
+narrow the type of a base class, or slices of bytes whose end is before their start. Other modules
+cannot subclass compiled classes, whose instances have no ``__dict__``, even if they are exceptions.
+``raise ... from`` does not set ``__cause__``. A test that replaces a part of a compiled module
+needs the marker ``interpreted_only``.
 """
 
 from __future__ import annotations

@@ -1,5 +1,17 @@
 # Builds and tests a release, and publishes it if a version was tagged. When started by hand, it
 # publishes nothing. The steps are in scripts/release.py, so that `make release` can run them too.
+#
+# Before the first release, the owner of the accounts must do this once:
+# - On GitHub, create the environments `pypi-kvorum` and `pypi-etcd3`, and restrict them to `v*`
+#   tags. Allow only maintainers to create these tags.
+# - On PyPI, add two pending trusted publishers for this repository and workflow: `kvorum` with the
+#   environment `pypi-kvorum`, and `kvorum-etcd3` with `pypi-etcd3`.
+# - Pin the actions below to commit hashes, for example with `pinact run`.
+# - After the image has been pushed for the first time, make its package on GitHub public.
+#
+# To verify a published file, run `gh attestation verify FILE --repo OWNER/REPOSITORY`. To rebuild
+# the sdists and pure wheels, run `make release STEPS=build` on the tag. A compiled wheel is only
+# identical in the same container image, which the pinned version of cibuildwheel selects.
 name: release
 
 on:
