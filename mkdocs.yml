@@ -11,88 +11,58 @@ nav:
       - index.md
       - start/install.md
       - start/tutorial.md
-      - start/from-another-client.md
-  - Evaluate:
       - evaluate/when-to-use.md
-      - evaluate/guarantees.md
-      - evaluate/differences.md
-      - evaluate/limits.md
-      - evaluate/performance.md
-      - evaluate/how-kvorum-is-tested.md
   - Guide:
-      - guide/join.md
-      - guide/compose.md
+      - guide/running.md
+      - guide/web-servers.md
       - guide/keys.md
-      - guide/transactions.md
-      - guide/live-settings.md
-      - guide/service-discovery.md
+      - guide/watches.md
       - guide/locks.md
-      - guide/leaders.md
       - guide/queues.md
-      - guide/recipes.md
-      - guide/asyncio.md
-      - guide/gevent.md
       - guide/errors.md
-      - guide/embedding.md
+      - guide/testing.md
   - Integrations:
-      - integrations/python-etcd3.md
       - integrations/celery.md
       - integrations/redis.md
-      - integrations/pytorch.md
       - integrations/apscheduler.md
-  - Testing:
-      - testing/index.md
-      - testing/embedded.md
-      - testing/fixtures.md
+      - integrations/pytorch.md
+      - integrations/other-clients.md
   - Operating:
-      - operations/index.md
       - operations/setup.md
-      - operations/helm.md
       - operations/instances.md
-      - operations/production.md
-      - operations/security.md
-      - operations/monitoring.md
-      - operations/backlog.md
-      - operations/troubleshooting.md
-      - operations/backups.md
-      - operations/members.md
-      - operations/upgrades.md
       - operations/kubernetes.md
-      - operations/memory.md
-      - operations/damage.md
-      - operations/kvorumctl.md
-      - operations/http.md
+      - operations/security.md
+      - operations/backups.md
+      - operations/monitoring.md
+      - operations/troubleshooting.md
+      - operations/upgrades.md
       - operations/proxies.md
-      - operations/load-balancers.md
-      - operations/support.md
-  - Internals:
-      - internals/index.md
-      - internals/code.md
-      - internals/requests.md
-      - internals/event-loop.md
+      - operations/kvorumctl.md
+  - Evaluate:
+      - evaluate/guarantees.md
+      - evaluate/limits.md
+      - evaluate/differences.md
+      - evaluate/performance.md
+      - evaluate/how-kvorum-is-tested.md
+  - Design:
       - internals/storage.md
-      - internals/cluster.md
-      - internals/startup.md
-      - internals/sidecar.md
-      - internals/network.md
-      - internals/client.md
-      - internals/embedding.md
+      - internals/requests.md
       - internals/dependencies.md
-      - internals/etcd-fixes.md
-      - internals/adding.md
   - Reference:
+      - reference/client.md
+      - reference/async.md
+      - reference/data.md
+      - reference/recipes.md
+      - reference/embed.md
+      - reference/testing.md
+      - reference/celery.md
       - reference/flags.md
       - reference/commands.md
       - reference/metrics.md
       - reference/monitoring.md
       - reference/errors.md
       - reference/exit-codes.md
-      - reference/client.md
-      - reference/async.md
-      - reference/data.md
-      - reference/recipes.md
-      - reference/embed.md
-      - reference/celery.md
+      - reference/differences.md
       - reference/benchmarks.md
 
 theme:
