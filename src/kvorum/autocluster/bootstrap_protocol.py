@@ -14,6 +14,10 @@ A second cluster would require a list with only empty nodes, none of which took 
 
 Nodes that remember a cluster use the same steps to restore its backups, once all listed nodes and
 all known members say that they have no data. The result is a successor, like that of a recovery.
+Any database or log counts as data, even a damaged one. They only restore the cluster that they
+remember, or its successor. If an old volume returns later, its node waits, and keeps the data. An
+old cluster does not start while a listed node serves its successor, but if it is already serving,
+it may continue with a warning.
 """
 
 from __future__ import annotations

@@ -2,6 +2,14 @@
 
 A node is its directory. Addresses only say where to look for it: they change, they pass from one
 node to another, and a lookup may be outdated. So every result here can be revised later.
+
+- If nodes with their data can reach each other through the list, the cluster returns with the same
+  members, however many addresses or ports have changed.
+- A node keeps its listed name, and waits while DNS has an old address for it. It takes another
+  listed name only if that leads to its machine, and only after a minute, unless it is the
+  machine's host name.
+- Without a majority, a node accepts a member's new address only if it is in the node's own list,
+  and the member no longer responds at the old one.
 """
 
 from __future__ import annotations

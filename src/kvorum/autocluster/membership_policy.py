@@ -3,6 +3,10 @@
 Only the leader's node acts on these decisions, one change at a time, so a node that is cut off from
 the majority cannot remove any member. The cluster itself rejects changes that would cost it its
 quorum.
+
+A member that is away keeps its place until a standby can take it: after ``replace_after``, or at
+once if the standby has its address. A new member votes only after it has copied the data. If it
+receives nothing for 20 seconds, another standby takes its place, but copying slowly is allowed.
 """
 
 from __future__ import annotations

@@ -2,6 +2,9 @@
 
 An address is ``host:port``, with the port for clients. Members connect to each other on the next
 port, and nodes exchange their status on the port after that.
+
+A node listens on the IP address of its name. If the name resolves to a loopback address, as with
+Debian's ``127.0.1.1 web1``, it listens on all addresses instead.
 """
 
 from __future__ import annotations

@@ -16,7 +16,14 @@
         ...  # the instances of this application form a cluster
 
 `config` accepts etcd's settings, which are named like the flags, with underscores. `log_to` sends
-the members' logs to Python's ``logging``.
+the members' logs to Python's ``logging``. ``data_dir`` is ``default.etcd`` by default, and is
+locked while the member runs. Relative paths are resolved once, so the application can change its
+working directory afterwards.
+
+A member of `run`, `start` or `Member` opens no port for other members, and refuses to add any,
+unless you pass ``listen_peer_urls``, ``initial_advertise_peer_urls``, ``initial_cluster`` or
+discovery settings. To grow it into a cluster later, start it with ``listen_peer_urls``, and set the
+same URL with ``kvorumctl member update``.
 
 All of this needs the ``server`` extra. Without it, using any name of this module raises
 ImportError.

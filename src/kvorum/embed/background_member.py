@@ -80,7 +80,25 @@ def start(
     you call its ``stop``, or until the application exits. The settings are those of `config`.
 
     If the member fails while it runs, it closes its ports and files. Then ``on_fatal`` is called
-    with the error, in a separate thread.
+    with the error, in a separate thread. A member fails if its disk is full, its directory is
+    deleted, or it is removed from its cluster, for example. That does not terminate your
+    application, except that LMDB aborts the process at some damaged pages, which the next start
+    repairs.
+
+    The member installs no signal handlers. Ctrl-C raises KeyboardInterrupt as usual, even while the
+    member starts or stops. If its disk hangs, press Ctrl-C a few more times to stop waiting.
+    SIGTERM loses no acknowledged write, but for a clean stop, handle it with ``sys.exit()``.
+
+    If you never stop the member, it serves until your last non-daemon thread has finished. Your
+    clients then release their locks and leases, and the member stops cleanly. ``atexit`` handlers
+    can use the member if you register them after calling this function.
+
+    After a fork, the member stays in the parent. The child can connect to ``client_url``, and
+    cannot stop the member. It can run its own member, but not with a directory that was in use at
+    the fork. If your application daemonizes, start the member afterwards.
+
+    The member cannot run under ``python -O``, gevent or eventlet, so do not monkey-patch Python
+    after starting it. Its worker processes exit when it stops.
 
     Raises the exceptions of `config` and `Member.start`.
     """

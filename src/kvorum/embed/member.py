@@ -1,4 +1,15 @@
-"""The lifecycle of a member: starts and stops the server and its listeners."""
+"""The lifecycle of a member: starts and stops the server and its listeners.
+
+A member binds its ports, opens or creates its files, and asks its peers whether it has lost log
+entries. Then it accepts peers, replays the log, and starts Raft. It publishes its name and client
+URLs through the log, so it becomes ready only if the cluster has a quorum. Once it has compared its
+data with the others, it accepts clients, and starts the sidecar if needed.
+
+The application can fork, exit or be interrupted at any moment. Stopping runs in its own task, so it
+survives a cancellation. If the whole loop shuts down, the member stops as after a failure. It uses
+only daemon threads and its own pools, and stops in ``atexit``. See also `background_member` and
+`fork_safety`.
+"""
 
 from __future__ import annotations
 
@@ -80,6 +91,12 @@ class Member:
     If a setting contains port 0, the member picks a free port. After `start`, ``config`` contains
     that port. If the member fails, leaving its ``async with`` block raises the error.
     ``locate`` is for `kvorum.embed.join`, whose members can move to other addresses.
+
+    A cancellation takes effect once the member has stopped. Use ``asyncio.run``, which turns the
+    first Ctrl-C into a cancellation. After a second Ctrl-C, the member closes its files without
+    saving more, and the next start recovers from the log. If you run the loop in another way,
+    handle SIGINT with ``loop.add_signal_handler``. A member that you never stop closes its files
+    when ``asyncio.run`` returns, and logs an error.
     """
 
     def __init__(self, config: ServerConfig, *, locate: peer_locator.Locate | None = None) -> None:

@@ -40,7 +40,7 @@ def wait_for_reason(db: embed.InstanceClient, text: str) -> None:
 
 
 def test_documented_web_application_stops_while_it_waits(tmp_path: Path) -> None:
-    page = (ROOT / "docs/guide/join.md").read_text()
+    page = (ROOT / "docs/guide/running.md").read_text()
     example = page[page.index("# asgi.py") :].partition("```")[0]
     addresses, log = allocate_addresses(3), tmp_path / "log"
     (tmp_path / "asgi.py").write_text(

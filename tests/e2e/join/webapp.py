@@ -1,4 +1,4 @@
-"""A web application that stores each request's path as a key. Based on docs/guide/join.md.
+"""A web application that stores each request's path as a key. Based on docs/guide/web-servers.md.
 
 Use ``create_wsgi_app`` for gunicorn and ``create_asgi_app`` for uvicorn. The JOIN environment
 variable holds the arguments of ``embed.join`` as JSON.

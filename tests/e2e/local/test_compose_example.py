@@ -1,4 +1,4 @@
-"""Run the programs of docs/guide/compose.md in namespaces that share only the store's directory."""
+"""Run the programs of examples/compose in namespaces that share only the store's directory."""
 
 from __future__ import annotations
 

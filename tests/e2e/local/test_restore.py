@@ -36,7 +36,7 @@ def run(directory: Path, command: str, code: int = 0) -> str:
 
 
 def test_snapshot_is_restored_as_the_guide_says(machine: Machine) -> None:
-    section = (ROOT / "docs/guide/join.md").read_text().partition("### Backups")[2]
+    section = (ROOT / "docs/guide/running.md").read_text().partition("### Backups")[2]
     save, restore, *_ = re.findall("`(KVORUM_DIR=.*?|kvorumutl .*?)`", section)
     env = machine.env | {"PATH": str(Path(sys.executable).parent)}
     shell = partial(subprocess.run, shell=True, cwd=machine.directory, env=env)

@@ -1,4 +1,8 @@
-"""``restore-local``, which creates a store for ``embed.local`` from a snapshot or an archive."""
+"""``restore-local``, which creates a store for ``embed.local`` from a snapshot or an archive.
+
+It never overwrites a store, and if it fails, ``embed.local`` refuses the directory. Users and roles
+stay, but logins are disabled.
+"""
 
 from __future__ import annotations
 

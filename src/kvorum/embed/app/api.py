@@ -121,13 +121,33 @@ def local(
     The first process starts a member, which runs until the last one has closed its client or has
     exited. Requests go through a Unix socket in the directory, so only processes of the same user
     have access, also from other containers. The locks of a process that dies end within a second.
-    Keys with ``ttl=`` also expire while the store is stopped.
+    Keys with ``ttl=`` also expire while the store is stopped. History is kept for an hour, and Git
+    ignores the directory. The store refuses further members and logins.
 
-    To continue on several machines, stop all processes, and pass the directory to `join`. After
-    that, this function refuses it.
+    What happens in rarer cases:
 
-    The other arguments and the errors are those of `join`. If the directory is deleted, the
-    client's calls raise InvalidRequest.
+    - If a process dies, none of its requests takes effect after its locks, leadership and claims
+      have ended. A frozen process keeps them for their ``ttl``, and so does a dead client other
+      than Kvorum's. Other clients connect to ``unix://data/run/kvorum.sock``.
+    - A forked child neither keeps its parent's locks alive nor ends them. But after a fork in C
+      code that bypasses Python's hooks, a dead parent's locks last for their ``ttl``, unless the
+      child has used the client.
+    - If the machine sleeps, holders keep their locks, and keys with ``ttl=`` expire on time. After
+      a power cut, or a reboot that sets the clock back, keys live for at most one more ``ttl``.
+    - If the member crashes, holders keep their locks, unless its restart takes most of their
+      ``ttl``. A lock that was released meanwhile is free once the member is back.
+    - If the directory is deleted, the client's calls raise InvalidRequest, and its locks are lost.
+      New processes get an empty store.
+    - A copy of the directory is a separate store, in which nobody holds a lock. Stop the store
+      first, or the copy may be damaged.
+    - If two systems share the directory's file lock but not its socket, the second one gets an
+      error. If they share neither, nothing stops them from damaging the store.
+
+    To continue on several machines, stop all processes, and pass the directory to `join`. You can
+    return to `local` until all other instances have responded. After that, this function refuses
+    the directory, and other tools need its new ``kvorumctl.env``.
+
+    The other arguments and the errors are those of `join`.
     """
     options = LocalOptions(data_dir=_check_environment(data_dir), started=time.time())
     return run_instance(options, wait=wait, timeout=_check_timeout(timeout, wait=wait))
@@ -161,37 +181,60 @@ def join(
 ) -> InstanceClient:
     """Form a cluster with the other instances of this application, and return a client for it.
 
-    `instances` lists one ``host`` or ``host:port`` for each instance, or is a single DNS name for
-    all of them. Each instance uses three consecutive ports, by default 2379 to 2381. Pass this
-    instance's `address` if several of the addresses belong to this machine. `secret` is the same
-    random text of at least 20 characters for all instances, and gives full access to the cluster.
-    `data_dir` is a directory that only this instance uses. Processes that pass the same directory,
-    such as the workers of a web server, are one instance: they share its member, which runs until
-    the last of them has left. `fallback_secrets` are accepted, too, so that the secret can be
-    changed in rolling deployments.
+    `instances` has one ``host`` or ``host:port`` for each instance, as a list or separated by
+    commas, or is a single DNS name for all of them. Each instance uses three consecutive ports, by
+    default 2379 for clients, 2380 for members, and 2381 for finding the others. Pass this
+    instance's `address` behind NAT, or if several of the addresses belong to this machine.
+
+    `secret` is the same random text of at least 20 characters for all instances, and gives full
+    access to the cluster. It is never sent, stored, logged or put on a command line.
+    `fallback_secrets` are accepted, too, so that the secret can be changed in rolling deployments.
+    The application logs in as the user ``kvorum``, so members refuse to delete that user, to take
+    away its role, or to change its password.
+
+    `data_dir` is a directory that only this instance uses. At the first start, it must be empty,
+    missing, or from `local`. Processes that pass the same directory, such as the workers of a web
+    server, are one instance: they share its member, which runs until the last of them has left.
+    They must pass the same secrets, `backup_to` and `address`. For the other arguments, the newest
+    process's values apply.
 
     `members` (1, 3 or 5) instances store the data and vote, and the others are only clients. The
     cluster is created once, when all instances in the list are running with empty directories. With
     ``create=False``, this instance only joins an existing cluster. A member that is unreachable for
     `replace_after` seconds is replaced, if an instance without a member is running. If the running
-    instances differ in `members`, the largest number applies once enough of them are running.
+    instances differ in `members`, the largest number applies once enough of them are running. An
+    instance only becomes a member if it is in its own list. A DNS name that has twice `members`
+    addresses or more cannot create a cluster, because partial responses could create two.
 
     `backup_to` is the URL of an archive for continuous backups, such as ``s3://bucket/app``. A new
     cluster starts with the newest backups in `restore_from`, if there are any. Otherwise, it starts
     empty, with `quota_backend_bytes`, `auto_compaction_retention` and `log_level`, which
     ``kvorumctl config`` can change later. Without `restore_from`, it is only created if `backup_to`
-    has no backups yet.
+    has no backups yet. An empty `restore_from` means a first start, but one that cannot be read is
+    an error, and so is a ``file://`` directory that does not exist. A restored cluster serves only
+    once its own first backup is in `backup_to`. If all directories are deleted under a running
+    application, restart it to restore the backups.
+
+    To clone a cluster, start empty instances with their own list and `secret`, the original's
+    archive as `restore_from`, its secret in `fallback_secrets`, and another archive as `backup_to`.
+    Once the clone runs, drop the original's secret, and change `restore_from` to the new archive.
 
     The member runs in a separate process, which is restarted if it fails and stops with the
     application. This function returns once it is safe to stop another instance. Until then, the
-    logger "kvorum.join" reports what is missing. The client is closed at the end of its ``with``
-    block, or when the program exits. If no other process uses the member, it then hands over to an
-    instance without one, if there is any, which can take 20 seconds. A forked process can use the
-    client, and shares the member from then on.
+    logger "kvorum.join" warns about what is missing. It also reports failing backups, and changes
+    of members at the level INFO. A member is ready once it votes, is up to date, and has been
+    reached by all members that serve. An instance without a member is ready once all members are
+    running, so it waits up to `replace_after` seconds if one is down.
+
+    The client is closed at the end of its ``with`` block, or when the program exits. If no other
+    process uses the member, it then hands over to an instance without one, if there is any, which
+    can take 20 seconds. A forked process can use the client, and shares the member from then on.
 
     With ``wait=False``, this function returns at once, and the client's ``ready`` says when it is
     safe to stop another instance. Calls wait for the cluster as they would in an outage. Errors
-    that would be raised as InvalidRequest are logged instead, and the start is retried.
+    that would be raised as InvalidRequest are logged instead, and the start is retried. A new
+    instance beside a cluster of one member is not ready until the cluster has grown, or a minute
+    has passed, so that a deployment does not restart the only member too early.
 
     Raises Unavailable after `timeout` seconds, ValueError for invalid arguments, and InvalidRequest
     if this instance cannot run with these addresses or this directory. If the cluster's only member
