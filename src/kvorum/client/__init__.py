@@ -8,6 +8,16 @@
         db.put("config/theme", "dark")
         print(db.get("config/theme", default="light").text)
 
+Everything that a blocking client holds or mirrors shares one thread and one connection, and leases
+are renewed on a second connection. Each blocking watch needs its own connection, while async
+watches share one. If a server or proxy limits the streams per connection, the client opens more
+connections for watches and renewals. Other calls of an `AsyncClient` wait for a free stream, which
+counts toward their timeout.
+
+With a password, the client logs in once for all calls, and again whenever its token is refused.
+With several servers, a login gets half of the timeout, like a read. If that is too short, the call
+fails, and the login continues for the next call.
+
 Each name is loaded when it is first used, so that an application without an event loop does not
 load asyncio.
 """

@@ -5,6 +5,10 @@ release whose keys this one would misread writes its version there first. So a m
 today's format or an earlier one, and one condition in a transaction is enough to check that.
 
 A value that stands alone, such as the schedule of a leader job, carries its version itself.
+
+Counters and typed values have no version, because applications read those keys directly. Celery's
+result backend checks the key at most every 10 seconds, so a later release must wait that long
+before it converts results.
 """
 
 from __future__ import annotations

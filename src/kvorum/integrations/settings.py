@@ -1,4 +1,4 @@
-"""Settings that follow a key, and keep their last valid value. See docs/guide/live-settings.md."""
+"""Settings that follow a key, and keep their last valid value. See docs/guide/watches.md."""
 
 from __future__ import annotations
 
@@ -299,12 +299,22 @@ def live(
     `on_invalid` the reason why a value was rejected. They work like the callbacks of a mirror.
     Entering the block raises InvalidValue if there is no valid value and no default.
 
-    A value is also rejected if an unknown field closely resembles a missing one. Other unknown
-    fields are logged.
+    Without a default, deleting the key counts as an invalid value. If the value is invalid at the
+    start, the last valid one of its 20 previous versions applies, so that a new instance matches
+    those that are already running.
+
+    A value is also rejected if an unknown field closely resembles a missing one, also in nested
+    models. If they are different fields, such as ``http_port`` and ``https_port``, set both. Other
+    unknown fields are only logged, because another release of the application may use them.
 
     If no server responds, settings with a default start anyway, and are ``loaded`` later. Without a
-    default, entering the block raises Unavailable. With a blocking client, a forked process follows
-    the key from the first time that it reads the settings.
+    default, entering the block raises Unavailable. The first attempt takes at most the client's
+    timeout, or two seconds if an embedded store is not ``ready``. `on_change` is called if the
+    stored value then differs from the default. Other errors, such as a wrong password, are raised,
+    or logged if they occur in the background.
+
+    With a blocking client, a forked process waits for the current value when it first reads the
+    settings, and follows the key from then on. With an AsyncClient, call `live` in each process.
     """
     check_callback("on_change", on_change)
     check_callback("on_invalid", on_invalid)

@@ -11,6 +11,11 @@
 Recipes keep waiting through outages. They raise Unavailable only if the client has never reached a
 server, or if there is none when the call's ``timeout`` has passed.
 
+A recipe's ``timeout`` limits the whole call, and the client's timeout still limits each request. In
+a call that waits for others, each request gets at least 2 seconds, or the client's timeout if that
+is shorter, so that ``timeout=0`` works on a slow network. Callers take turns, so a call needs about
+as many requests under contention as it does alone.
+
 Each recipe also has an async version with the same methods and arguments, for `AsyncClient`.
 """
 

@@ -3,6 +3,11 @@
 A description is a JSON object in a value that no release reads for its work, and is written with a
 request that the recipe sends anyway. Keys without one, such as those of earlier releases, work just
 the same.
+
+The value is that of a key on the process's lease, or of a queue's fence, which a producer rewrites
+only if the description is missing. A lock's value, the process's host and ID, serves as its
+description. Barriers and partitions use their values, so each party or worker adds the key
+``NAME/LEASE.about``.
 """
 
 from __future__ import annotations

@@ -3,6 +3,11 @@
 Importing everything that a member needs takes half a second of CPU time. This process does it once.
 A fork has the modules already, and accepts clients about 50 ms later. ``FD`` is a socket to the
 test process, whose `ForkServerClient` sends the requests.
+
+Each test gets a new process, so nothing remains from earlier tests, and the next member is always
+started in advance. All processes exit when the test process does, even without cleanup. A forked
+process runs nothing but a member, and replaces two functions of ``os``: ``posix_fallocate`` is
+removed to save disk space, and ``pwrite`` is wrapped to inject disk faults.
 """
 
 from __future__ import annotations

@@ -57,6 +57,9 @@ class Member:
 
     Each method returns once it has taken effect. In an asynchronous test, the methods block the
     event loop, usually for a few milliseconds.
+
+    A member starts at revision 1. Its election timeout is half a second instead of etcd's one. It
+    does not sync its files, so acknowledged writes survive a kill, but not a power failure.
     """
 
     def __init__(
@@ -161,7 +164,8 @@ class Member:
         """Make every write to the member's disk take this many seconds longer. With 0, the disk is
         as fast as before.
 
-        This applies to all writes that start after the method returns.
+        This applies to all writes that start after the method returns. Linearizable reads may wait
+        for those writes.
         """
         if not 0 <= seconds < 3600:
             raise ValueError(f"seconds must be at least 0 and less than 3600, not {seconds}")

@@ -3,6 +3,9 @@ permissions.
 
 A member connects only to other members, and they connect to a separate port. So every connection
 that does not use the port for clients is between members.
+
+Connections are cut in the event loop and not in the code for peers, because that code is what such
+tests examine.
 """
 
 from __future__ import annotations

@@ -123,7 +123,7 @@ def test_changes_arrive_after_servers_and_hooks_fail(kvorum_cluster: Cluster) ->
 
 @pytest.mark.slow
 def test_fastapi_and_django_examples_serve_requests(shared_server_kvorum: MemberProcess) -> None:
-    page = (ROOT / "docs" / "guide/live-settings.md").read_text()
+    page = (ROOT / "docs" / "guide/watches.md").read_text()
     script = "".join(re.findall(r"```python\n(.*?)```", page, re.DOTALL))
     script += """
 import asyncio, time, django.conf

@@ -127,15 +127,24 @@ class AsyncClient(Generic[V]):
     member whose directory is in ``KVORUM_DIR``, or else to ``127.0.0.1:2379``. With endpoints, the
     environment is ignored.
 
+    A URL has the form ``etcd://user:password@host1,host2/prefix/?timeout=2``, or ``etcds://`` for
+    TLS. Its query can also set ``cacert``, ``cert`` and ``key``.
+
     `user` and `password` are required if the servers use authentication. `cacert` is the file with
     the CA certificate that verifies the servers. `cert` and `key` are the files of this client's
-    own certificate. To configure TLS yourself, pass an ``ssl.SSLContext`` as `tls` instead. Do not
-    use that context for anything else, because the client restricts it to HTTP/2.
+    own certificate. The files are read again when they change.
+
+    With `cacert`, the client trusts only that CA, and otherwise OpenSSL's default CAs, even if
+    truststore or pip-system-certs has patched ``ssl``. To configure TLS yourself, pass an
+    ``ssl.SSLContext`` as `tls` instead, such as ``truststore.SSLContext(ssl.PROTOCOL_TLS_CLIENT)``.
+    Do not use that context for anything else, because the client restricts it to HTTP/2.
 
     `timeout` limits each call, including retries, in seconds. The client connects when you first
     use it. Invalid arguments raise TypeError or ValueError, and certificate files or a
     ``KVORUM_DIR`` that cannot be used raise InvalidRequest. So does a ``KVORUM_DIR`` whose cluster
     has none of the servers in ``ETCDCTL_ENDPOINTS``.
+
+    A client cannot be pickled, so in a process pool, create one in each worker.
 
     The client belongs to the event loop that first uses it.
     """
@@ -172,7 +181,8 @@ class AsyncClient(Generic[V]):
 
     async def close(self) -> None:
         """Stop the client's leader jobs, release everything that it holds, and close its
-        connections. The end of an ``async with`` block does this automatically.
+        connections. The end of an ``async with`` block does this automatically. If you forget to
+        close a client, Python issues a ResourceWarning, which ``python -X dev`` shows.
 
         Clients made with `namespace`, `with_options` and `typed` share these connections. Closing
         one of them closes them all, but the end of its ``async with`` block does not.
@@ -215,11 +225,13 @@ class AsyncClient(Generic[V]):
 
         `model` is a dataclass, a pydantic or msgspec model, or a type such as ``dict[str, int]``.
         Except for pydantic models, this requires the ``typed`` extra, and raises ImportError
-        without it.
+        without it. The type also applies to `watch`, `mirror`, `commit` and `transact`.
 
         A stored value is converted when you read ``entry.value``, which raises InvalidValue if the
         value does not match the type. Writing an object also raises it, if the object would not
-        be read back equal, such as one with a ``SecretStr``.
+        be read back equal, such as one with a ``SecretStr`` or an infinite float. In pydantic
+        models, computed fields and ``alias`` work, but a ``validation_alias`` requires
+        ``populate_by_name=True``.
         """
         from kvorum.client.serialization import require_model_library
 
@@ -261,6 +273,8 @@ class AsyncClient(Generic[V]):
 
         With `ttl`, the key is deleted after this many seconds, or slightly later. With `lease`, it
         is deleted when the lease or lock ends. Raises LeaseLost if that has already happened.
+        With neither, the key no longer expires. To keep its remaining time, pass
+        ``lease=entry.lease``.
 
         If the response is lost, the write may have succeeded, and the call raises OutcomeUnknown.
         Pass ``retry=True`` to send the write again instead, if writing twice does no harm.
@@ -509,6 +523,8 @@ class AsyncClient(Generic[V]):
         raise StaleMirror; by default, there is no limit. `on_stale` is called when the copy becomes
         too old, and `on_fresh` when it is up to date again. These are plain functions, not
         ``async def``. They delay the client's other work, so one that takes a second is logged.
+        Their exceptions are logged too. In a blocking client, they run in the client's thread,
+        where a call to the same client raises RuntimeError.
         """
         from kvorum.client.aio.managed_resource import AsyncManagedResource
         from kvorum.client.aio.range_cache import RangeCache
@@ -538,6 +554,8 @@ class AsyncClient(Generic[V]):
         If somebody deletes the key, or its lease expires during an outage, the client writes it
         again. If the application dies, the key is deleted after `ttl` seconds. To change the value,
         call `update` on the announcement, because `put` raises InvalidRequest for this key.
+
+        Give each instance its own key. If two announce the same key, the last write wins.
         """
         from kvorum.client.aio.ephemeral_key_resource import EphemeralKeyResource
         from kvorum.client.aio.managed_resource import AsyncManagedResource
@@ -586,7 +604,9 @@ class AsyncClient(Generic[V]):
 
         `etcdctl lock` uses the same keys and respects these locks. As in etcd, the lock waits for
         every older key that starts with ``name + "/"``. If such a key has no lease, this raises
-        InvalidRequest instead.
+        InvalidRequest instead, and `kvorumctl lock` fails too, while `etcdctl` and the server's
+        lock service keep waiting. A key with a lease looks like a contender, so the lock ``user/1``
+        waits for data with a `ttl` and for the lock ``user/1/email``, and logs their keys.
         """
         from kvorum.client.lock_keys import get_host_and_pid
 
@@ -627,7 +647,8 @@ class AsyncClient(Generic[V]):
         remains the leader, and does not call it again.
 
         After an exception, a lost leadership or a server error, the client logs the cause, backs
-        off, and campaigns again, but never while the previous call is still running.
+        off for 0.5 to about 30 seconds, and campaigns again, but never while the previous call is
+        still running.
 
         Stopping the job or closing the client signals the function, and releases the leadership
         after it has returned. After `stop_timeout` seconds, the lease is left to expire instead.

@@ -98,6 +98,14 @@ class AsyncLeadership(Lock):
         once. Otherwise, the delay doubles from half a second up to the interval or an hour, until a
         run is finished. After three failures, a run is given up once the next one is due.
 
+        Leaving the loop during a run counts as a failure too. The key stores the start of the last
+        exception's text, so anyone who can read the key can read that text.
+
+        After missed runs, the time is that of the first one. If you delete the key, the schedule
+        starts over within a minute. If the leader's clock is wrong, runs are early or late by that
+        much. If the last run seems more than an interval in the future, the leader logs a warning
+        and counts from now.
+
         A job has one schedule, so a second loop, or another interval, raises RuntimeError. The loop
         raises AccessDenied if the user may not read and write the key.
         """

@@ -1,4 +1,10 @@
-"""Leases that no application has seen, and that the next lock or job can use without a request."""
+"""Leases that no application has seen, and that the next lock or job can use without a request.
+
+If leases are needed in quick succession, the request that revokes one also carries the grant of the
+next, so both share a sync. A queue passes a job's lease on to the next job, unless the application
+has read its ID. A spare lease is revoked if nobody takes it within 100 ms. A lock never gets the
+lease, and so the key, of an earlier lock.
+"""
 
 from __future__ import annotations
 

@@ -55,7 +55,12 @@ class AsyncWatch(AsyncIterator[T_co], Generic[T_co]):
     @property
     def revision(self) -> int:
         """You have received all changes up to this revision. To continue after a restart, save it
-        and pass it to `watch` as ``after=``. It also advances while the keys do not change."""
+        and pass it to `watch` as ``after=``.
+
+        While you wait for a change, it also advances every 5 seconds, so a quiet watch survives
+        compactions. With etcd before 3.5.13, or before 3.6 behind a load balancer, it may advance
+        only every 10 minutes.
+        """
         return self._last[1]
 
     def __repr__(self) -> str:

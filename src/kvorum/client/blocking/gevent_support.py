@@ -3,6 +3,9 @@
 Unlike threads, greenlets share asyncio's record of the running loop, and continue in a forked
 child. A second client could not start its loop, Django would refuse database queries "from an async
 context", and a child would read the responses that are meant for its parent.
+
+A real thread would avoid this, but the application's callbacks would then use gevent's objects from
+the wrong thread.
 """
 
 from __future__ import annotations

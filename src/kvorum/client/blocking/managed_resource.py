@@ -43,6 +43,9 @@ class ManagedResource(AbstractContextManager[R]):
     in a separate thread, and may wait.
 
     You can keep this object, share it and hold it repeatedly. Any thread or task may release it.
+    If a lease or mirror is held several times, a release ends the caller's newest acquisition, or
+    else the oldest one. Blocks that overlap without being nested, such as FastAPI's dependencies,
+    therefore each need their own object.
     """
 
     def __init__(
@@ -167,6 +170,8 @@ class Mutex(ManagedResource[Lock]):
     """A lock or an election, with the additional methods of redis-py's and kazoo's locks.
 
     This object has one holder until its release, even after a loss. Others who use it wait.
+    Another object for the same name does not wait for the release of a lost lock. The lock is not
+    reentrant: a thread or task that acquires it twice waits, and the client logs a warning.
     """
 
     def __init__(

@@ -50,7 +50,8 @@ class AsyncCounter:
 
         This takes up to `timeout` seconds; by default, the client's timeout. It then raises
         WaitTimeout if other processes were always quicker, Unavailable if no server responded, or
-        OutcomeUnknown if it could not find out whether the amount was added.
+        OutcomeUnknown if it could not find out whether the amount was added. If hundreds of
+        processes compete, allow more time.
         """
         amount = check_int("amount", amount, INT64_MIN)
         context = RecipeCallContext.without_waiting(self._db, self._description, timeout)

@@ -77,7 +77,7 @@ class AsyncRateLimiter:
     The calls may come in a burst. Processes that wait take turns, but a new call can get ahead of
     them. A call counts from the moment when its request is sent, so a slow response shortens the
     gap to later calls. If a response is lost, or a call is cancelled, it may count without being
-    used.
+    used. A process that dies while it waits can delay the others by five seconds.
 
     Each process applies its own `limit` to the calls of all processes, so you can change it at any
     time. The hosts' clocks must agree, because a clock that is a second off can shorten the period

@@ -102,6 +102,10 @@ class Queue(Generic[V]):
     retried at once. After `max_attempts`, the job is set aside with an error in the log: see
     `failed`. By default, it is retried forever.
 
+    The delay is measured by a key that expires, so in a cluster, a restart or a new leader can
+    extend it. An attempt does not count if the worker is cancelled before its block starts, but it
+    can count if the worker dies then. Each attempt stores the job once more in the history.
+
     A job can be done twice, for example if a worker freezes for longer than ``ttl``. Make sure that
     this does no harm, or prevent late writes as described in `Claim`.
 
@@ -110,7 +114,7 @@ class Queue(Generic[V]):
     Taking and finishing a job needs two to five requests, however many workers there are. The
     queue is therefore not made for thousands of messages per second. Do not
     create other keys that start with ``name + "/"``. One small key stays there when the queue is
-    empty, so that ``kvorumctl queues`` still lists it.
+    empty, so that ``kvorumctl queues`` still lists it. To remove a queue, delete that prefix.
     """
 
     def __init__(
@@ -269,7 +273,9 @@ class Queue(Generic[V]):
         the ``with`` block ends without an error.
 
         Raises WaitTimeout, which is a TimeoutError, if there is no job within `timeout` seconds. By
-        default, this waits indefinitely; 0 checks once.
+        default, this waits indefinitely; 0 checks once. Do not call `count` to decide whether to
+        call this, because another worker may get the job in between. An idle worker that is frozen
+        or dead delays a job by less than a second.
 
         The claim on the job is lost if it cannot be renewed for `ttl` seconds. The end of the
         block then raises LeaseLost, unless the job can still be finished: no other worker has

@@ -22,4 +22,8 @@
 
 The values of ``queues/fence`` and ``state/alive/`` are descriptions, and
 `kvorum.recipes.survey.task_queues` reads these keys for the dashboard.
+
+A consumer that returns moves what is still unclaimed below its new lease, and after an outage, the
+others wait five seconds for that. The body decides whether a message is finished, so an
+acknowledgment needs no claim.
 """
