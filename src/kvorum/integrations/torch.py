@@ -1,4 +1,34 @@
-"""A rendezvous backend for torchrun. See docs/integrations/pytorch.md."""
+"""A rendezvous backend for torchrun. See docs/integrations/pytorch.md.
+
+Without ``--rdzv-endpoint``, the connection's settings come from ETCDCTL_ENDPOINTS, ETCDCTL_USER,
+ETCDCTL_PASSWORD, ETCDCTL_CACERT, ETCDCTL_CERT and ETCDCTL_KEY. Prefer these for passwords, because
+other users can see a command line, and torchrun may log it. With ``--rdzv-endpoint=a:2379,b:2379``,
+the variables are ignored. The endpoint can also be a URL, such as
+``etcds://user:password@a:2379,b:2379/team/?cacert=ca.crt``.
+
+``--rdzv-conf`` takes these settings, separated by commas:
+
+- ``user``, ``password``: a user who may read and write ``torchrun/ID/``, below the URL's prefix.
+- ``cacert``, ``cert``, ``key``: the files of the CA's certificate, and of the client's certificate
+  and key.
+- ``outage_timeout`` (3600): how many seconds a request waits for a server before the job fails. At
+  its start, a job fails after five seconds instead, in case the address is wrong.
+- ``read_timeout`` (60): how many seconds to wait for a machine that stops responding during a
+  rendezvous. The others then repeat the rendezvous.
+- ``ttl`` (600): how many seconds a key is kept after its last write, so that the keys of a killed
+  job expire. Keep it above 300, which is how long torchrun waits for the last machine to finish.
+  Until the keys of a job that has ended expire, its ID raises RendezvousClosedError.
+- PyTorch's own ``join_timeout``, ``last_call_timeout``, ``close_timeout``, ``heartbeat_timeout``,
+  ``keep_alive_interval`` and ``keep_alive_max_attempt``.
+
+The backend sets TORCH_DISABLE_SHARE_RDZV_TCP_STORE=1. Otherwise, PyTorch would keep sending workers
+to the first machine that had rank 0, even after it has died.
+
+PyTorch's own backends store a pickle, so anyone who can write it can run code on every machine.
+This one stores JSON, and never unpickles what it reads from a server. But anyone who can write a
+job's keys can still join the job or redirect its workers, which trust each other and exchange
+pickles.
+"""
 
 import json
 import os

@@ -49,11 +49,31 @@ class _InitialJob(NamedTuple):
 
 class KvorumJobStore(BaseJobStore):  # type: ignore[misc]
     """Store jobs as JSON at `url`, which can also be a client. Without it, the environment
-    variables apply, as for ``Client()``.
+    variables apply, as for ``Client()``. The keys are under ``apscheduler/``, after any prefix of
+    the client or URL. In APScheduler's configuration, this store is
+    ``{"type": "kvorum", "allow": ["tasks"]}``.
 
-    `allow` lists the modules, or ``module:function`` references, that jobs may call. Jobs run at
-    most once, unless their ID matches a pattern in `at_least_once`. The claims of a scheduler that
-    dies expire after `ttl` seconds.
+    `allow` lists the modules, or references such as ``myapp.reports:Report.build``, that jobs may
+    call. Allowing a module allows the functions defined at its top level, including private ones,
+    but nothing that it imports. The store imports no other modules.
+
+    Jobs run at most once, unless their ID matches a pattern in `at_least_once`. The claims of a
+    scheduler that dies expire after `ttl` seconds.
+
+    ``add_job`` rejects the following, or ``start`` does if the scheduler has not started yet:
+
+    - Arguments that are not plain JSON values, with TypeError. That includes enums, subclasses of
+      JSON's types, dictionary keys that are not strings, and the instance of a bound method.
+    - A function that cannot be found under its own name, such as a lambda or a ``partial``.
+    - Custom triggers. All of APScheduler's own triggers work, including jitter.
+    - A time zone with neither a name nor a fixed offset, except for dates and intervals. In a
+      container whose /etc/localtime is a copy of a zone with daylight saving time, set TZ or pass
+      ``timezone=``.
+
+    A scheduler logs and skips a job that is invalid, or whose function or executor it lacks. The
+    job stays in the store, because other schedulers may run newer code. An ``AndTrigger`` whose
+    parts have no common time, which would hang APScheduler, is also logged and skipped. Custom
+    executors work if they report the end of a run with ``_run_job_success``.
     """
 
     def __init__(

@@ -59,9 +59,28 @@ def _make_async(name: str) -> Callable[..., Coroutine[Any, Any, Any]]:
 class KvorumCache(BaseCache):
     """A cache whose `add` and `incr` are atomic across processes and machines.
 
-    ``LOCATION`` is the name of a store, as in Celery's ``broker_url``. If the store is unreachable,
-    the methods raise the client's errors after its timeout. A value of more than 32 MiB raises
-    InvalidRequest.
+    ``LOCATION`` is the name of a store, as in Celery's ``broker_url``, and there are no
+    ``OPTIONS``. If the store is unreachable, the methods raise Unavailable or OutcomeUnknown after
+    five seconds. To change that, add ``?timeout=1`` to a cluster's URL. A value of more than 32 MiB
+    raises InvalidRequest.
+
+    `add` and `incr` stay atomic if a response is lost. Timeouts are as exact as the machines'
+    clocks. `clear` deletes only the entries with the same ``KEY_PREFIX``.
+
+    The cache never evicts an entry. To leave space for locks and tasks, it drops new ones instead,
+    so a rate limit that counts with `get` and `set` no longer holds:
+
+    - When entries take about a quarter of the quota, or 75% of it is in use including history,
+      `set` deletes the key and logs a warning, and `add` returns False for values over 1 KB. This
+      ends when entries expire, or when the autopilot compacts history that is five minutes old.
+    - When entries take about 30%, or 78% is in use, `add` returns False for any value, so
+      django-ratelimit refuses new visitors. At 78%, `incr` raises QuotaExceeded, and `touch`
+      deletes the key.
+    - When entries with ``timeout=None`` take about a sixth, `set` drops further ones. From a fifth
+      on, so does `add` for small values. This ends when you delete some.
+
+    After a restore or a recovery, the cache starts empty, so invalidated entries stay invalid. Call
+    `clear` yourself only if you copy files back, or use etcdutl with the old cluster token.
     """
 
     def __init__(self, location: Any, params: dict[str, Any]) -> None:
