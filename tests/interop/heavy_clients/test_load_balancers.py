@@ -1,4 +1,4 @@
-"""Heavy clients behind HAProxy and nginx, which are configured as the documentation says."""
+"""Heavy clients behind HAProxy and nginx, with the configurations in deploy/."""
 
 from __future__ import annotations
 
@@ -11,7 +11,6 @@ from pathlib import Path
 
 import pytest
 
-from tests.harness.doc_example_runner import extract_doc_examples
 from tests.harness.free_ports import free_port
 from tests.harness.grpc_client import PUT, RANGE, GrpcClient
 from tests.harness.member_process import MemberFactory, MemberProcess
@@ -28,7 +27,7 @@ from tests.interop.heavy_clients.test_grpcio_client import (
 
 pytestmark = [pytest.mark.slow, pytest.mark.parametrize("balancer", ["haproxy", "nginx"])]
 
-PAGE = ROOT / "docs/operations/load-balancers.md"
+CONFIGS = {"haproxy": ROOT / "deploy/haproxy.cfg", "nginx": ROOT / "deploy/nginx.conf"}
 GO_LOADS = [
     "puts-one-connection --size=60",
     "watches --size=2000",
@@ -39,8 +38,8 @@ GO_LOADS = [
 
 
 def read_documented_config(balancer: str, endpoint: str, cluster: Sequence[MemberProcess]) -> str:
-    """Return the page's configuration with local addresses, and only as many members as exist."""
-    (config,) = (block.text for block in extract_doc_examples(PAGE) if block.language == balancer)
+    """Return the configuration with local addresses, and only as many members as exist."""
+    config = CONFIGS[balancer].read_text()
     config = config.replace("bind :2379", f"bind {endpoint}")
     config = config.replace("listen 2379 ", f"listen {endpoint} ")
     assert endpoint in config
