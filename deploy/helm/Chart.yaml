@@ -1,4 +1,4 @@
-# docs/operations/helm.md explains how to use this chart, and what has been tested.
+# docs/operations/kubernetes.md explains how to use this chart. It has only been tested on a single node.
 apiVersion: v2
 name: kvorum
 description: A strongly consistent, replicated key-value store with etcd's API

@@ -1,6 +1,21 @@
 """Build the image, start a Kubernetes node, and run the scenarios on it.
 
 Other arguments go to pytest: -k selects scenarios, and -n says how many run at the same time.
+
+This needs root and cgroup v1, but no image registry, and it lists any programs that are missing.
+The node runs containerd, kube-proxy and CoreDNS, with Kvorum as its store. It has its own
+namespaces and cgroups, and no connection to the host's network. Only Podman's images remain
+afterwards, and the node's directory if a scenario has failed. After the build, the scenarios take
+about ten minutes on two cores.
+
+The scenarios run the commands in docs/operations/kubernetes.md. During upgrades, a rollback,
+resizing, and the deletion of a pod or a volume, a client keeps writing and holds a lock with a TTL
+of 10 seconds. A scenario fails if a write or the lock is lost, if a pause exceeds 3 seconds, or if
+a pod serves an empty store after a larger failure.
+
+Not covered: several nodes, the failure or draining of a node, pods that crash instead of stopping,
+large databases, cgroup v2, network storage, service meshes, Argo CD, the Prometheus Operator, and
+an upgrade between two releases of Kvorum.
 """
 
 from __future__ import annotations

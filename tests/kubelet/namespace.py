@@ -17,6 +17,7 @@ from tests.harness.polling import wait_for
 from tests.harness.user_project import ROOT
 from tests.kubelet.node import API_PROXY_PORT, NODE_VARIABLE
 
+PAGE: Final = "operations/kubernetes.md"
 TIMEOUT_SECONDS: Final = 300
 KVORUM_PODS: Final = "app.kubernetes.io/name=kvorum"
 TLS_VALUE: Final = "tls.existingSecret=kvorum-tls"
@@ -40,7 +41,7 @@ class Namespace:
             (self.directory / folder).symlink_to(ROOT / folder)
         self.run(f"kubectl create namespace {name}")
         self.run(f"kubectl config set-context --current --namespace={name}")
-        for command in read_command_blocks("operations/helm.md", "Create a certificate")[0]:
+        for command in read_command_blocks(PAGE, "Create a certificate")[0]:
             self.run(command.replace(".default", f".{name}"))
 
     def run(self, command: str) -> str:
@@ -59,7 +60,7 @@ class Namespace:
         assert result.returncode == 0, f"{command}\n{result.stdout}{result.stderr}"
         return result.stdout
 
-    def follow(self, title: str, block: int = 0, *, page: str = "operations/helm.md") -> str:
+    def follow(self, title: str, block: int = 0, *, page: str = PAGE) -> str:
         """Run a block of commands from a section of the documentation."""
         return "".join(map(self.run, read_command_blocks(page, title)[block]))
 

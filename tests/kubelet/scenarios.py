@@ -81,7 +81,7 @@ def test_rollbacks_with_helm_3(namespace: Namespace) -> None:
 
 
 def test_plain_manifest(namespace: Namespace) -> None:
-    namespace.follow("Install without Helm")
+    namespace.follow("Install without Helm", page="../deploy/README.md")
     assert namespace.follow("Connect an application").endswith("OK\n")
     assert_one_cluster(namespace, 3, put_key(namespace, "key"))
 

@@ -1,6 +1,7 @@
 """Build the container image with Podman, and run members as deploy/README.md describes.
 
-`make test-image` runs these tests, and prints the measurements.
+`make test-image` runs these tests, and prints the measurements. They fail if a process is killed
+for lack of memory. They need root, Go, and Debian's packages podman, runc and debootstrap.
 """
 
 from __future__ import annotations
