@@ -1,4 +1,9 @@
-"""Keeps a running cluster's key, lineage and protection in its archive."""
+"""Keeps a running cluster's key, lineage and protection in its archive.
+
+Every restore, also that of ``kvorumutl``, leaves the new cluster's *origin* in
+``member/origin.json``. Before its first backup, the cluster stores that as a signed record of its
+ancestors, and of how far it replaces each.
+"""
 
 from __future__ import annotations
 

@@ -7,7 +7,7 @@ today's format or an earlier one, and one condition in a transaction is enough t
 A value that stands alone, such as the schedule of a leader job, carries its version itself.
 
 Counters and typed values have no version, because applications read those keys directly. Celery's
-result backend checks the key at most every 10 seconds, so a later release must wait that long
+result backend checks ``format`` at most every 10 seconds, so a later release must wait that long
 before it converts results.
 """
 

@@ -7,6 +7,9 @@ Fields are keyword arguments. A single underscore becomes a hyphen (``member_id`
 ``member-id``, as in etcd), and a double underscore becomes a single one. Durations are passed as
 `timedelta` or using `to_duration`. As in etcd's logger, if a message occurs more than 100 times in
 a second, only every hundredth further occurrence is written.
+
+This module does not use Python's ``logging``, because an embedded member must not change its
+application's logging.
 """
 
 from __future__ import annotations

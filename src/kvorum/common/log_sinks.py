@@ -2,6 +2,10 @@
 
 The thread that logs a line also writes it to the sink. If this fails, the sink drops the line and
 counts it, because a member must continue without its log.
+
+Python's handlers rotate either by size or by time, whereas etcd's settings combine size, age and
+number. A message for the journal is one datagram, which does not justify systemd-python and the C
+compiler that it needs.
 """
 
 from __future__ import annotations

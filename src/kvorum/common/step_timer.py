@@ -2,6 +2,13 @@
 
 Steps are limited by bytes or by keys, which takes a few milliseconds if the data is in the page
 cache. Otherwise, each page of a mapped file can take a millisecond, and heartbeats would be late.
+
+So a step that has run for 5 ms also ends at its next major page fault. Time alone never ends it,
+which keeps a busy machine from splitting up work that is cheaper in one piece. Where a step ends
+never changes a result, and the simulation ends steps early all the time to check that.
+
+The event loop does the reads itself, so other requests wait for the page that it is reading.
+Threads do not delay them, because the LMDB binding releases the interpreter lock.
 """
 
 from __future__ import annotations

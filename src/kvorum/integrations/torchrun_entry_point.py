@@ -1,4 +1,10 @@
-"""The entry point for torchrun. PyTorch loads it for every job, so it imports nothing."""
+"""The entry point for torchrun. PyTorch loads it for every job, so it imports nothing.
+
+The backend leaves the protocol to PyTorch's ``DynamicRendezvousHandler``, and only provides its
+storage. It converts the handler's state to JSON and back, which depends on two private classes, so
+``make torch`` fails if they gain a field. After an outage, it treats all heartbeats as fresh,
+because the nodes would otherwise drop each other.
+"""
 
 
 def get_rendezvous_handler_factory() -> object:

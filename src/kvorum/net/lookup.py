@@ -5,6 +5,11 @@ joins it. Each lookup has its own daemon thread: in a pool, dead names would del
 the exit of the process. There is no shared lock, which a fork or an interrupt could leave locked.
 
 The blocking client uses this module, so it does not import asyncio. See `async_lookup` for that.
+
+If a lookup was slow and an attempt has failed, retries may use the result for
+`RETRY_WINDOW_SECONDS`. Fast and failed lookups are never reused. A peer whose certificate can only
+be checked after a slow lookup may still respond too late, and then counts as down for the checks at
+startup.
 """
 
 from __future__ import annotations

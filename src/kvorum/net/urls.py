@@ -1,4 +1,7 @@
-"""URLs of listeners and members, in the form that etcd's flags accept."""
+"""URLs of listeners and members, in the form that etcd's flags accept.
+
+The rules are those of Go. Python's ``urlsplit`` silently removes control characters, for example.
+"""
 
 from __future__ import annotations
 

@@ -8,6 +8,8 @@ contains the types.
 If protobuf's C module is available, it is used directly. ``descriptor_pool`` and
 ``message_factory`` would return the same classes, but also import the pure Python implementation,
 which takes a tenth of the startup time.
+
+The processes of a member ignore ``PROTOCOL_BUFFERS_PYTHON_IMPLEMENTATION``.
 """
 
 from __future__ import annotations

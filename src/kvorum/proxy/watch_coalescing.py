@@ -3,6 +3,10 @@
 A feed is a watch in the cluster, and a watcher (`ProxyWatcher`) is a client's. Both know the first
 revision that they still need, so a watcher can join any feed that has not passed it. No events are
 stored: a watcher whose client is too slow leaves its feed, and later joins or starts another.
+
+Users share a feed, so each new watcher first checks its permission with a transaction that reads
+its keys in a branch that never runs. If a feed fails, its clients receive UNAVAILABLE, and resume
+their watches.
 """
 
 from __future__ import annotations

@@ -3,6 +3,21 @@ client.
 
 This module contains no secrets and makes no access decisions, which are up to the gateway. It
 ensures that the page runs only its own code, and that other pages cannot embed it in a frame.
+
+Without a diagnosis for seven seconds, the Overview calls the state unknown. It knows the database's
+growth after ten minutes, or earlier if the database is about to fill. Suggested commands are quoted
+for bash and zsh. The editor keeps a draft until the page is reloaded, and if saving times out, it
+is safe to save again.
+
+The page can do nothing that another client cannot. Its token and unsaved edits are only in memory,
+so there are no cookies that other pages could use. Requests from other websites are rejected by
+their ``Origin`` before they reach a handler (`HostOriginPolicy`).
+
+Without a quorum, a login through the log would wait forever. So the member checks the password
+itself, and issues a token that gives no access to keys, and expires when a new leader is elected.
+
+A visitor causes one request per second. A diagnosis counts for seven seconds, and after that, the
+pages call every member's state unknown.
 """
 
 from __future__ import annotations

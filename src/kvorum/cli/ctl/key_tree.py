@@ -1,4 +1,7 @@
-"""``tree``, which shows keys as a tree, split at slashes."""
+"""``tree``, which shows keys as a tree, split at slashes.
+
+It prints keys as they arrive, whereas rich would need the whole tree in memory.
+"""
 
 from __future__ import annotations
 

@@ -14,6 +14,13 @@ Not every sender can reorder its streams. A load balancer may forward frames in 
 they arrive, so that the admitted uploads are stuck behind one that waits (head-of-line blocking).
 Such a connection needs all its uploads admitted together. They get the memory that is spare, and do
 not count toward the queue's limits, so pretending to be blocked only delays other such connections.
+
+A PING tells a blocked connection from a client that has only paused. If a blocked connection has
+been next in line for 30 seconds, it may send without reservations, and its requests are refused if
+the memory runs out. An HTTP/1.1 body waits in the same queue, and its socket is not read meanwhile.
+
+For clients, a request above 64 KiB takes one more round trip. If the uploads of a blocked
+connection do not fit together, and none makes progress for 30 seconds, some get RESOURCE_EXHAUSTED.
 """
 
 from __future__ import annotations

@@ -3,6 +3,9 @@
 Members do not have to store them, and they cannot be revoked before they expire. A token contains
 the auth revision at which it was created. After any change of users or roles, requests with that
 token fail with `errors.AuthOldRevision`, and the client must log in again.
+
+Only PyJWT's algorithms are used. Its ``encode`` and ``decode`` refuse or warn about shared secrets
+that etcd accepts, such as short ones and PEM files.
 """
 
 from __future__ import annotations

@@ -4,6 +4,9 @@ Reading, verifying and decompressing them is more than half of a list's work. Bu
 read only once, and filling a cache would slow them down. So a record is admitted on its second
 read. A full cache admits nothing, because a list that does not fit would evict each record just
 before it is needed again.
+
+The cache borrows up to half of the memory budget while less than a quarter is in use. Records that
+are no longer read are freed within 30 seconds.
 """
 
 from __future__ import annotations

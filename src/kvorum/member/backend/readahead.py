@@ -3,6 +3,10 @@
 The order of a table's rows is not the order of the file, because LMDB reuses free pages. So the
 table's own tree says what to read. LMDB stores a value of more than about half a page on
 consecutive *overflow pages*, to which its leaf refers.
+
+Once a scan has had to wait for the disk, the pages of its next 2 to 4 MiB of rows are fetched while
+it works on the previous ones. A scan also drops the pages that it has brought in. So a snapshot,
+which needs two passes unless its file fits into 16 MiB of memory, reads a cold database twice.
 """
 
 from __future__ import annotations

@@ -4,6 +4,8 @@ Each side calls the other one's functions, which `to_server` and `to_sidecar` de
 waits for the result (`request`) or does not (`notify`). All messages of one event loop iteration
 are sent together. They consist of Python's basic types and are encoded with ``marshal``, which is
 several times as fast as JSON. Both processes run the same code, so there are no versions.
+
+An RPC library would add its memory to both processes.
 """
 
 from __future__ import annotations

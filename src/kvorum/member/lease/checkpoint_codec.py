@@ -8,6 +8,8 @@ Kvorum's checkpoint is a negative number in the same field. etcd 3.5 to 3.7 and 
 Kvorum store it unchanged, so hashes stay equal, but give the lease its full TTL. They do not clear
 it when they renew the lease. So the number also contains an *epoch*: a random ID for an unbroken
 series of leaders that clear checkpoints. Only the checkpoints of the current epoch are valid.
+
+Members keep the epoch in their manifest instead of the database, so it does not survive a restore.
 """
 
 from __future__ import annotations

@@ -51,4 +51,11 @@ The modules, in reading order
 - ``rawnode``: the interface to the server.
 - ``message_validation``: the server's checks of messages from peers, before raft sees them.
 - ``codec``, ``protobuf_wire``, ``entry_size``: encoding, decoding and encoded sizes.
+
+Storage
+-------
+etcd's raft sends messages to its storage threads, whereas this one is called directly. Votes and
+acknowledgements are part of a ``PendingStorageWrite``, so they cannot leave before its sync. A
+write from an older term does not make entries stable, because a pending write may replace them. The
+tests that replay etcd's traces print these calls as etcd's messages.
 """

@@ -1,6 +1,31 @@
 """ReadIndex: how a member finds out which entry it must have applied before it serves a read.
 
 This makes the read linearizable without adding an entry to the log (thesis, section 6.4).
+
+Normally, the leader confirms with heartbeats that it still leads. A follower puts its term into its
+request, and the leader responds at once if:
+
+1. that term is its own, which also means that the follower has asked it directly;
+2. there are exactly three voters, it and the follower are two of them, and no change of membership
+   is pending;
+3. it has committed an entry in its term, and replicates to the follower without probes or
+   snapshots.
+
+This is safe for the following reason. Let T be the term. The follower was in T when it sent the
+request, and the leader was in T when it received it. Both happened after the read began, and terms
+never decrease, so neither had voted in a later term when the read began. The first leader after T
+is elected by these three voters, or by a configuration that differs by one member, and such a
+majority overlaps with this one. So there was no later leader when the read began, and every write
+that had been acknowledged by then was committed in T or earlier. By condition 3, the leader's
+commit index covers all of them. The follower also ignores the response if it has entered a later
+term.
+
+The request only proves the follower's term at some unknown time before it arrived. That is enough
+for a read that is older than the request, but not for anything that the leader has started. So it
+does not count as a confirmation for other reads or for leases.
+
+etcd members send no term, and an etcd leader ignores it. As the third voter, an etcd member only
+has to follow Raft's rules for elections.
 """
 
 from __future__ import annotations
@@ -71,7 +96,7 @@ def _confirm_read(r: Raft, m: Message) -> None:
 
 def _is_confirmed_by_sender(r: Raft, m: Message) -> bool:
     """Whether this leader and the sender are a majority, and were both in this term after the read
-    began. A response to a heartbeat would prove no more than that. docs/internals/cluster.md has
+    began. A response to a heartbeat would prove no more than that. The module's docstring has
     the argument."""
     return (
         m.context == _encode_term(r)

@@ -10,4 +10,9 @@ repairs damage.
 
 `server` starts and stops a member. `wiring` creates its components (listed in `components`), and
 `event_dispatcher` passes events between them.
+
+If background work fails (`kvorum.common.supervision`), the member stops if it cannot do without it:
+compacting, writing the index, installing a snapshot, checks and repairs. Work such as reloading
+certificates, reading from peers and probing them starts again after a second. After a failure of
+work for one client, or of work that starts on demand, the member just continues.
 """

@@ -1,4 +1,14 @@
-"""Reads entries that a running member has evicted from memory."""
+"""Reads entries that a running member has evicted from memory.
+
+Members compare their state every two seconds, so each knows what all others have applied, and
+evicts those entries. Nothing is evicted that another member may lack, because it is slow, stopped
+or etcd, or because ``--self-check-interval`` is 0. The entries may still be needed for a new
+member, for a change of the cluster's version, or as evidence of a fork.
+
+Reading them blocks the event loop, so it is limited to 32 MiB, and happens at most once for each
+entry. If the files cannot be read, the entries count as compacted. Stopping would not preserve
+them, because a start also forgets the entries before the last snapshot.
+"""
 
 from __future__ import annotations
 

@@ -3,6 +3,8 @@ See `same_subject_certs`, which also explains what OpenSSL checks afterwards.
 
 Unusual certificates are rejected: those with name constraints, policies, or unknown critical
 extensions.
+
+The verifier of ``cryptography`` cannot do this, because it refuses Ed25519 CAs.
 """
 
 from __future__ import annotations

@@ -11,4 +11,13 @@ store from the member's files, and the server reports the rest every second
 (`kvorum.member.ipc.sidecar_messages`).
 
 Start with `service.py`. `handlers/base.py` lists the handler for each method.
+
+Work that no client has requested shares one `cpu_budget`. Reports are always processed, and the
+space statistics get the rest. If those fall behind, they catch up from a sample, and are marked as
+estimated. Requests and backups are outside the budget.
+
+The recipes interpret their own keys (`kvorum.recipes.survey`). Queues are found by their
+descriptions, and locks through their leases. All users share one count, and get the previous count
+with its time once its CPU share is used up. The server writes the caller's readable ranges into the
+request, and the handler filters the rows by them.
 """

@@ -1,4 +1,8 @@
-"""Lists the recipes that hold leases, and finds out when their holders got their turns."""
+"""Lists the recipes that hold leases, and finds out when their holders got their turns.
+
+A handover leaves no write of its own, so this module looks for the deletion of the keys that were
+ahead of the holder.
+"""
 
 from __future__ import annotations
 

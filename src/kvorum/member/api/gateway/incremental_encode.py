@@ -3,6 +3,9 @@
 The response to a transaction can contain millions of keys, at any depth. `jsonpb` converts a short
 message in one step. In a longer one, `iter_json_chunks` finds the fields by their tags, so that no
 long message is parsed or converted at once, whichever method it belongs to.
+
+In a stream, each message is still sent as one HTTP chunk, because some clients parse every chunk by
+itself.
 """
 
 from __future__ import annotations

@@ -8,6 +8,9 @@ members, and clients that write such keys themselves share one queue.
 All calls with the same name and lease share a key, even at different members. So a call that has
 ended cannot know whether its key is still in use, and must never delete the head of the queue. The
 exception is a call without a lease, because nobody else knows the one that is granted for it.
+
+A call with a lease therefore deletes its key in a transaction, and only while an older key is still
+queued. A retry that loses its key in this way joins the queue again.
 """
 
 from __future__ import annotations

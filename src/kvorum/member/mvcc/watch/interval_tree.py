@@ -1,4 +1,7 @@
-"""Finds the ranges that contain a given key."""
+"""Finds the ranges that contain a given key.
+
+Every event is matched against this tree, so it is our own code, which can be compiled.
+"""
 
 from __future__ import annotations
 

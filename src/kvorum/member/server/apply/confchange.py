@@ -126,7 +126,8 @@ def sync_learners_with_raft(cluster: RaftCluster, state: ConfState) -> None:
 
 def drop_stale_members(cluster: RaftCluster, logged: set[MemberID], stored: ConfState) -> None:
     """Delete the members that Raft does not know from the member list. etcd before 3.5.26 can leave
-    them in its database, and they would count toward the quorum here.
+    them in its database, and they would count toward the quorum here. If the cluster was already
+    upgraded to 3.6 with them, they stay until ``member remove``, as in etcd.
 
     ``logged`` are the members according to the log or a snapshot, and ``stored`` is the
     configuration in the database. Either can be outdated, and dropping a real voter would shrink

@@ -1,5 +1,10 @@
 """What every member does for the autopilot: it reports on itself, and defragments its database
-when it is its turn."""
+when it is its turn.
+
+A member asks the leader before it defragments, so a forged or late request does nothing. It reports
+that it is busy from before it asks. A leader acts only if all members report its term and none is
+busy, so actions do not overlap even across elections.
+"""
 
 from __future__ import annotations
 

@@ -2,6 +2,11 @@
 
 They are sent over HTTP to the leader's peer URLs, and retried until there is a response or the time
 is up.
+
+Each request needs its own connection. A follower opens up to 500 per second. With TLS, it starts at
+most one handshake per iteration of the event loop, because a burst would delay heartbeats. The
+limit on handshakes in progress allows an estimated 40 per second at a round trip of 400 ms, and
+falls if handshakes get slower during a burst, because a member is then probably busy.
 """
 
 from __future__ import annotations

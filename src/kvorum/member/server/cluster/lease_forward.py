@@ -9,6 +9,9 @@ not enough is `PENDING`, and is sent again in a request that may wait. So it del
 
 An etcd leader does not support batches. It gets one request per renewal, with the messages and
 status codes of etcd's package leasehttp. These are also used for the remaining time.
+
+A leader is taken for etcd if its streams lack the header ``X-Kvorum-Database``, or if it responds
+to a batch with 404.
 """
 
 from __future__ import annotations

@@ -5,6 +5,9 @@ else. Responses, watches, metrics and all other consequences are left to subscri
 called once the whole batch has been applied. A subscriber cannot disturb the applier or another
 subscriber. If it raises an exception, the error is reported, and the subscriber reloads the current
 state.
+
+A new subscriber is a class with the methods ``on_applied`` and ``reload_state``. Add it to
+`subscribe_to_applied_batches` in `server.wiring.observers`.
 """
 
 from __future__ import annotations

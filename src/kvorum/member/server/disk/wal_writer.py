@@ -15,6 +15,9 @@ fall behind permanently.
 There are never two syncs of the same file at the same time. If a page cannot be written, Linux
 reports that to only one of them, so the batch of the other would be considered safe although it is
 not.
+
+Only a member without peers syncs on the event loop, because no other member depends on its
+heartbeats. It does so for one or two entries, as long as syncs take less than a millisecond.
 """
 
 from __future__ import annotations

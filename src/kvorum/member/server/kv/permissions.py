@@ -3,6 +3,9 @@
 For writes, every member checks this when it applies the log entry. For reads, watches and leases,
 the member that serves the request checks it. `key_access` determines which keys a request reads and
 writes.
+
+All writes except simple puts are also checked before they are proposed. If that check denies one,
+it is repeated after a ReadIndex, because this member's permissions may be out of date.
 """
 
 from __future__ import annotations

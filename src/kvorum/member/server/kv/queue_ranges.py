@@ -1,4 +1,10 @@
-"""Finds the oldest or newest keys of a range without scanning it, as locks and elections need."""
+"""Finds the oldest or newest keys of a range without scanning it, as locks and elections need.
+
+This applies to any client's read that sorts a range by creation, and asks for at most eight keys.
+After a scan of 64 keys or more, the next read leaves their order in memory
+(`mvcc.index.creation_order`). A range that is too large for that is still scanned, and so is one
+that is read at a much older revision.
+"""
 
 from __future__ import annotations
 

@@ -5,6 +5,9 @@ A get of one key has its own short path. Every other range is a generator that r
 steps. It selects and sorts keys by their index entries, and copies records without decoding them,
 unless they are sorted by value. A list of keys without their values comes from the index alone,
 except for keys with a lease, whose ID is only in the record.
+
+If a key in such a list is older than the last compaction, the member also checks that its record
+still exists, which exposes an outdated page of the index.
 """
 
 from __future__ import annotations

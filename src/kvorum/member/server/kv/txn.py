@@ -8,6 +8,14 @@ needs is read afterwards, from a snapshot. That may wait for memory, or for a re
 
 The functions are generators like `range_requests.ReadSteps`. Between two steps of a write, others
 can read the previous revision, but nothing else is written.
+
+Until the revision is complete, the database commits nothing and the index is not written. So a
+crash repeats the whole entry, and no snapshot has a part of it. A member that stops, or receives a
+snapshot from the leader, first applies the rest without a pause.
+
+After its first 1,000 keys, a delete is stored in packed form, in the index and in the backend.
+Watchers of those keys read the revision from history in steps, and a compaction waits for them
+before it deletes anything.
 """
 
 from __future__ import annotations

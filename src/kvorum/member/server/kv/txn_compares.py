@@ -1,6 +1,11 @@
 """Evaluates the compares of transactions, and measures what a transaction has to read.
 
 Revisions and versions are in the index, so only compares of values and leases read records.
+
+Only amplification is limited. A delete costs once per key that somebody has written, but a small
+transaction can compare the same large range again and again, on every member. So the member that
+receives a transaction rejects it beyond ``--max-txn-read-bytes``. This check does not see writes
+that are still ahead of the transaction in the log.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Detects corruption in a member's files, and repairs what it can. docs/operations/damage.md has
+"""Detects corruption in a member's files, and repairs what it can. docs/internals/storage.md has
 the fault model.
 
 All modules here keep these invariants:
@@ -21,4 +21,19 @@ What happens depends on the damaged part:
   refuses to start, and says how to replace it (`startup.operator_advice`).
 
 `health` has the states of a member, and `service` connects the components of a running member.
+
+These rules decide whom to believe if members disagree:
+
+- A restore starts a new history, but keeps all IDs. So members send an ID of their history with
+  Raft's messages, and reject other ones (`ClusterLineageID`).
+- A lost log is remembered until an operator accepts the loss, because the member that has reported
+  it may restart and forget. To withdraw the verdict safely, all members would have to agree that
+  they were rolled back too, before any of them votes.
+- One member cannot stop a serving one. Only a quorum can, and only a fork or a tie that was seen
+  twice makes a member reject requests.
+- A member that has received a database does not count against others until a scrub has shown that
+  all voters have the same data, so a copy cannot outvote anybody.
+
+A defragmentation that finds damage only fails. It keeps the old file, and leaves the repair to
+these checks. tests/e2e/corruption/README.md names a test for each check.
 """

@@ -2,6 +2,10 @@
 
 Only compactions, the final backup, and clients that have sent it a request wait for the sidecar. If
 it does not keep up, reports are dropped. If it does not respond, it is killed and started again.
+
+A compaction waits for up to five seconds until the backups have what it deletes. A restarted
+sidecar reads the files and the last 4 MiB of reports. The first request starts the sidecar if it is
+not running yet.
 """
 
 from __future__ import annotations

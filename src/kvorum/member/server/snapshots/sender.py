@@ -8,6 +8,12 @@ After the snapshot, the receiver needs the entries that follow it. So the log in
 truncated while a snapshot is being sent, and for `LOG_RETENTION_SECONDS` afterwards. Otherwise,
 these entries could be gone when the receiver requests them, and it would need one snapshot after
 another.
+
+The log in memory keeps 5,000 entries for slow followers, within a limit on their size. A member
+without peers keeps 16 MiB. A Kvorum member receives the database file as it is, because converting
+a gigabyte to bolt and back would take seconds at both ends. It also receives the leader's index
+file, which may be older than the database but not newer. A small database is sent in parts, with
+pauses in between, so that clients hardly notice.
 """
 
 from __future__ import annotations

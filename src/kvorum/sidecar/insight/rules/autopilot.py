@@ -2,6 +2,9 @@
 
 A decision depends only on the members' current reports. So there is no plan to lose when the leader
 changes: the next leader sees what is left to do.
+
+What is unknown is protected. History counts as new after a start, and backups need everything
+unless the member that takes them says otherwise.
 """
 
 from __future__ import annotations

@@ -1,4 +1,9 @@
-"""The state of a cluster, as the rules see it."""
+"""The state of a cluster, as the rules see it.
+
+For each report, a member probes all others, and adds when Raft last heard from them. Writes work if
+a leader hears from a majority, and are refused if too many members have stopped or have no leader.
+Otherwise, the result is unknown.
+"""
 
 from __future__ import annotations
 
