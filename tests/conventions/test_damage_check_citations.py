@@ -8,7 +8,7 @@ from tests.harness.user_project import ROOT
 
 
 def test_every_check_names_a_test_of_the_compiled_server() -> None:
-    page = (ROOT / "docs/internals/storage.md").read_text()
+    page = (ROOT / "tests/e2e/corruption/README.md").read_text()
     citations = re.findall(r"`(\S+\.py)::(test_\w+)` \|$", page, re.MULTILINE)
     assert citations
     for path, name in citations:
