@@ -3,6 +3,10 @@
 A renewal starts when it arrives, even if earlier ones on its stream are still in progress, because
 one stream often carries all leases of a process. The responses are sent in the order of the
 requests.
+
+The renewal of an expired lease therefore delays later responses until that lease has been revoked.
+The leader renews a lease that it knows without waiting for earlier writes, unless the feature gate
+``FastLeaseKeepAlive`` is off.
 """
 
 from __future__ import annotations

@@ -1,4 +1,9 @@
-"""Keeps a compaction from canceling watchers that are behind through no fault of their clients."""
+"""Keeps a compaction from canceling watchers that are behind through no fault of their clients.
+
+So a watch that was up to date receives the events of a large delete, even if a compaction follows
+at once. The compaction waits up to 30 seconds for the member to send them, but only two seconds for
+clients to read them. The watch of a slower client ends as compacted.
+"""
 
 from __future__ import annotations
 

@@ -7,6 +7,10 @@ records with the other members. That is etcd's HashKV, so etcd members take part
 The first part runs in another process, while this one writes to the files. So what it finds is only
 a reason to look again. The member repeats the check with its own view of the files, or on the
 closed files if a page could crash it.
+
+Each member scrubs once a day, and sooner after any sign of damage. A routine scrub takes a fifth of
+the disk's time, so it needs minutes for several gigabytes. ``kvorumctl doctor`` warns if three
+scrubs in a row have failed.
 """
 
 from __future__ import annotations
