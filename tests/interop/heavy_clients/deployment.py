@@ -19,7 +19,7 @@ from tests.harness.process_cluster import call_member, sort_leader_first, start_
 from tests.harness.server_binaries import is_kvorum_binary
 
 MEMORY_LIMIT_MIB: Final = 256 + 200e6 / 2**20
-"""The default memory budget plus 200 MB, as promised in docs/operations/memory.md."""
+"""The default memory budget plus 200 MB, as promised in docs/evaluate/limits.md."""
 SAMPLE_SECONDS: Final = 0.05
 CLIENT_TIMEOUT_SECONDS: Final = 500.0
 """Only stops a client that hangs, before pytest's own timeout does."""

@@ -1,4 +1,9 @@
-"""Limits the CPU time of the work that no client has requested."""
+"""Limits the CPU time of the work that no client has requested.
+
+Statistics are postponed as necessary to stay within 5% of a busy member's CPU time. The limit does
+not apply to work that an operator requests: backups, an open dashboard, and commands such as
+``kvorumctl doctor``.
+"""
 
 from __future__ import annotations
 

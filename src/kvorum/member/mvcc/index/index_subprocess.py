@@ -7,6 +7,9 @@ The subprocess receives a memtable, and then writes it part by part on request. 
 compaction are also requested one at a time. Each of these is one transaction. If the member is
 killed, its next start must wait only for the current transaction, because LMDB allows one writer at
 a time.
+
+The subprocess runs while tens of thousands of keys are being written, needs about 25 MiB, and exits
+20 seconds later.
 """
 
 from __future__ import annotations
