@@ -1,6 +1,6 @@
 """Intentional differences between the responses of Kvorum and etcd 3.7.
 
-Those that a client could notice are also in docs/evaluate/differences.md.
+Those that a client could notice are also in docs/reference/differences.md.
 
 Keys-only leases: etcd omits them since 3.7. The differential test checks them against 3.6.
 

@@ -7,7 +7,7 @@ Only these parts are left out, because they also differ between two etcd servers
 - the time that a lease has used up;
 - the text of a parse error after its prefix, which Go's protobuf library varies on purpose.
 
-These differences are listed in docs/evaluate/differences.md:
+These differences are listed in docs/reference/differences.md:
 
 - etcd's sort is stable only for up to 12 items. In larger results, each group of tied items is
   sorted by key before the comparison. If a limit cuts the last group, the servers may return
