@@ -7,8 +7,6 @@ from __future__ import annotations
 
 import json
 import shutil
-import tomllib
-from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, Final
@@ -24,16 +22,17 @@ from scripts.markdown_blocks import fill_blocks, format_table
 
 ROOT: Final = Path(__file__).resolve().parents[1]
 PUBLISHED_DIR: Final = ROOT / "docs" / "results"
-EXPECTED_FAILURES_PATH: Final = ROOT / "tests" / "conformance" / "expected_failures.toml"
 
 SERVERS: Final = {"kvorum": "Kvorum", "etcd": "etcd"}
 COMPONENTS: Final = SERVERS | {"suites": "test suites", "kubernetes": "Kubernetes"}
 INJECTED_BUGS: Final = {
-    "conformance-stale-read": "A linearizable read returns stale data",
-    "conformance-dropped-event": "A watch event is dropped",
-    "conformance-unlogged-write": "An acknowledged write is not logged",
-    "kubernetes-dropped-event": "A watch event is dropped",
+    "conformance-stale-read": "A stale read",
+    "conformance-dropped-event": "A dropped event",
+    "conformance-unlogged-write": "An unlogged write",
+    "kubernetes-dropped-event": "A dropped event under Kubernetes",
 }
+SHOWN_KUBERNETES_COUNTS: Final = ("leader kills", "acknowledged writes")
+"""The other counts, and the seed, are only in the result file."""
 NOT_RUN: Final = "not run"
 MAX_PROBLEM_CHARS: Final = 200
 """Problem descriptions are truncated to this length, because they can include an entire response.
@@ -75,16 +74,11 @@ def format_count(count: int | dict[str, int]) -> str:
 def format_versions(result: Result, server: str) -> str:
     """Format the versions of the components used in a run. Leave out the server that was not being
     tested."""
-    versions = [
+    return ", ".join(
         f"{COMPONENTS.get(name, name)} {version}"
         for name, version in result["versions"].items()
         if name == server or name not in SERVERS
-    ]
-    if server == "kvorum":
-        versions.append(f"Python {result['python']}")
-        if "compiled" in result:
-            versions.append("compiled" if result["compiled"] else "not compiled")
-    return ", ".join(versions)
+    )
 
 
 def build_column(results: Results, command: str, server: str) -> dict[str, str]:
@@ -95,14 +89,15 @@ def build_column(results: Results, command: str, server: str) -> dict[str, str]:
     verdict = "passed" if result["passed"] else "**failed**"
     if result["passed"] and result.get("timeouts"):
         verdict = "passed, but etcd's checker timed out"
+    counts = {
+        label: format_count(count)
+        for label, count in result["counts"].items()
+        if command != "kubernetes" or label in SHOWN_KUBERNETES_COUNTS
+    }
     return {
         "result": f"[{verdict}](../results/{name}.json)",
-        **{label: format_count(count) for label, count in result["counts"].items()},
-        "date": result["date"],
-        "commit": f"`{result['commit']}`",
-        "versions": format_versions(result, server),
-        "seed": str(result.get("seed", "none")),
-        "machine": result["machine"],
+        **counts,
+        "run": f"{result['date']}, `{result['commit']}`, {format_versions(result, server)}",
     }
 
 
@@ -121,47 +116,19 @@ def render_comparison(results: Results, command: str) -> str:
     return "\n\n".join([table, *render_failures(results, command)])
 
 
-def format_tests(tests: list[str]) -> str:
-    """Format a list of test names. Subtests are counted rather than listed, because their names are
-    very long."""
-    parents = Counter("/".join(test.split("/")[:2]) for test in tests)
-    return "<br>".join(
-        f"`{name}`" if name in tests else f"`{name}` ({count} of its subtests)"
-        for name, count in parents.items()
-    )
-
-
-def render_expected_failures() -> str:
-    rows = [
-        [
-            format_tests(failure["tests"]),
-            f"{' '.join(failure['reason'].split())} [Details]({failure['link']})",
-        ]
-        for failure in tomllib.loads(EXPECTED_FAILURES_PATH.read_text())["failure"]
-        if "kvorum" in failure.get("servers", ["kvorum"])
-    ]
-    return format_table(["tests", "reason"], rows)
-
-
-def build_bug_row(name: str, result: Result | None) -> list[str]:
-    command, _, bug = name.partition("-")
-    arguments = (result or {}).get("arguments", ["--bug", bug])
-    if result and "seed" in result:
-        arguments = [*arguments, "--seed", str(result["seed"])]
-    row = [INJECTED_BUGS[name], f'`make {command} ARGS="{" ".join(arguments)}"`']
+def format_bug_result(name: str, result: Result | None) -> str:
     if result is None:
-        return [*row, NOT_RUN, ""]
-    outcome = (
-        f"[{'**not detected**' if result['passed'] else 'run failed'}](../results/{name}.json)"
-    )
+        return NOT_RUN
+    outcome = f"[{'**not detected**' if result['passed'] else 'detected'}](../results/{name}.json)"
     # A run can also fail for an unrelated reason, so show the reader what failed.
-    evidence = map(format_problem, result["problems"][:1])
-    return [*row, " with ".join([outcome, *evidence]), f"{result['date']}, `{result['commit']}`"]
+    return " as ".join([outcome, *map(format_problem, result["problems"][:1])])
 
 
 def render_injected_bugs(results: Results) -> str:
-    rows = [build_bug_row(name, results.get(name)) for name in INJECTED_BUGS]
-    return format_table(["bug", "command", "result", "date and commit"], rows)
+    return "\n".join(
+        f"- {bug}: {format_bug_result(name, results.get(name))}"
+        for name, bug in INJECTED_BUGS.items()
+    )
 
 
 def render_test_summary(results: Results) -> str:
@@ -191,7 +158,6 @@ def render_files() -> dict[Path, str]:
         "docs/evaluate/how-kvorum-is-tested.md": {
             "conformance": render_comparison(results, "conformance"),
             "kubernetes": render_comparison(results, "kubernetes"),
-            "expected-failures": render_expected_failures(),
             "injected-bugs": render_injected_bugs(results),
         },
     }

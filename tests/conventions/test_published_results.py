@@ -52,8 +52,8 @@ def test_readme_shows_failed_run(name: str) -> None:
 
 def test_higher_ratio_is_a_win_only_for_throughput() -> None:
     workloads = [{"ratios": {"rate": ratio, "p99_ms": ratio}} for ratio in (0.5, 1.01, 2, 3)]
-    assert build_overview_row(workloads, "rate")[1:] == ["0.5 to 3.0", "1 of 4", "2 of 4"]
-    assert build_overview_row(workloads, "p99_ms")[2:] == ["2 of 4", "1 of 4"]
+    assert build_overview_row(workloads, "rate")[1:] == ["0.5 to 3.0", "1", "2"]
+    assert build_overview_row(workloads, "p99_ms")[2:] == ["2", "1"]
 
 
 def test_capacity_counts_only_steps_that_the_server_passed() -> None:
@@ -128,14 +128,13 @@ def test_failed_and_missing_runs_are_shown() -> None:
     assert "- `e2e/TestPut failed`" in text
 
 
-def test_injected_bug_row_shows_how_its_run_failed() -> None:
-    passed_run = FAILED_RUN | {"passed": True, "problems": [], "seed": 7}
+def test_injected_bug_shows_how_its_run_failed() -> None:
+    passed_run = FAILED_RUN | {"passed": True, "problems": []}
     results = {"conformance-stale-read": FAILED_RUN, "kubernetes-dropped-event": passed_run}
     text = render_injected_bugs(results)
-    assert 'stale-read"` | [run failed]' in text
-    assert "stale-read.json) with `e2e/TestPut failed`" in text
-    assert 'dropped-event --seed 7"` | [**not detected**]' in text
-    assert 'unlogged-write"` | not run' in text
+    assert "[detected](../results/conformance-stale-read.json) as `e2e/TestPut failed`" in text
+    assert "Kubernetes: [**not detected**]" in text
+    assert "unlogged write: not run" in text
 
 
 def test_partial_runs_are_not_published(tmp_path: Path) -> None:

@@ -3,6 +3,10 @@ uses is in ``tests/interop/porcupine``.
 
 The checker is built on first use. To build it in advance, run ``python -m
 tests.harness.porcupine``.
+
+Porcupine gets hints from our checker, so it is not fully independent. The hints only narrow its
+search, and cannot make an invalid history pass. We wrote the models of etcd for both checkers, so
+they can share a mistake.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Writes the result files that ``make results`` publishes on the page "How Kvorum is tested"."""
+"""Writes the result files that ``make results`` publishes on the page "How it is tested"."""
 
 from __future__ import annotations
 

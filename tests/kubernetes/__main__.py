@@ -1,6 +1,10 @@
 """Run kube-apiserver and kube-controller-manager on three members while leaders are killed.
 
 The run fails if an acknowledged write or a watch event is lost, repeated or reordered.
+
+Events that a watch skips because of 410 Gone are excused, for up to 20% of the acknowledged writes.
+kube-apiserver and kube-controller-manager must be in PATH. conda-forge's kubernetes-server package
+has them.
 """
 
 from __future__ import annotations

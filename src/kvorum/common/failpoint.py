@@ -11,7 +11,15 @@ On the event loop, a ``sleep`` must delay only the step after the failpoint. Cor
 use `hit_async`, and steps that can be retried later use a `FailpointDelay`.
 
 Tests must run the same code as production, so `active` never selects a code path. Where a failpoint
-needs another path, ask for it by name. docs/evaluate/how-kvorum-is-tested.md lists those places.
+needs another path, ask for it by name. Only these do:
+
+- A ``sleep`` at ``raftBeforeSave``, ``raftAfterSave``, ``walBeforeSync`` or ``walAfterSync``: a
+  thread writes the log, as it does when the disk is slow.
+- ``raftBeforeSave`` and ``raftAfterSave``: steps of Raft that have nothing to sync also make a
+  write, so that an idle member reaches the failpoint.
+- ``beforeApplyOneEntryNormal`` and ``beforeApplyOneConfChange``: entries are applied one at a time.
+- ``beforeSendWatchResponse``: events are sent to one watcher at a time.
+- Those in lease renewals and LeaseTimeToLive: these requests run as coroutines, so they can wait.
 
 The effect of a failpoint is specified as terms of the form ``[mods]action[(value)]``, connected by
 ``->``. The first term whose mods allow it is executed. Mods: ``n*`` (the first n times) and ``p%``

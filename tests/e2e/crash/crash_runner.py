@@ -1,5 +1,9 @@
 """Repeatedly crashes a server under load, restarts it, and checks that no acknowledged write is
-lost."""
+lost.
+
+A killed process loses nothing in the page cache, so this cannot find a missing sync. ``make
+power-cuts`` can.
+"""
 
 from __future__ import annotations
 
