@@ -1,6 +1,6 @@
 """Corrupts members' disks as described by a `CorruptionScenario`.
 
-Only the types of corruption that docs/operations/damage.md lists as detectable are simulated.
+Only the types of corruption that docs/evaluate/guarantees.md calls detectable are simulated.
 At most one member loses part of its log. If that member cannot detect the loss from its own files,
 the simulation makes sure that a peer that knows about the lost entries stays up.
 """
@@ -383,7 +383,7 @@ def is_majority_beyond_repair(members: list[SimMember]) -> bool:
     """Whether a majority refuses to start, each member for a record that is intact in no database.
 
     Records are only corrupted if another member has them. But that member may compact them, or be
-    killed before it has committed them. docs/operations/damage.md describes this limit.
+    killed before it has committed them. docs/evaluate/guarantees.md describes this limit.
     """
     refusing = [m for m in members if "If they cannot start either" in m.repair_error]
     if 2 * len(refusing) <= len(members):

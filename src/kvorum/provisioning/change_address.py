@@ -3,6 +3,9 @@
 This module only edits the member's files. The member then connects to the others from its new
 address, and publishes its new URLs: see `kvorum.cli.up.finish_setup`. So an interrupted
 move is completed by the next start.
+
+Recording the change needs a majority. If the member used the address of the machine's default
+route, and that address has changed, ``kvorum up`` moves it without being asked.
 """
 
 from __future__ import annotations

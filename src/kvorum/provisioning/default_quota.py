@@ -1,4 +1,9 @@
-"""Chooses the default quota from the disk of a member's directory."""
+"""Chooses the default quota from the disk of a member's directory.
+
+``kvorum up``, ``embed.join`` and the Helm chart choose it when they create a cluster, and
+``embed.local`` at every start. A quarter of the disk, and at least 768 MiB, is left for the log and
+other files.
+"""
 
 from __future__ import annotations
 

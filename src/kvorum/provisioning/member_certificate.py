@@ -1,4 +1,7 @@
-"""This member's certificate, which is issued at each start and renewed long before it expires."""
+"""This member's certificate, which is issued at each start and renewed long before it expires.
+
+A running member renews it four months before it expires.
+"""
 
 from __future__ import annotations
 

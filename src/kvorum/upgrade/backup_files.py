@@ -1,4 +1,8 @@
-"""Converts the files that backups keep in a data directory."""
+"""Converts the files that backups keep in a data directory.
+
+Changes that an earlier release has not uploaded are moved to ``backup/not-uploaded``, and the next
+full backup includes their result.
+"""
 
 from __future__ import annotations
 

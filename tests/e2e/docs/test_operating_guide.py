@@ -179,9 +179,7 @@ def start_added_member(hosts: LoopbackHosts, start_command: str, add_output: str
 
 
 def add_learner(hosts: LoopbackHosts, start_command: str) -> None:
-    ((add, promote),) = read_command_blocks(
-        "operations/members.md", "Add a member as a learner first"
-    )
+    (add, promote), _ = read_command_blocks("operations/setup.md", "With etcd's flags")
     add_output = hosts.run(add)
     start_added_member(hosts, start_command, add_output)
     hosts.run(MEMBER_ID_PATTERN.sub(parse_member_id(add_output), promote))
@@ -189,9 +187,7 @@ def add_learner(hosts: LoopbackHosts, start_command: str) -> None:
 
 def replace_member(hosts: LoopbackHosts, start_command: str) -> None:
     """Kill n4, delete its data, and add it back as a new member."""
-    ((list_members, remove, add),) = read_command_blocks(
-        "operations/members.md", "Replace a member"
-    )
+    _, (list_members, remove, add) = read_command_blocks("operations/setup.md", "With etcd's flags")
     hosts.kill(4)
     (lost,) = (line for line in hosts.run(list_members).splitlines() if " n4," in line)
     hosts.run(MEMBER_ID_PATTERN.sub(parse_member_id(lost), remove))

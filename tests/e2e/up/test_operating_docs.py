@@ -7,17 +7,23 @@ import os
 import re
 import shlex
 import subprocess
+import time
 from pathlib import Path
 from typing import Final
+
+import pytest
+import yaml
 
 import kvorum
 import kvorum.cli.up
 import kvorum.provisioning
+from tests.e2e.up.bad_year import back_up_now
 from tests.harness.doc_sections import read_command_blocks, read_first_column
 from tests.harness.member_process import KVORUM_BINARY
 from tests.harness.simulated_hosts import SimulatedHostFactory
 
 TROUBLESHOOTING_PAGE: Final = "operations/troubleshooting.md"
+BACKUP_TIME_ACCURACY_SECONDS: Final = 2
 OS_ERROR_MESSAGES: Final = [
     os.strerror(error).lower() for error in (errno.ENOSPC, errno.ECONNREFUSED)
 ]
@@ -53,7 +59,7 @@ def test_documented_commands_succeed(machines: SimulatedHostFactory) -> None:
     blocks = [
         *read_command_blocks("operations/setup.md", "A cluster in a minute"),
         *read_command_blocks("operations/setup.md", "Change the cluster's settings"),
-        *read_command_blocks("operations/members.md", "With `kvorum up`"),
+        *read_command_blocks("operations/setup.md", "With `kvorum up`"),
         *read_command_blocks(TROUBLESHOOTING_PAGE, "The root password is lost"),
     ]
     commands = [command for block in blocks for command in block]
@@ -81,3 +87,40 @@ def test_documented_commands_succeed(machines: SimulatedHostFactory) -> None:
         assert result.returncode == 0 or is_missing, (args, result.stderr)
     with first.make_client() as client:
         assert client.get("web/a", default="").text == "b"
+
+
+@pytest.mark.slow
+def test_documented_restore_returns_to_an_earlier_time(
+    machines: SimulatedHostFactory, tmp_path: Path
+) -> None:
+    first, second, url = machines("n1"), machines("n2"), (tmp_path / "archive").as_uri()
+    second.up("--join", first.up("--backup-to", url))
+    first.run_ctl("put", "k", "yesterday")
+    back_up_now(first.member_dir)
+    time.sleep(BACKUP_TIME_ACCURACY_SECONDS + 1)
+    yesterday = time.strftime("%Y-%m-%d %H:%M:%S", time.gmtime())
+    time.sleep(BACKUP_TIME_ACCURACY_SECONDS + 1)
+    first.run_ctl("put", "k", "today")
+    second.stop()
+    first.stop()
+
+    (commands,) = read_command_blocks("operations/backups.md", "Restore a `kvorum up` cluster")
+    settings = yaml.safe_load(Path(first.member_dir.config_file).read_text())
+    script = (
+        "\n".join(commands)
+        .replace("s3://backups/prod", url)
+        .replace("2026-12-20 10:41:05", yesterday)
+        .replace("https://10.0.0.1:2380", settings["initial-advertise-peer-urls"])
+    )
+    subprocess.run(
+        ["bash", "-ec", script],
+        cwd=first.member_dir.path,
+        env=os.environ | {"PATH": f"{KVORUM_BINARY.parent}{os.pathsep}{os.environ['PATH']}"},
+        stdin=subprocess.DEVNULL,
+        check=True,
+    )
+    first.spawn_kvorum_up()
+    first.wait_for_line("is ready")
+    Path(second.member_dir.path).rename(tmp_path / "old")
+    second.up("--join", first.run_ctl("member", "token").strip())
+    assert second.run_ctl("get", "k", "--print-value-only") == "yesterday\n"

@@ -1,4 +1,9 @@
-"""The subcommands of ``config``, for the settings that belong to the cluster."""
+"""The subcommands of ``config``, for the settings that belong to the cluster.
+
+``reset`` takes the quota from the smallest disk. The values are stored as roles whose names start
+with ``kvorum-config:``, so backups and snapshots include them, and etcd members keep but ignore
+them. ``doctor`` reports if flags give the members different quotas.
+"""
 
 from __future__ import annotations
 

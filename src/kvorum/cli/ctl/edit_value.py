@@ -1,5 +1,8 @@
 """``edit``, which opens a value in an editor, and writes it back unless another client has
-changed it in the meantime."""
+changed it in the meantime.
+
+If the value has changed, the command says where the edited text is saved.
+"""
 
 from __future__ import annotations
 

@@ -1,6 +1,9 @@
 """``export`` and ``import``, which use JSON or YAML files that people can read and edit.
 
 `kvorum.cli.framework.key_export` writes these files, and `kvorum.cli.ctl.import_file` reads them.
+
+``import`` chooses the format by the extension ``.json``, ``.yaml`` or ``.yml``. Any other file, and
+standard input, is JSON if it starts with a brace, and otherwise YAML.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""Completes keys in a shell one part at a time, the way shells complete directory names."""
+"""Completes keys in a shell one part at a time, the way shells complete directory names.
+
+The keys come from the server in the flags or the environment. If it does not respond within a
+second, none are suggested.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Uses the member that ``kvorum up`` created on this machine, unless other servers are given."""
+"""Uses the member that ``kvorum up`` created on this machine, unless other servers are given.
+
+The server and the login come from the member's ``kvorumctl.env``. In that file, the member also
+keeps the list of the other members up to date, as ``KVORUM_MEMBERS``, for ``doctor``.
+"""
 
 from __future__ import annotations
 

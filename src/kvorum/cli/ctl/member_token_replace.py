@@ -1,4 +1,8 @@
-"""``member token`` and ``member replace``, which let another machine join or replace a member."""
+"""``member token`` and ``member replace``, which let another machine join or replace a member.
+
+With etcd's flags, the replacement is a learner that the operator has added. If there are several, a
+second argument names the one to promote.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,17 @@
-"""``queues``: show how much work waits in each queue, and what the workers hold."""
+"""``queues``: show how much work waits in each queue, and what the workers hold.
+
+With ``-w json``, unknown figures are absent. Some figures have exceptions:
+
+- The store cannot tell running Celery tasks from prefetched ones, but a worker runs at most as many
+  as it has slots. A task with ``acks_late=False`` is not counted once it starts.
+- Celery's workers report failures within five seconds. Their number is unknown while a worker of an
+  earlier release is running.
+- The age of a Celery task comes from its sender's clock. That of a job in a ``Queue`` is unknown if
+  no member remembers when it was added.
+
+Queues are never guessed from the names of keys. So a queue without workers is missing if its
+senders may not write ``NAME/fence``, or Celery's ``celery/queues/fence``.
+"""
 
 from __future__ import annotations
 

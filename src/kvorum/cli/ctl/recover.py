@@ -1,4 +1,9 @@
-"""``recover``, which rebuilds a cluster of ``kvorum up`` or ``embed.join`` from one survivor."""
+"""``recover``, which rebuilds a cluster of ``kvorum up`` or ``embed.join`` from one survivor.
+
+The new cluster's revision is at least a billion higher, its history is compacted, and the old files
+stay in the data directory. With backups, it serves once its first backup is stored. An old member
+stops as soon as it reaches the new cluster.
+"""
 
 from __future__ import annotations
 

@@ -2,6 +2,8 @@
 
 The alarm blocks all writes, so no replacement could join first. Instead, the member is removed, the
 alarm is cleared, and a learner is added with the same URLs, so that the machine can join again.
+
+The command refuses to remove a member whose hash agrees with the majority while another's does not.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""Helpers for commands that wait while a member works through its whole database."""
+"""Helpers for commands that wait while a member works through its whole database.
+
+The percentage comes from the member's ``/metrics``, so for etcd members only the elapsed time is
+shown.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""``snapshot save``, which writes a member's database to a file."""
+"""``snapshot save``, which writes a member's database to a file.
+
+It waits for the member to prepare the snapshot, however long that takes, unless
+``--command-timeout`` is given.
+"""
 
 from __future__ import annotations
 

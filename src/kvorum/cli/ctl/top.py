@@ -1,6 +1,9 @@
 """``top``: show on one page how busy a cluster is, and with what.
 
 Rates and latencies come from the members' metrics, and the busiest keys from a watch on all keys.
+
+The watch requires permission to read all keys. In a pipe, or with ``--once``, the command prints a
+single page. Clock differences are shown only for Kvorum members.
 """
 
 from __future__ import annotations

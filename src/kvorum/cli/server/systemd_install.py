@@ -1,4 +1,8 @@
-"""``kvorum service install``, which runs this machine's member under systemd."""
+"""``kvorum service install``, which runs this machine's member under systemd.
+
+The service may open 65,536 files. ``kvorum up --instances`` is refused, and needs a unit of its
+own.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,16 @@
-"""``kvorum up --instances``, which runs an instance of ``embed.join`` without an application."""
+"""``kvorum up --instances``, which runs an instance of ``embed.join`` without an application.
+
+``--members``, ``--advertise``, ``--no-create``, ``--backup-to`` and ``--restore-from`` correspond
+to the arguments of ``embed.join``. The backups cannot be encrypted. An instance that is missing
+from its own list never becomes a member, unless the list is one DNS name for all instances.
+
+- ``KVORUM_ROOT_PASSWORD`` enables authentication and sets the password of ``root`` at each start.
+- ``--no-auth`` lets everybody in, also on the instances' own port, and after a restore or a
+  recovery. If authentication is enabled later, only ``kvorumctl auth disable`` turns it off again.
+- ``--config-file`` takes any setting, except those for members' addresses and certificates.
+- With ``--listen-probes``, ``/readyz`` says why the instance is not ready. Once it is ready, it is
+  safe to stop the next one.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""The ``kvorum up`` command."""
+"""The ``kvorum up`` command.
+
+Without a terminal, it prints the join command only at its first start, and never the password.
+"""
 
 from __future__ import annotations
 

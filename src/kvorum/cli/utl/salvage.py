@@ -1,5 +1,11 @@
 """The commands that let a member start again: ``salvage``, which replaces or drops its corrupt
-records, and ``accept-log-loss``."""
+records, and ``accept-log-loss``.
+
+``salvage --from`` can only copy what is in the other database, so it fails for records that were
+compacted there, or were still only in the log. If it fails in both directions and no other member
+is up to date, there is no lossless repair. Restore a backup, or run ``salvage`` without ``--from``
+and restore a new cluster from that database.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,11 @@
-"""``upgrade``, which converts a directory or an archive of an earlier release."""
+"""``upgrade``, which converts a directory or an archive of an earlier release.
+
+All clusters in a converted archive get the new key, which a restore then takes as ``--signed-by``.
+If backups are signed with keys that the command was not given, its error names them. Version 1 has
+no signatures, so add ``--unsigned`` to sign those backups only if you trust everyone who can write
+to the archive. The originals are deleted once all copies have been read back, for which ``TMPDIR``
+needs space for one full backup.
+"""
 
 from __future__ import annotations
 

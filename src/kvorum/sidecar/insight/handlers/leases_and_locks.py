@@ -1,4 +1,10 @@
-"""Implements the Held RPC: leases, and the locks and other recipes that are held with them."""
+"""Implements the Held RPC: leases, and the locks and other recipes that are held with them.
+
+A user sees a lease only if it has keys, and the user can read all of them. The time of a handover
+is unknown once that part of the history has been compacted. No holder is named for keys that do not
+say what they are for: those of etcd's clients, of ``kvorumctl lock``, of ``db.lead``, of
+``run_as_leader`` with its own ``value``, and of earlier releases' recipes.
+"""
 
 from __future__ import annotations
 
