@@ -21,20 +21,21 @@ if TYPE_CHECKING:
     from playwright.sync_api import Browser
 
 
-def count_diagrams_by_page() -> dict[Path, int]:
-    """Return the pages that have diagrams, by their path in docs/."""
+def read_pages_with_diagrams() -> dict[Path, str]:
+    """Return the texts by their path in docs/. ARCHITECTURE.md is not on the real site, but its
+    diagrams are checked in the same way."""
     sources = {path.relative_to(ROOT / "docs"): path for path in ROOT.glob("docs/**/*.md")}
-    sources[Path("internals/index.md")] = ROOT / "ARCHITECTURE.md"
-    counts = {page: source.read_text().count("```mermaid") for page, source in sources.items()}
-    return {page: count for page, count in counts.items() if count}
+    sources[Path("architecture.md")] = ROOT / "ARCHITECTURE.md"
+    texts = {page: source.read_text() for page, source in sources.items()}
+    return {page: text for page, text in texts.items() if "```mermaid" in text}
 
 
 @pytest.fixture
 def site(tmp_path: Path) -> Path:
     """A site with the real settings and assets. To save time, it has only pages with diagrams."""
     docs = shutil.copytree(ROOT / "docs", tmp_path / "docs", ignore=shutil.ignore_patterns("*.md"))
-    for page in count_diagrams_by_page():
-        shutil.copy(ROOT / "docs" / page, docs / page)
+    for page, text in read_pages_with_diagrams().items():
+        (docs / page).write_text(text)
     try:
         copy_mermaid(docs)
     except NpmInstallError as error:
@@ -55,8 +56,8 @@ def test_diagrams_render_without_other_hosts(browser: Browser, site: Path) -> No
     tab = browser.new_page()
     tab.on("request", lambda request: urls.append(request.url))
     tab.on("pageerror", lambda error: print(error))  # shows Mermaid's syntax errors
-    for page, count in count_diagrams_by_page().items():
+    for page, text in read_pages_with_diagrams().items():
         tab.goto((site / page).with_suffix(".html").as_uri())
-        expect(tab.locator(".diagram > svg")).to_have_count(count)
+        expect(tab.locator(".diagram > svg")).to_have_count(text.count("```mermaid"))
     assert (site / "assets" / "mermaid.tiny.js").as_uri() in urls
     assert [url for url in urls if not url.startswith(site.as_uri())] == []
