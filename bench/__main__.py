@@ -10,7 +10,6 @@ import sys
 import tempfile
 import time
 from collections.abc import Callable, Sequence
-from contextlib import AbstractContextManager, nullcontext
 from dataclasses import asdict
 from fnmatch import fnmatch
 from functools import partial
@@ -19,7 +18,6 @@ from typing import Any, Final, Protocol, TypeVar
 
 from bench import (
     celery_tasks,
-    client_comparison,
     django_cache,
     everyday,
     kubernetes_profiles,
@@ -27,23 +25,14 @@ from bench import (
     report,
     request_kinds,
 )
-from bench.client_comparison import ClientLibraryWorkload
 from bench.cluster import CLUSTER_FLAGS
-from bench.cluster_workloads import DEFAULT_PUT_RATE, create_cluster, list_cluster_workloads
 from bench.cprofile_workload import profile_workload
+from bench.failover import FailoverWorkload, create_cluster
 from bench.go_workloads import list_go_workloads
 from bench.large import command as large
 from bench.large.steps import STEPS, Step
-from bench.loadgen.socket_loop import LoadError
-from bench.noisy_neighbor import (
-    DEFAULT_KEY_COUNT,
-    format_latency_table,
-    list_neighbor_workloads,
-    reusable_member_factory,
-)
 from bench.runner import ServerFactory, WorkloadResult, WorkloadRunner, create_server
 from bench.server_process import COMMON_FLAGS, ServerExecutable
-from bench.slow_disk import build_slowfs, create_slow_disk_cluster, list_slow_disk_workloads
 from bench.workloads import BenchmarkSettings, Workload, list_standard_workloads
 from kvorum.compiled_modules import is_compiled
 from tests.harness.etcd37_build import ensure_etcd37
@@ -60,16 +49,11 @@ def main(arguments: Sequence[str] | None = None) -> int:
     options = build_parser().parse_args(arguments)
     if options.local or options.celery or options.cache:
         return compare_local_stores(options)
-    client_workloads = (
-        filter_workloads(options.only, client_comparison.list_client_workloads())
-        if options.clients
-        else []
-    )
     steps = filter_workloads(options.only, STEPS.get(options.store_mode, ()))
     groups = filter_workloads(options.only, request_kinds.GROUPS if options.requests else ())
-    is_standard = not (options.clients or options.store_mode or options.requests)
+    is_standard = not (options.store_mode or options.requests)
     workloads = filter_workloads(options.only, list_workloads(options)) if is_standard else []
-    selected: list[NamedWorkload] = [*client_workloads, *steps, *groups, *workloads]
+    selected: list[NamedWorkload] = [*steps, *groups, *workloads]
     if options.list:
         print("\n".join(f"{workload.name:24} {workload.title}" for workload in selected))
         return 0
@@ -87,8 +71,6 @@ def main(arguments: Sequence[str] | None = None) -> int:
             return compare_large_stores(options, steps, root)
         if groups:
             return compare_request_kinds(options, groups, root)
-        if options.clients:
-            return compare_clients(options, client_workloads, root)
         return compare_servers(options, workloads, root)
     finally:
         if not options.keep:
@@ -103,39 +85,19 @@ def build_parser() -> argparse.ArgumentParser:
     add = parser.add_argument
     add("--only", action="append", metavar="PATTERN", help="run only these, e.g. put*; repeatable")
     add("--list", action="store_true", help="list the workloads")
-    add(
-        "--rounds",
-        type=parse_positive_int,
-        help="rounds per workload (3; 2 for --slow-disk; 1 for --large, --cold, --neighbor)",
-    )
+    add("--rounds", type=parse_positive_int, help="rounds per workload (3; 1 for --large, --cold)")
     add(
         "--seconds",
         type=float,
-        help="seconds per round (2; 4 for --neighbor; 10 for --everyday; 360 for --kubernetes)",
+        help="seconds per round (2; 10 for --everyday; 360 for --kubernetes)",
     )
     add("--quick", action="store_true", help="one round of half a second: a smoke test")
-    add("--neighbor", action="store_true", help="measure puts alongside an abusive client")
-    add("--keys", type=parse_positive_int, help="keys for --neighbor (200,000)")
     add("--requests", action="store_true", help="compare the CPU time of many kinds of requests")
-    add("--clients", action="store_true", help="compare Kvorum's client with other clients")
     add("--celery", action="store_true", help="compare Celery on embed.local with Celery on Redis")
     add("--cache", action="store_true", help="compare Django's cache on Kvorum, Redis and SQLite")
     add("--local", action="store_true", help="compare embed.local with Redis and SQLite")
-    add("--cluster", action="store_true", help="benchmark three-member clusters")
+    add("--cluster", action="store_true", help="measure the failover of three members")
     add("--everyday", action="store_true", help="measure the cost of a member at ordinary rates")
-    add("--slow-disk", action="store_true", help="benchmark clusters with slow or stalled disks")
-    add(
-        "--megabytes",
-        type=parse_positive_int,
-        default=200,
-        help="data that a --cluster learner must copy",
-    )
-    add(
-        "--put-rate",
-        type=parse_positive_int,
-        default=DEFAULT_PUT_RATE,
-        help="puts/s while a member catches up",
-    )
     add("--indexed", action="store_true", help="send headers through the HPACK table")
     add("--json", type=Path, metavar="FILE", help="report file (bench/results/TIME.json)")
     add("--etcd", metavar="PATH", help="the etcd binary (default: etcd 3.7, built with Go)")
@@ -162,11 +124,7 @@ def list_workloads(options: argparse.Namespace) -> list[Workload]:
     if options.everyday:
         return everyday.list_everyday_workloads()
     if options.cluster:
-        return list_cluster_workloads(options.megabytes, options.put_rate)
-    if options.slow_disk:
-        return list_slow_disk_workloads()
-    if options.neighbor:
-        return list_neighbor_workloads(options.keys or DEFAULT_KEY_COUNT, print_progress)
+        return [FailoverWorkload()]
     return [*list_standard_workloads(), *list_go_workloads()]
 
 
@@ -202,10 +160,9 @@ def filter_workloads(
 def settings_from_options(options: argparse.Namespace) -> BenchmarkSettings:
     """Return the number and duration of rounds specified by the options. With --quick, the default
     is a single short round."""
-    usual_seconds = 10.0 if options.everyday else 4.0 if options.neighbor else 2.0
+    usual_seconds = 10.0 if options.everyday else 2.0
     seconds = options.seconds or (0.5 if options.quick else usual_seconds)
-    single_round = options.quick or options.neighbor
-    rounds = options.rounds or (1 if single_round else 2 if options.slow_disk else 3)
+    rounds = options.rounds or (1 if options.quick else 3)
     return BenchmarkSettings(rounds, seconds, min(0.5, seconds / 2), options.indexed)
 
 
@@ -260,9 +217,9 @@ def compare_servers(options: argparse.Namespace, workloads: Sequence[Workload], 
     settings = settings_from_options(options)
     labels = [program.label for program in programs]
     context = collect_run_context(options, programs, root, asdict(settings))
-    with select_server_factory(options) as make_server:
-        runner = WorkloadRunner(programs, root, settings, print_progress, make_server)
-        results = [runner.run(workload) for workload in workloads]
+    make_server = select_server_factory(options)
+    runner = WorkloadRunner(programs, root, settings, print_progress, make_server)
+    results = [runner.run(workload) for workload in workloads]
     print_results(results, labels, select_overview(options))
     write_json_report(options, report.build_json_report(results, labels, context))
     return 1 if any(result.errors for result in results) else 0
@@ -331,11 +288,11 @@ def collect_run_context(
     context["settings"] = settings
     context["flags"] = [
         *COMMON_FLAGS,
-        *(CLUSTER_FLAGS if options.cluster or options.slow_disk or options.everyday else ()),
+        *(CLUSTER_FLAGS if options.cluster or options.everyday else ()),
         *(kubernetes_profiles.PROFILE_FLAGS if options.kubernetes else ()),
     ]
     context["versions"] = {program.label: program.get_version() for program in programs}
-    if options.clients or not options.kvorum:
+    if not options.kvorum:
         context["compiled"] = is_compiled()
     elif "Compiled:" in (version := context["versions"].get("kvorum", "")):
         context["compiled"] = version.endswith("Compiled: yes")
@@ -350,29 +307,6 @@ def write_json_report(options: argparse.Namespace, document: dict[str, Any]) -> 
     path = options.json or RESULTS_DIR / time.strftime("%Y%m%d-%H%M%S.json")
     report.write_json(path, document)
     print_progress(f"wrote {path}")
-
-
-def compare_clients(
-    options: argparse.Namespace, client_workloads: Sequence[ClientLibraryWorkload], root: Path
-) -> int:
-    """Run the --clients benchmark. Every client library is tested against the same server, which is
-    selected with --kvorum."""
-    server = find_kvorum_program(options)
-    context = collect_run_context(options, [server], root, asdict(settings_from_options(options)))
-    results = client_comparison.run_client_comparison(
-        server, root, settings_from_options(options), client_workloads, print_progress
-    )
-    for workload, result in zip(client_workloads, results, strict=True):
-        print(report.format_workload_table(result, workload.labels), end="\n\n")
-    print(
-        report.format_overview(
-            results, client_comparison.CLIENT_LABELS, client_comparison.OVERVIEW_METRICS
-        )
-    )
-    write_json_report(
-        options, report.build_json_report(results, client_comparison.CLIENT_LABELS, context)
-    )
-    return 1 if any(client_comparison.KVORUM_LABEL in result.errors for result in results) else 0
 
 
 def compare_local_stores(options: argparse.Namespace) -> int:
@@ -390,25 +324,16 @@ def compare_local_stores(options: argparse.Namespace) -> int:
     return 0
 
 
-def select_server_factory(options: argparse.Namespace) -> AbstractContextManager[ServerFactory]:
-    """Return a context manager that yields the server factory for the selected mode."""
+def select_server_factory(options: argparse.Namespace) -> ServerFactory:
     if options.everyday:
-        return nullcontext(everyday.create_everyday_server)
-    if options.neighbor:
-        return reusable_member_factory()
-    if options.slow_disk:
-        try:
-            build_slowfs()
-        except LoadError as error:
-            raise SystemExit(str(error)) from error
-        return nullcontext(create_slow_disk_cluster)
-    return nullcontext(create_cluster if options.cluster else create_server)
+        return everyday.create_everyday_server
+    return create_cluster if options.cluster else create_server
 
 
 def select_overview(options: argparse.Namespace) -> OverviewFormatter:
     if options.everyday:
         return partial(report.format_overview, columns=everyday.OVERVIEW_METRICS)
-    return format_latency_table if options.neighbor else report.format_overview
+    return report.format_overview
 
 
 def print_results(

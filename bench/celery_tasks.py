@@ -1,5 +1,11 @@
 """The CPU time of an empty Celery task with a result, in all processes, on ``embed.local`` and on a
-Redis that syncs every write. Also the size of a store under a steady load."""
+Redis that syncs every write. Also the size of a store under a steady load.
+
+``python -m bench --celery`` measures 1 and 8 workers, with a backlog of 1,000 tasks and with one
+task at a time. ``python -m bench.celery_tasks DIRECTORY 60`` runs 20 tasks per second for 60
+minutes, and prints the size of the store. A further number keeps results and history for only that
+many minutes.
+"""
 
 from __future__ import annotations
 

@@ -82,14 +82,6 @@ class Cluster:
             member.wait_until_ready()
         return time.perf_counter() - started_at
 
-    def wipe_and_restart(self) -> None:
-        """Restart the cluster with empty data directories."""
-        self.stop()
-        for member in self.members:
-            shutil.rmtree(member.data_dir)
-        self.start()
-        self.wait_until_stable()
-
     def wait_until_stable(self) -> None:
         """Find the leader, and wait until all followers have caught up with it."""
         self._leader_index = self._find_leader()
@@ -144,11 +136,6 @@ class Cluster:
         request = pb.MemberAddRequest(peerURLs=[learner.peer_url], isLearner=True)
         response = self._change_membership(MEMBER_ADD, request, pb.MemberAddResponse)
         return int(response.member.ID), learner
-
-    def remove_member(self, member_id: int) -> None:
-        self._change_membership(
-            MEMBER_REMOVE, pb.MemberRemoveRequest(ID=member_id), pb.MemberRemoveResponse
-        )
 
     def _change_membership(
         self, path: str, request: Message, response_type: type[ResponseT]

@@ -1,5 +1,9 @@
 """The time of a call to Django's cache: on ``embed.local``, on a Redis that syncs every write, and
-with Django's database backend on SQLite."""
+with Django's database backend on SQLite.
+
+SQLite has its default settings. Each figure is the median of 500 calls from one thread, in a cache
+of 1,000 entries with 1 KB each.
+"""
 
 from __future__ import annotations
 

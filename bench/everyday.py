@@ -1,4 +1,17 @@
-"""Measure what a member costs at ordinary rates, where there is nothing to batch."""
+"""Measure what a member costs at ordinary rates, where there is nothing to batch.
+
+Three members with mutual TLS have 5,000 objects of 2 KB and one watcher each. ``kubeload`` sends
+updates at random times through all members. There is no warm-up, latency starts when a request is
+sent, and work after the end of a round is not counted. The results have these limits:
+
+- By default, a run is too short for a Raft snapshot or a write of Kvorum's index, and nothing is
+  compacted, so memory is still growing. ``--seconds 120`` gets closer to a steady state.
+- Two thirds of the requests go to followers, so the median latency is a follower's.
+- The slow disks and the relays between members add some latency of their own. Compare the servers,
+  not the workloads.
+- The CPU time of those, and of the kernel threads that run Kvorum's slow syncs, counts as that of
+  other processes (``others_busy``).
+"""
 
 from __future__ import annotations
 

@@ -2,6 +2,19 @@
 
 A round has a fixed number of operations, so both servers end up with the same data. The server's
 CPU time is measured from one idle state to the next.
+
+For ``k8s-``, ``kubeload`` uses ``client/v3/kubernetes``, as kube-apiserver does. It keeps 100
+writes in flight on 3 connections. Each is a transaction: if ``mod_revision`` matches, put;
+otherwise, get. ``--seconds 4`` doubles the number of operations. Do not publish shorter rounds than
+the default: Kvorum writes its index every 30,000 changes, and the median would leave out that work.
+
+The values are synthetic. Those of 450 bytes compress by a factor of 1.3, and those of 6 and 10 KB
+by 2.6 and 2.8. Real events and leases reach 1.3 to 1.6, and real pods and deployments of 1.5 KB
+reach 1.6 to 2.0. For larger objects, the factors follow an estimate. The values do not resemble
+each other, so they cannot evaluate dictionaries or deduplication.
+
+The ``tool-`` workloads, except ``tool-txn-put``, are the runs of etcd's performance page on three
+members, with fewer requests. As on that page, all puts write the same key.
 """
 
 from __future__ import annotations

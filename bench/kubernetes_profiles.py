@@ -2,6 +2,40 @@
 
 ``kubeload`` sends the requests and decides whether a step passes. This module runs the members, and
 measures their processes.
+
+Three API servers write the resources in `PROFILES`. One in five pod writes creates a pod, one
+deletes a pod, and 1% of the updates and deletes conflict. At any load, there are 500 gets and 50
+consistent lists per second. Each API server has one connection per resource and member, without
+TLS, and watches everything except events. At most 1,800 requests of a kind are in flight; later
+ones wait, which counts as latency and as "sent late". The generator uses at most half of the cores.
+With three members, it gets a higher CPU priority if you run it as root.
+
+``--scale`` multiplies the number of objects, and ``--load`` the write rates. ``--search`` doubles
+or halves the load, and then bisects to within 15%, in at most eight steps.
+
+A step has four equal intervals. In each of the first three, every API server rereads all objects,
+and a compaction follows. One API server restarts in the second interval. In the third, the leader
+of a cluster is killed, and is started again after 2 s. Event leases expire after half an interval.
+A step thus reads the store ten times, however short it is, so reduce ``--scale`` along with
+``--seconds``, or pass ``--no-rereads``.
+
+A step ends as soon as it cannot pass. It passes if:
+
+- 99% of the writes take less than 1 s from the time they were due, including conflicts and retries;
+- every event arrives within 3 s of sending its write, and every consistent list takes under 3 s;
+- every watcher receives every acknowledged write once and in order, and no get is stale;
+- every reread finishes before its revision is compacted;
+- the only election is the one after the kill;
+- in the last interval, the database grows by at most 4 MiB plus a third of an interval's history.
+
+The 5 s after the kill do not count toward the 3 s limits. In a step of less than six minutes,
+writes during these 5 s have proportionally less weight in the percentiles, because the election
+alone would otherwise fail the step. The worst second and the reported watch delays are not
+adjusted.
+
+Operations are writes, so the CPU time per operation includes the reads. The data is loaded once per
+server, and files do not shrink between steps. To compare disk space and memory, and to confirm the
+result of a search, run a single step of six minutes.
 """
 
 from __future__ import annotations

@@ -1,4 +1,16 @@
-"""Compares ``embed.local`` with what one machine already has: ``python -m bench --local``."""
+"""Compares ``embed.local`` with what one machine already has: ``python -m bench --local``.
+
+In each round, every store gets a new directory, and all of them sync every write. The figures are:
+
+- script: a Python process that opens an existing store, takes a lock, writes and exits. Redis is
+  already running. For the plain member, which has ``--ui=off``, the time until it is ready.
+- get, put, lock: the median of 1,000 calls from one thread. A lock is taken and released. SQLite's
+  is an ``flock``, as in the package filelock.
+- job: the CPU time of an empty job in all processes, for `Queue` and for RQ without forks: in a
+  backlog with 1 or 16 workers, and one at a time with 1 or 32 idle workers.
+- memory, disk: the PSS of the server's processes, and the allocated size of its files, after those
+  calls.
+"""
 
 from __future__ import annotations
 

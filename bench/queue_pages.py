@@ -1,5 +1,9 @@
 """How fast the pages Queues and Leases load with a large backlog, and what an open one costs the
-member and its sidecar. It also checks their counts. Run ``python -m bench.queue_pages``."""
+member and its sidecar. It also checks their counts. Run ``python -m bench.queue_pages``.
+
+With 100,000 tasks, 200 queues and 1,000 locks, not compiled and on two virtual cores, Queues loads
+in 1.1 to 1.8 s, and an open page raises the member's CPU time from 2.5% to 4.6% of a core.
+"""
 
 from __future__ import annotations
 

@@ -19,11 +19,7 @@ from bench.stats import MetricSummary
 from tests.harness.result_files import describe_run
 
 OVERVIEW_METRICS: Final = ("rate", "p50_ms", "p99_ms", "server_us")
-HIDDEN_METRICS: Final = (
-    "neighbor_busy",
-    "others_busy",
-    "late_p99_ms",
-)
+HIDDEN_METRICS: Final = ("others_busy", "late_p99_ms")
 """Diagnostic metrics that appear only in the JSON report and in warnings."""
 
 OTHER_CPU_WARNING_CORES: Final = 0.15

@@ -2,6 +2,10 @@
 
 The Go program in ``bench/requests`` defines the kinds. It pauses before and after each, and the CPU
 time is measured from one idle state to the next, so that no kind pays for the one before it.
+
+A round takes about 4 minutes. The kinds of a group run in order on the same data, and ``--only``
+selects groups. Kvorum writes its index only after 30,000 changes, so a kind with many writes can
+still pay for some earlier changes, and leave some to the next kind.
 """
 
 from __future__ import annotations

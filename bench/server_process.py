@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 import shutil
 import signal
 import ssl
@@ -55,11 +54,6 @@ class ServerExecutable:
         lines = (result.stdout or result.stderr).strip().splitlines()
         own = [line for line in lines[1:] if line.startswith(("Kvorum Version:", "Compiled:"))]
         return ", ".join(lines[:1] + own) or "unknown"
-
-    def get_major_minor(self) -> tuple[int, int]:
-        """Return the major and minor version, or (0, 0) if the version is unknown."""
-        match = re.search(r"\b(\d+)\.(\d+)\.", self.get_version())
-        return (int(match[1]), int(match[2])) if match else (0, 0)
 
 
 ReadinessProbe = Callable[[GrpcClient], object]

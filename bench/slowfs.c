@@ -2,9 +2,7 @@
  *
  *     slowfs SOURCE DELAY_FILE MOUNTPOINT [FUSE options]
  *
- * DELAY_FILE is read on every sync and holds two numbers, in milliseconds: the duration of a sync,
- * and the interval between stalls (0 for none). No sync completes during a stall, which lasts
- * STALL_MS. */
+ * DELAY_FILE is read on every sync, and holds the duration of a sync in milliseconds. */
 #define FUSE_USE_VERSION 31
 #define _GNU_SOURCE
 #include <dirent.h>
@@ -19,30 +17,17 @@
 #include <time.h>
 #include <unistd.h>
 
-enum { STALL_MS = 3000 };
-
 static char *source;
 static int delay_fd;
-
-static long now_ms(void)
-{
-    struct timespec t;
-
-    clock_gettime(CLOCK_MONOTONIC, &t);
-    return t.tv_sec * 1000 + t.tv_nsec / 1000000;
-}
 
 static void delay_sync(void)
 {
     char text[64] = "";
-    long sync_ms = 0, stall_interval_ms = 0, phase_ms;
+    long sync_ms = 0;
 
     if (pread(delay_fd, text, sizeof text - 1, 0) > 0)
-        sscanf(text, "%ld %ld", &sync_ms, &stall_interval_ms);
+        sscanf(text, "%ld", &sync_ms);
     usleep(sync_ms * 1000);
-    phase_ms = stall_interval_ms ? now_ms() % stall_interval_ms : STALL_MS;
-    if (phase_ms < STALL_MS)
-        usleep((STALL_MS - phase_ms) * 1000);
 }
 
 static const char *source_path(const char *path, char *buffer)

@@ -1,5 +1,19 @@
 """The statistics collected during a soak test, and the checks that decide whether the test passed.
-This module does no I/O."""
+This module does no I/O.
+
+A run passes only if:
+
+- no request failed, no read was stale, no event was lost, repeated or out of order, and no lease
+  expired early or was not deleted;
+- the p99 and maximum latency, the watch delay and the expiry delay are within their limits
+  (``--max-p99``, ``--max-worst``, and 3 s after the TTL);
+- during the second half of the run, memory and database size grow by at most 8 MiB or 5%
+  (``--max-growth``), the log has fewer than five segments, and the numbers of file descriptors and
+  threads do not grow.
+
+Runs of less than five minutes check only correctness and latency, because memory use needs a few
+minutes to settle.
+"""
 
 from __future__ import annotations
 

@@ -1,5 +1,20 @@
 """The standard workloads. Each workload sets up a fresh member, and then runs several rounds of
-measurements against it."""
+measurements against it.
+
+Values have 256 bytes, and every put writes a new key. "10 x 10" means 10 connections with 10
+requests in flight on each, and each response is followed by the next request.
+
+- ``put-rate-50`` and ``put-rate-80`` send both servers that percentage of etcd's highest rate.
+- In the watch workloads, operations are delivered events.
+- In ``login-token``, operations and CPU time refer to the logins, and latencies to the puts beside
+  them. Both servers use a bcrypt cost of 10.
+- ``start-new`` and ``start-existing`` end at the first successful put, and report the median of
+  three starts.
+
+Wrong responses fail a workload. One of 1,000 responses on each connection is decoded and checked,
+and the total size must be correct. After each round, the store must have as many keys as there were
+successful puts, and every watcher must have received every event once.
+"""
 
 from __future__ import annotations
 
@@ -115,11 +130,6 @@ def select_leader_port(server: ServerUnderTest) -> Sequence[int]:
 
 def select_all_ports(server: ServerUnderTest) -> Sequence[int]:
     return server.ports
-
-
-def select_follower_port(server: ServerUnderTest) -> Sequence[int]:
-    """Return the port of one follower."""
-    return server.ports[1:2]
 
 
 @dataclass(frozen=True, slots=True)

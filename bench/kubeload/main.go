@@ -1,5 +1,6 @@
 // Kubeload sends the requests of kube-apiserver to etcd or Kvorum through etcd's Go client, checks
-// the responses and watch events, and prints its measurements as JSON. See ../README.md.
+// the responses and watch events, and prints its measurements as JSON. ../go_workloads.py and
+// ../kubernetes_profiles.py explain the method.
 package main
 
 import (

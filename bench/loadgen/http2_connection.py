@@ -184,12 +184,6 @@ class Http2Connection:
         self.out.append(data)
         return True
 
-    def end_request(self, stream: int) -> None:
-        """Half-close a stream once its pending data has been sent."""
-        upload = self._uploads[stream]
-        upload.end = True
-        self._flush_upload(stream, upload)
-
     def send_unary_request(self, block: bytes, message: bytes, sink: DataSink | None = None) -> int:
         """Send a complete unary request of any size, and return the stream ID."""
         stream = self.open_stream(block, sink)
@@ -207,11 +201,6 @@ class Http2Connection:
         self.sinks.pop(stream, None)
         self._uploads.pop(stream, None)
         self._stream_credit.pop(stream, None)
-
-    def count_unsent_bytes(self, stream: int) -> int:
-        """Return the number of request bytes that are blocked by flow control."""
-        upload = self._uploads.get(stream)
-        return 0 if upload is None else len(upload.unsent)
 
     def _flush_upload(self, stream: int, upload: _PendingRequestBody) -> None:
         size = max(0, min(len(upload.unsent), upload.credit, self.window))
