@@ -17,6 +17,7 @@ Reports = dict[str, dict[str, Any]]
 
 SERVERS: Final = {"etcd": "etcd", "kvorum": "Kvorum"}
 THROUGHPUT_REPORTS: Final = ("etcd-benchmark", "kubernetes-requests")
+HEADLINE_REPORTS: Final = ("etcd-benchmark", "python-api")
 TOOL_LABELS: Final = {
     "tool-put-1": "put, 1 client",
     "tool-put-leader": "put to the leader, 1,000 clients",
@@ -57,13 +58,14 @@ EVERYDAY_COLUMNS: Final = {
     "p50_ms": "update, ms",
     "read_p50_ms": "get, ms",
 }
+LISTED_WINS: Final = 5
 TIE_MARGIN: Final = 0.05
 """Smaller differences are noise, as in the benchmark's own report."""
 
 FAILOVER_SECTION: Final = """\
 ## Failover
 
-This is the time from `kill -9` of the leader of three members to the next successful write.
+`--cluster` measures the time from `kill -9` of the leader of three members to the next write.
 Kvorum's followers notice that the process has exited, and start an election early. If the leader's
 machine loses power or its network instead, Kvorum waits for the election timeout, as etcd does.
 
@@ -113,23 +115,25 @@ def get_processor(context: dict[str, Any]) -> str:
 
 def render_headline(reports: Reports) -> str:
     workloads = select_workloads(reports, "tool-")
-    everyday = get_workloads(reports, ["everyday"])
     contexts = [reports[name]["context"] for name in THROUGHPUT_REPORTS]
+    machine = join_distinct(reports[name]["context"]["machine"] for name in HEADLINE_REPORTS)
     return (
-        "With etcd's own `benchmark` tool, Kvorum has"
-        f" **{format_ratio_range(workloads, 'rate')} times the throughput** of"
-        f" etcd {join_distinct(map(get_etcd_version, contexts))},\n"
-        f"and needs **{format_ratio_range(workloads, 'anonymous_mib')} times the memory**,"
-        " not counting mapped files.\n"
-        f"We measured this on {join_distinct(context['date'] for context in contexts)},"
-        " with all members and the tool\n"
-        f"on one machine ({join_distinct(context['machine'] for context in contexts)})."
-        " With more cores, we expect etcd to be faster.\n"
+        f"On one machine ({machine}), a Python call takes"
+        f" **{get_mean_python_ratio(reports):.2f} times as long** on average\n"
+        "as with a Redis that syncs every write. With etcd's own `benchmark` tool, Kvorum has\n"
+        f"**{format_ratio_range(workloads, 'rate')} times the throughput** of"
+        f" etcd {join_distinct(map(get_etcd_version, contexts))}, and needs"
+        f" **{format_ratio_range(workloads, 'anonymous_mib')} times the memory**.\n"
+        "With more cores, we expect etcd to be faster."
+    )
+
+
+def render_ordinary_rates(reports: Reports) -> str:
+    everyday = get_workloads(reports, ["everyday"])
+    return (
         "When idle or at ordinary rates, Kvorum needs"
-        f" {format_ratio_range(everyday, 'member_percent')}"
-        f" times etcd's CPU time and {format_ratio_range(everyday, 'member_mib')} times its memory."
-        "\nThe highest memory ratio is that of an empty store.\n"
-        f"{summarize_request_kinds(reports)}"
+        f" {format_ratio_range(everyday, 'member_percent')} times etcd's CPU time"
+        f" and {format_ratio_range(everyday, 'member_mib')} times its memory."
     )
 
 
@@ -141,33 +145,15 @@ def get_cpu_ratios(reports: Reports) -> dict[str, float]:
     return dict(sorted(ratios.items(), key=lambda item: -item[1]))
 
 
-def summarize_request_kinds(reports: Reports) -> str:
-    ratios = get_cpu_ratios(reports).values()
-    mean, wins = statistics.geometric_mean(ratios), sum(r > 1 + TIE_MARGIN for r in ratios)
-    return (
-        f"Over {len(ratios)} kinds of requests, it needs {mean:.1f} times etcd's CPU time on"
-        f" average, but etcd wins {wins} of them, by a factor of up to {max(ratios):.1f}."
-    )
-
-
 def render_etcd_wins(reports: Reports) -> str:
     ratios = get_cpu_ratios(reports)
     wins = [f"{name} ({ratio:.1f})" for name, ratio in ratios.items() if ratio > 1 + TIE_MARGIN]
     return (
-        f"**etcd needs less CPU time for {len(wins)} of {len(ratios)} kinds:** {'; '.join(wins)}."
+        f"Over {len(ratios)} kinds of requests, Kvorum needs"
+        f" {statistics.geometric_mean(ratios.values()):.1f} times etcd's CPU time on average."
+        f" **It needs more for {len(wins)} kinds.** The highest ratios are:"
+        f" {'; '.join(wins[:LISTED_WINS])}."
     )
-
-
-def render_request_kinds(reports: Reports) -> str:
-    rows, previous_group = [], ""
-    for kind in get_workloads(reports, ["requests"]):
-        if kind["title"] != previous_group:
-            previous_group = kind["title"]
-            rows.append([f"**{previous_group}**", "", "", "", ""])
-        ratios = (f"{kind['ratios'][metric]:.2f}" for metric in ("cpu_ms", "seconds"))
-        rows.append([kind["name"], *format_metric(kind, "cpu_ms"), *ratios])
-    header = ["kind", "etcd's CPU, ms", "Kvorum's CPU, ms", "CPU ratio", "duration ratio"]
-    return format_table(header, rows, numeric=4)
 
 
 def render_charts(reports: Reports) -> dict[str, str]:
@@ -203,13 +189,14 @@ def build_overview_row(workloads: list[Workload], metric: str) -> list[str]:
     higher = sum(workload["ratios"][metric] > 1 + TIE_MARGIN for workload in workloads)
     lower = sum(workload["ratios"][metric] < 1 - TIE_MARGIN for workload in workloads)
     wins = (lower, higher) if metric == "rate" else (higher, lower)
-    counts = (f"{count} of {len(workloads)}" for count in wins)
-    return [OVERVIEW_METRICS[metric], format_ratio_range(workloads, metric), *counts]
+    return [OVERVIEW_METRICS[metric], format_ratio_range(workloads, metric), *map(str, wins)]
 
 
 def render_overview(reports: Reports) -> str:
-    rows = [build_overview_row(get_workloads(reports), metric) for metric in OVERVIEW_METRICS]
-    return format_table(["", "Kvorum ÷ etcd", "etcd wins", "Kvorum wins"], rows, numeric=3)
+    workloads = get_workloads(reports)
+    rows = [build_overview_row(workloads, metric) for metric in OVERVIEW_METRICS]
+    title = f"{len(workloads)} workloads"
+    return format_table([title, "Kvorum ÷ etcd", "etcd wins", "Kvorum wins"], rows, numeric=3)
 
 
 def render_workloads(workloads: list[Workload], columns: dict[str, str] = FULL_LOAD_COLUMNS) -> str:
@@ -297,73 +284,80 @@ def select_python_features(reports: Reports, *, is_headline: bool) -> list[Workl
     return [one for one in reports["python-api"]["features"] if one["is_headline"] == is_headline]
 
 
-def get_python_ratio(feature: Workload, metric: str) -> float:
-    return float(feature["kvorum_us"][metric] / feature["peer_us"][metric])
+def get_python_ratio(feature: Workload) -> float:
+    return float(feature["kvorum_us"]["wall"] / feature["peer_us"]["wall"])
+
+
+def get_mean_python_ratio(reports: Reports) -> float:
+    features = select_python_features(reports, is_headline=True)
+    return statistics.geometric_mean(map(get_python_ratio, features))
 
 
 def render_python_features(reports: Reports, *, is_headline: bool) -> str:
     rows = [
         [
             feature["name"],
-            *(f"{feature[side]['wall']:,.0f}" for side in ("kvorum_us", "peer_us")),
-            *(f"{get_python_ratio(feature, metric):.2f}" for metric in ("wall", "cpu")),
+            f"{feature['kvorum_us']['wall']:,.0f}",
+            f"{get_python_ratio(feature):.2f}",
         ]
         for feature in select_python_features(reports, is_headline=is_headline)
     ]
-    header = ["feature", "Kvorum, µs", "Redis, µs", "ratio", "CPU ratio of all processes"]
-    return format_table(header, rows, numeric=4)
-
-
-def render_python_headline(reports: Reports) -> str:
-    features = select_python_features(reports, is_headline=True)
-    mean = statistics.geometric_mean(get_python_ratio(feature, "wall") for feature in features)
-    return (
-        f"In the geometric mean, a call takes **{mean:.2f} times as long** as with Redis.\n\n"
-        + render_python_features(reports, is_headline=True)
-    )
+    return format_table(["call", "µs", "Kvorum ÷ Redis"], rows, numeric=2)
 
 
 def render_commands(reports: Reports) -> str:
-    rows = [
-        [
-            f"`{command['name'].partition(': ')[2]}`",
-            command["title"],
-            *format_metric(command, "wall_ms"),
-            f"{command['ratios']['wall_ms']:.1f}",
-        ]
-        for command in get_workloads(reports, ["commands"])
-    ]
-    return format_table(["command", "store", "etcd, ms", "Kvorum, ms", "ratio"], rows, numeric=3)
+    """Summarize the commands on the first and smallest store, and tabulate those on the others."""
+    stores: dict[str, dict[str, Workload]] = defaultdict(dict)
+    for command in get_workloads(reports, ["commands"]):
+        stores[command["title"]][command["name"].partition(": ")[2]] = command
+    short = list(stores.pop(next(iter(stores))).values())
+    times = [command["summary"]["kvorum"]["wall_ms"]["median"] for command in short]
+    rows: dict[str, list[str]] = defaultdict(list)
+    for commands in stores.values():
+        for name, command in commands.items():
+            _, time = format_metric(command, "wall_ms")
+            rows[f"`{name}`"].append(f"{time} ({command['ratios']['wall_ms']:.1f})")
+    table = format_table(
+        ["command", *stores], ([name, *cells] for name, cells in rows.items()), numeric=len(stores)
+    )
+    return (
+        f"A short command, such as `put` or `member list`, takes {min(times):.0f} to"
+        f" {max(times):.0f} ms, which is {format_ratio_range(short, 'wall_ms')} times as long as"
+        " with `etcdctl`. For longer ones, the table has milliseconds, and the ratio to etcd's"
+        f" tool in parentheses.\n\n{table}"
+    )
 
 
-def describe_run(context: dict[str, Any]) -> list[str]:
-    return [
-        context["date"],
-        f"`{context['commit']}`" + ("" if context["compiled"] else ", **not compiled**"),
-        get_processor(context),
-        get_etcd_version(context),
-        str(context["settings"].get("rounds", 1)),
-        f"{context['fdatasync_ms']:.2f}",
-    ]
+def describe_machine(context: dict[str, Any]) -> str:
+    template = "{machine}, {memory_gib} GiB of memory, {filesystem}, Python {python}"
+    return f"{get_processor(context)}, {template.format_map(context)}"
+
+
+def describe_run(context: dict[str, Any]) -> str:
+    warning = "" if context["compiled"] else ", **not compiled**"
+    return f"{context['date']}, commit `{context['commit']}`{warning}"
 
 
 def render_sources(reports: Reports) -> str:
-    template = "{machine}, {memory_gib} GiB of memory, {filesystem}, Python {python}"
-    machines = join_distinct(template.format_map(report["context"]) for report in reports.values())
-    rows = [
-        [f"[{name}](../results/bench/{name}.json)", *describe_run(report["context"])]
-        for name, report in reports.items()
-    ]
-    header = ["file", "date", "commit", "processor", "etcd", "rounds", "disk sync, ms"]
-    return f"Measured on {machines}.\n\n{format_table(header, rows, numeric=2)}"
+    contexts = [report["context"] for report in reports.values()]
+    syncs = [context["fdatasync_ms"] for context in contexts]
+    links: dict[str, list[str]] = defaultdict(list)
+    for name, report in reports.items():
+        links[describe_run(report["context"])].append(f"[{name}](../results/bench/{name}.json)")
+    return (
+        f"Measured on {join_distinct(map(describe_machine, contexts))}, with disk syncs of"
+        f" {min(syncs):.2f} to {max(syncs):.2f} ms, against"
+        f" etcd {join_distinct(filter(None, map(get_etcd_version, contexts)))}.\n\n"
+    ) + "\n".join(f"- {run}: {', '.join(links[run])}" for run in sorted(links))
 
 
 def render_performance_blocks(reports: Reports) -> dict[str, str]:
     return {
         "headline": render_headline(reports),
         "overview": render_overview(reports),
+        "ordinary-rates": render_ordinary_rates(reports),
         "etcd-wins": render_etcd_wins(reports),
-        "python": render_python_headline(reports),
+        "python": render_python_features(reports, is_headline=True),
     }
 
 
@@ -371,7 +365,6 @@ def render_reference_blocks(reports: Reports) -> dict[str, str]:
     return {
         "python-further": render_python_features(reports, is_headline=False),
         "commands": render_commands(reports),
-        "requests": render_request_kinds(reports),
         "tool": render_workloads(select_workloads(reports, "tool-")),
         "kubernetes-requests": render_workloads(select_workloads(reports, "k8s-")),
         "everyday": render_workloads(get_workloads(reports, ["everyday"]), EVERYDAY_COLUMNS),

@@ -30,7 +30,7 @@ SHARED_COLUMNS: Final = {
     "longest_put_ms": "longest put, ms",
     "peak_anonymous_mib": "memory, MiB",
 }
-LARGE_COLUMNS: Final = SHARED_COLUMNS | {"written_mib": "written, MiB", "failed": "failed puts"}
+LARGE_COLUMNS: Final = SHARED_COLUMNS | {"failed": "failed puts"}
 COLD_COLUMNS: Final = SHARED_COLUMNS | {"member_read_mib": "read, MiB"}
 DETAILS: Final = {
     "seconds": {"cpu_seconds": "CPU: {}", "start_seconds": "start: {}"},

@@ -23,6 +23,11 @@ def _convert_prose(text: str) -> str:
     return re.sub(r"--\w[\w=-]*", r"`\g<0>`", escaped)
 
 
+def format_list(items: Iterable[str]) -> str:
+    """Format a bulleted list. An item's further lines are indented, so it can contain a list."""
+    return "\n".join("- " + item.replace("\n", "\n    ") for item in items)
+
+
 def format_table(header: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
     return "\n".join(map(_format_row, [header, ["---"] * len(header), *rows]))
 

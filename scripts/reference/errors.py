@@ -9,7 +9,7 @@ from importlib import import_module
 from kvorum.client import errors
 from kvorum.common.errors import EtcdError
 from kvorum.http2.core.grpc_headers import RpcError
-from scripts.reference.common import SOURCE_DIR, format_table, to_markdown
+from scripts.reference.common import SOURCE_DIR, format_list, to_markdown
 
 
 def render() -> Iterator[str]:
@@ -26,13 +26,13 @@ def _render_exception(
     yield to_markdown(exception.__doc__ or "")
     for base in exception.__bases__[1:]:
         yield f"You can also catch it as `{base.__name__}`."
-    rows = [
-        (to_markdown(cause.message), cause.code.name)
+    messages = [
+        f"{to_markdown(cause.message)} (`{cause.code.name}`)"
         for cause in causes
         if _get_exception_for_write(cause) is exception
     ]
-    if rows:
-        yield format_table(("server's message", "gRPC status"), rows)
+    if messages:
+        yield format_list(messages)
 
 
 def _get_exception_for_write(cause: type[EtcdError]) -> type[errors.Error]:

@@ -11,23 +11,16 @@ from kvorum.config import value_types
 from kvorum.config.feature_gates import FEATURE_GATES
 from kvorum.config.flag_parser import IGNORED_FLAGS
 from kvorum.config.server_config import all_settings, get_settings_by_flag
-from kvorum.config.setting_spec import SettingSpec, flag_to_env_name
-from scripts.reference.common import format_table, to_markdown
+from kvorum.config.setting_spec import SettingSpec
+from scripts.reference.common import format_list, to_markdown
 
-TYPE_NAMES: Final = {
-    value_types.STRING: "string",
-    value_types.BOOL: "boolean",
-    value_types.INT: "integer",
-    value_types.UINT: "integer",
-    value_types.UINT32: "integer",
-    value_types.DURATION: "duration",
-    value_types.URLS: "list of URLs",
-    value_types.STRINGS: "list",
-    value_types.STRING_SET: "list",
-    value_types.HOSTS: "list",
-    value_types.ORIGINS: "list",
-    value_types.GATES: "list",
-}
+LIST_TYPES: Final = (
+    value_types.STRINGS,
+    value_types.STRING_SET,
+    value_types.HOSTS,
+    value_types.ORIGINS,
+)
+"""The types of lists. Descriptions of URLs and feature gates already say that there are several."""
 
 
 def render() -> Iterator[str]:
@@ -44,8 +37,10 @@ def _render_setting(setting: SettingSpec) -> Iterator[str]:
     yield f"### `--{setting.name}`" if setting.is_flag else f"### `{setting.yaml_path}`"
     text = re.sub(r"`[^`]*`|\w+(-\w+)+", _link_flag, to_markdown(setting.text))
     yield f"**Deprecated.** {text}" if setting.deprecated else text
-    yield " · ".join(_list_properties(setting))
+    if properties := ". ".join(_list_properties(setting)):
+        yield properties + "."
     if setting.kind is value_types.GATES:
+        yield "The gates and their defaults are:"
         yield _format_feature_gates()
 
 
@@ -55,25 +50,23 @@ def _link_flag(match: re.Match[str]) -> str:
 
 
 def _list_properties(setting: SettingSpec) -> Iterator[str]:
+    """Yield what the description does not say. The default shows the type of a value."""
     if isinstance(setting.kind, value_types.ChoiceType):
-        yield "**Values:** " + ", ".join(f"`{choice}`" for choice in setting.kind.choices)
-    else:
-        yield f"**Type:** {TYPE_NAMES[setting.kind]}"
-    default = setting.effective or setting.kind.to_text(setting.default)
-    yield f"**Default:** `{default}`" if default else "**Default:** empty"
+        yield "Values: " + ", ".join(f"`{choice}`" for choice in setting.kind.choices)
+    elif setting.kind in LIST_TYPES:
+        yield "A list"
+    if default := setting.effective or setting.kind.to_text(setting.default):
+        yield f"Default: `{default}`"
     if not setting.is_flag:
         yield "Only in the configuration file"
-        return
-    yield f"**Variable:** `{flag_to_env_name(setting.name)}`"
-    if not setting.yaml_path:
+    elif not setting.yaml_path:
         yield "Not in the configuration file"
     elif setting.yaml_path != setting.name:
-        yield f"**YAML key:** `{setting.yaml_path}`"
+        yield f"YAML: `{setting.yaml_path}`"
 
 
 def _format_feature_gates() -> str:
-    rows = (
-        (f"`{gate.name}`", gate.stage.lower(), str(gate.default).lower(), gate.description)
+    return format_list(
+        f"`{gate.name}={str(gate.default).lower()}` ({gate.stage.lower()}): {gate.description}"
         for gate in FEATURE_GATES.values()
     )
-    return format_table(("gate", "stage", "default", "effect"), rows)

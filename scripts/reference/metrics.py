@@ -9,7 +9,7 @@ from kvorum.common.metrics.definitions import AutopilotMetrics, BackupMetrics, M
 from kvorum.common.metrics.types import MetricFamily
 from kvorum.member.api.http.prometheus_exposition import MetricsHandler
 from kvorum.member.api.http.queue_metrics import QueueMetrics
-from scripts.reference.common import format_table, to_markdown
+from scripts.reference.common import format_list, to_markdown
 
 SECTIONS: Final = {
     "Server": ("etcd_server_", "etcd_cluster_", "etcd_debugging_"),
@@ -32,8 +32,7 @@ NOTES: Final = {
     " reports these.",
     "Autopilot": "Only members that run the [autopilot](../operations/monitoring.md#the-autopilot)"
     " report these.",
-    "Queues": "Members report these at `/metrics/queues`, for Celery and `Queue`. See"
-    " [Watch your queues](../operations/backlog.md).",
+    "Queues": "Members report these at `/metrics/queues`, for Celery and `Queue`.",
     "gRPC proxy": "The [proxy](../operations/proxies.md) reports these at `/proxy/metrics`."
     " On a member, they are always 0.",
     "v2 store": "Kvorum has no v2 store, so these are 0 or absent.",
@@ -46,8 +45,7 @@ def render() -> Iterator[str]:
         yield f"## {section}"
         if section in NOTES:
             yield NOTES[section]
-        rows = (_build_row(family) for family in families if _find_section(family.name) == section)
-        yield format_table(("metric", "description"), rows)
+        yield format_list(_describe(one) for one in families if _find_section(one.name) == section)
 
 
 def _list_families() -> list[MetricFamily[Any]]:
@@ -69,7 +67,6 @@ def _find_section(name: str) -> str:
     return max(matches)[1]
 
 
-def _build_row(family: MetricFamily[Any]) -> tuple[str, str]:
-    labels = ", ".join(f"`{label}`" for label in family.labels)
-    text = to_markdown(family.help) + (f" Labels: {labels}." if labels else "")
-    return f"`{family.name}`", f"*{family.kind.capitalize()}.* {text}"
+def _describe(family: MetricFamily[Any]) -> str:
+    labels = "{" + ",".join(family.labels) + "}" if family.labels else ""
+    return f"`{family.name}{labels}` ({family.kind}): {to_markdown(family.help)}"

@@ -12,7 +12,7 @@ import pytest
 
 from kvorum import client
 from kvorum.cli.server.main import COMMANDS
-from scripts.reference import PAGES_DIR, RENDERERS, render_page
+from scripts.reference import MARKER, PAGES_DIR, RENDERERS, render_page
 from scripts.reference.common import SOURCE_DIR
 
 
@@ -35,19 +35,20 @@ def test_page_is_up_to_date(page: str) -> None:
 
 def test_every_setting_is_listed() -> None:
     declared = find_in_sources("config", r"= setting\(")
-    assert len(find_on_page("flags.md", r"\*\*Default:")) == len(declared)
+    generated = (PAGES_DIR / "flags.md").read_text().partition(MARKER)[2]
+    assert generated.count("\n### ") == len(declared) - 1  # the introduction has --config-file
 
 
 def test_every_command_and_its_flags_are_listed() -> None:
-    words = " ".join(find_on_page("commands.md", r"^### `(.*)`")).split()
+    words = " ".join(find_on_page("commands.md", r"^(?:### |- \*\*)`(.*?)`")).split()
     assert {*COMMANDS, *find_in_sources("cli", r'Command\(\s*"([\w-]+)')} <= set(words)
     flags = find_in_sources("cli", r'(?:Flag\(\s*"|add_argument\(\s*"--)([\w-]+)"')
-    assert set(flags) - set(find_on_page("commands.md", r"^\| `(?:-\w, )?--([\w-]+)")) == {"help"}
+    assert set(flags) - set(find_on_page("commands.md", r"^ *- `(?:-\w, )?--([\w-]+)")) == {"help"}
 
 
 def test_every_metric_is_listed() -> None:
     declared = find_in_sources("", r'\.(?:counter|gauge|histogram)(?:_family)?\(\s*"(\w+)"')
-    assert set(declared) <= set(find_on_page("metrics.md", r"^\| `(\w+)`"))
+    assert set(declared) <= set(find_on_page("metrics.md", r"^- `(\w+)"))
 
 
 def test_every_client_error_is_listed() -> None:
