@@ -79,7 +79,6 @@ theme:
       toggle: { icon: material/weather-sunny, name: Light }
 
 extra_css: [assets/pages.css]
-extra_javascript: [assets/diagrams.js]
 
 plugins:
   - search
@@ -108,9 +107,7 @@ markdown_extensions:
   - pymdownx.highlight: { default_lang: sh, pygments_lang_class: true }
   - pymdownx.quotes: { callouts: true } # boxes, as GitHub has them
   - pymdownx.snippets: { base_path: ., check_paths: true } # includes files from examples/
-  - pymdownx.superfences:
-      # With the class "mermaid", the theme would load Mermaid from another host.
-      custom_fences: [{ name: mermaid, class: diagram }]
+  - pymdownx.superfences
   - scripts.repository_links:RepositoryLinkExtension
   - tables
   - toc:

@@ -25,9 +25,4 @@ class RepositoryLinkExtension(Extension):
 
 class _LinkRewriter(Preprocessor):
     def run(self, lines: list[str]) -> list[str]:
-        return [
-            # The links of ARCHITECTURE.md start at the root, but docs/internals/ includes it.
-            FILE_LINK.sub(r"\1", line).replace("](docs/", "](../")
-            for line in lines
-            if not SOURCE_LINE.fullmatch(line)
-        ]
+        return [FILE_LINK.sub(r"\1", line) for line in lines if not SOURCE_LINE.fullmatch(line)]

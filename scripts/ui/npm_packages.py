@@ -1,5 +1,5 @@
-"""Install the npm packages that are needed to check the dashboard and to build the documentation.
-They are stored in the project's virtual environment."""
+"""Install the npm packages that are needed to check the dashboard. They are stored in the
+project's virtual environment."""
 
 from __future__ import annotations
 

@@ -9,7 +9,6 @@
 - A ``text`` or ``json`` block must match the output of the last example or the named terminal.
 - If a table has a ``new code`` column, the code in that column is run row by row.
 - An ``--8<-- "examples/..."`` include is skipped, because those programs have their own tests.
-- A ``mermaid`` block is skipped, because tests/e2e/ui/test_site_diagrams.py renders it.
 
 Any other block is an error, because it would go untested.
 """
@@ -78,7 +77,7 @@ def extract_doc_examples(page: Path) -> list[DocExample]:
                 for i, snippet in enumerate(code)
                 if snippet
             ]
-        elif match["language"] != "mermaid":
+        else:
             examples.append(
                 DocExample(match["language"], match["terminal"] or "", match["text"], line)
             )

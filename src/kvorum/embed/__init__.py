@@ -21,7 +21,7 @@ locked while the member runs. Relative paths are resolved once, so the applicati
 working directory afterwards.
 
 A member of `run`, `start` or `Member` opens no port for other members, and refuses to add any,
-unless you pass ``listen_peer_urls``, ``initial_advertise_peer_urls``, ``initial_cluster`` or
+unless you pass ``listen_peer_urls=``, ``initial_advertise_peer_urls=``, ``initial_cluster=`` or
 discovery settings. To grow it into a cluster later, start it with ``listen_peer_urls``, and set the
 same URL with ``kvorumctl member update``.
 

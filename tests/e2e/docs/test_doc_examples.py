@@ -23,15 +23,12 @@ from tests.harness.user_project import ROOT, TempUserProject, parse_pytest_summa
 
 DOC_PAGES: Final = (ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md")))
 TESTED_ELSEWHERE: Final = {
-    "backlog.md": "covered by tests/integration/sidecar/insight/test_queues_and_locks.py",
     "backups.md": "covered by tests/integration/backup and tests/e2e/backup",
     "README.md": "only `make run` and build commands",
-    "compose.md": "tests/e2e/local/test_compose_example.py runs its programs",
-    "helm.md": "covered by tests/kubelet",
+    "kubernetes.md": "covered by tests/kubelet",
     "install.md": "covered by tests/e2e/packaging",
     "instances.md": "the commands for Kubernetes are covered by tests/kubelet",
     "kvorumctl.md": "tests/integration/cli/ctl covers it",
-    "members.md": "covered by tests/e2e/docs/test_operating_guide.py",
     "monitoring.md": "covered by tests/e2e/docs/test_operating_guide.py",
     "setup.md": "covered by tests/e2e/docs/test_operating_guide.py",
     "troubleshooting.md": "covered by tests/e2e/docs/test_operating_guide.py",
@@ -81,11 +78,9 @@ def test_page_can_be_read_in_a_clone(page: Path) -> None:
     assert [link for link in links if not (ROOT / link).exists()] == []
 
 
-# `make torch` tests the PyTorch page, and tests/interop/heavy_clients the load balancers.
+# `make torch` tests the PyTorch page.
 RUNNABLE_PAGES: Final = [
-    page
-    for page in DOC_PAGES
-    if extract_doc_examples(page) and page.name not in ("pytorch.md", "load-balancers.md")
+    page for page in DOC_PAGES if extract_doc_examples(page) and page.name != "pytorch.md"
 ]
 
 
