@@ -187,7 +187,8 @@ def join(
     instance's `address` behind NAT, or if several of the addresses belong to this machine.
 
     `secret` is the same random text of at least 20 characters for all instances, and gives full
-    access to the cluster. It is never sent, stored, logged or put on a command line.
+    access to the cluster. Repetitions and sequences such as ``abc`` can make it too weak to be
+    accepted. It is never sent, stored, logged or put on a command line.
     `fallback_secrets` are accepted, too, so that the secret can be changed in rolling deployments.
     The application logs in as the user ``kvorum``, so members refuse to delete that user, to take
     away its role, or to change its password.
@@ -224,7 +225,7 @@ def join(
     logger "kvorum.join" warns about what is missing. It also reports failing backups, and changes
     of members at the level INFO. A member is ready once it votes, is up to date, and has been
     reached by all members that serve. An instance without a member is ready once all members are
-    running, so it waits up to `replace_after` seconds if one is down.
+    running, even if they cannot reach it. It waits up to `replace_after` seconds if one is down.
 
     The client is closed at the end of its ``with`` block, or when the program exits. If no other
     process uses the member, it then hands over to an instance without one, if there is any, which
