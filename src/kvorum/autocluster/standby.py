@@ -1,5 +1,10 @@
 """Runs while a node has no member: finds or creates a cluster, and then waits to be added to it.
-`bootstrap_protocol` and `diagnosis` make the decisions."""
+`bootstrap_protocol` and `diagnosis` make the decisions.
+
+If the cluster has one member and is meant to grow, a new node with ``wait=False`` is not ready
+until the cluster has grown, or a minute has passed. That keeps a deployment from restarting the
+only member too early.
+"""
 
 from __future__ import annotations
 

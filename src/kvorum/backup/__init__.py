@@ -38,7 +38,8 @@ a checksum of revision LAST, which members compare with their own history.
 
 Times come from the clock of the member that takes the backups, and are accurate to within two
 seconds. Backups with future dates do not displace others, and the store's clock decides which are
-old enough to delete. Names have up to 246 characters.
+old enough to delete. Names have up to 246 characters, so a ``file://`` archive needs a file system
+that allows file names of that length.
 
 ``foreign_objects.py`` recognizes the names of other releases, and `kvorum.upgrade` converts earlier
 ones.

@@ -23,4 +23,8 @@ These rules make a member fast in Python:
 So that no client delays the others, every request is either short or runs in steps
 (`kvorum.common.scheduler`). docs/internals/requests.md and docs/internals/storage.md have the
 design as a whole.
+
+To size a disk, allow about two reads for each key that is not in the page cache. If the database is
+not cached, a snapshot reads it twice. The log takes 130 MB at first, and about 400 MB later, even
+for a small store.
 """

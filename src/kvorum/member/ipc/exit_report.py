@@ -1,5 +1,9 @@
 """A member's exit report, which says why it stopped. The same JSON is stored in its data directory
-and sent to the other members."""
+and sent to the other members.
+
+A member leaves a report even if its disk is full. ``kvorumctl doctor`` and the dashboard show it
+until the member is started again.
+"""
 
 from __future__ import annotations
 
