@@ -14,6 +14,9 @@ watches share one. If a server or proxy limits the streams per connection, the c
 connections for watches and renewals. Other calls of an `AsyncClient` wait for a free stream, which
 counts toward their timeout.
 
+After its first successful call, the client also knows the members that you did not list. Before it
+uses an address that a member advertises, it checks that the server there has the same cluster ID.
+
 With a password, the client logs in once for all calls, and again whenever its token is refused.
 With several servers, a login gets half of the timeout, like a read. If that is too short, the call
 fails, and the login continues for the next call.

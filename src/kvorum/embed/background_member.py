@@ -94,8 +94,9 @@ def start(
     can use the member if you register them after calling this function.
 
     After a fork, the member stays in the parent. The child can connect to ``client_url``, and
-    cannot stop the member. It can run its own member, but not with a directory that was in use at
-    the fork. If your application daemonizes, start the member afterwards.
+    cannot stop the member. It holds none of the member's ports or locks, so the parent can restart
+    the member while the child runs. The child can run its own member, but not with a directory that
+    was in use at the fork. If your application daemonizes, start the member afterwards.
 
     The member cannot run under ``python -O``, gevent or eventlet, so do not monkey-patch Python
     after starting it. Its worker processes exit when it stops.

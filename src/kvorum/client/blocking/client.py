@@ -296,7 +296,7 @@ class Client(Generic[V]):
         in `put`.
 
         The keys are written in several batches. If the call fails, some of them may have been
-        written.
+        written. Each batch is sent only after the previous one has succeeded, so there is no gap.
         """
         return self._transport.run(BatchPutWriter(self._view, pairs, lease).write_all())
 
@@ -594,7 +594,8 @@ class Client(Generic[V]):
         block.
 
         This keeps waiting through outages. It raises Unavailable if `timeout` passes during one, or
-        if this client has never reached a server.
+        if this client has never reached a server. After an outage that lasts longer than `ttl`, the
+        caller continues at the end of the queue.
 
         An application that freezes for longer than `ttl` loses the lock, but does not notice until
         it continues. To prevent late writes, pass ``when=lock`` to `commit`, or have other stores
@@ -642,14 +643,16 @@ class Client(Generic[V]):
         """Return a handle immediately, and call ``function(lead)`` in the background each time this
         process becomes the leader. The function must return once ``lead.sleep(seconds)`` returns
         False, or a loop over ``lead.every(seconds)`` ends. If it returns earlier, this process
-        remains the leader, and does not call it again.
+        remains the leader, and the function is not called again until the leader changes.
 
         After an exception, a lost leadership or a server error, the client logs the cause, backs
         off for 0.5 to about 30 seconds, and campaigns again, but never while the previous call is
-        still running.
+        still running. It also keeps trying while the quota is full. Its messages go to the logger
+        "kvorum.client".
 
         Stopping the job or closing the client signals the function, and releases the leadership
-        after it has returned. After `stop_timeout` seconds, the lease is left to expire instead.
+        after it has returned. The function can use the client until then. After `stop_timeout`
+        seconds, the lease is left to expire instead.
 
         The function runs in its own thread. The job also stops when the application exits.
 

@@ -51,7 +51,8 @@ class KvorumJobStore(BaseJobStore):  # type: ignore[misc]
     """Store jobs as JSON at `url`, which can also be a client. Without it, the environment
     variables apply, as for ``Client()``. The keys are under ``apscheduler/``, after any prefix of
     the client or URL. In APScheduler's configuration, this store is
-    ``{"type": "kvorum", "allow": ["tasks"]}``.
+    ``{"type": "kvorum", "allow": ["tasks"]}``. The client can be blocking or async, such as the one
+    from ``embed.join_async``.
 
     `allow` lists the modules, or references such as ``myapp.reports:Report.build``, that jobs may
     call. Allowing a module allows the functions defined at its top level, including private ones,

@@ -102,7 +102,8 @@ class AsyncQueue(Generic[V]):
 
     The delay is measured by a key that expires, so in a cluster, a restart or a new leader can
     extend it. An attempt does not count if the worker is cancelled before its block starts, but it
-    can count if the worker dies then. Each attempt stores the job once more in the history.
+    can count if the worker dies then. Each attempt stores the job once more in the history, so
+    leave space for that in the quota.
 
     A job can be done twice, for example if a worker freezes for longer than ``ttl``. Make sure that
     this does no harm, or prevent late writes as described in `Claim`.
