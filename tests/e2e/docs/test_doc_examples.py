@@ -101,7 +101,7 @@ def test_examples_behave_as_documented(
             monkeypatch.setenv(name, value)
         connect = f'connect-to = "localhost:2379:{member.endpoint}"\n'
         (tmp_path / ".curlrc").write_text(connect)
-        env |= {"CURL_HOME": str(tmp_path), "PYTHONUNBUFFERED": "1"}
+        env |= {"CURL_HOME": str(tmp_path), "HOME": str(tmp_path), "PYTHONUNBUFFERED": "1"}
         runner = DocExampleRunner(project.directory, project.environment | env)
         try:
             runner.run_page(page)
