@@ -182,9 +182,10 @@ def join(
     """Form a cluster with the other instances of this application, and return a client for it.
 
     `instances` has one ``host`` or ``host:port`` for each instance, as a list or separated by
-    commas, or is a single DNS name for all of them. Each instance uses three consecutive ports, by
-    default 2379 for clients, 2380 for members, and 2381 for finding the others. Pass this
-    instance's `address` behind NAT, or if several of the addresses belong to this machine.
+    commas, or is a single DNS name that returns the IP addresses of all instances. Each instance
+    uses three consecutive ports, by default 2379 for clients, 2380 for members, and 2381 for
+    finding the others. Pass this instance's `address` behind NAT, or if several of the addresses
+    belong to this machine.
 
     `secret` is the same random text of at least 20 characters for all instances, and gives full
     access to the cluster. Repetitions and sequences such as ``abc`` can make it too weak to be
