@@ -7,7 +7,8 @@ ensures that the page runs only its own code, and that other pages cannot embed 
 Without a diagnosis for seven seconds, the Overview calls the state unknown. It knows the database's
 growth after ten minutes, or earlier if the database is about to fill. Suggested commands are quoted
 for bash and zsh. The editor keeps a draft until the page is reloaded, and if saving times out, it
-is safe to save again.
+is safe to save again. Statistics use only the first 256 bytes and 12 parts of a key, and the first
+100 characters of a user name.
 
 The page can do nothing that another client cannot. Its token and unsaved edits are only in memory,
 so there are no cookies that other pages could use. Requests from other websites are rejected by

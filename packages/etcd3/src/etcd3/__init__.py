@@ -31,6 +31,16 @@ Differences from python-etcd3 0.12.0
       2 GiB.
     - ``snapshot`` first saves and verifies a temporary file, which needs disk space.
     - ``channel``, ``kvstub`` and the other gRPC objects do not exist.
+
+Installation
+    python-etcd3 would overwrite this package's files, so remove ``etcd3`` from your requirements,
+    including extras that install it, such as ``APScheduler[etcd]``. APScheduler's ``EtcdJobStore``
+    then works unchanged. If the files were overwritten, run ``pip uninstall etcd3 kvorum-etcd3``
+    before you install this package again.
+
+    If another library requires ``etcd3`` and you use uv, set
+    ``override-dependencies = ["etcd3; sys_platform == 'never'"]`` under ``[tool.uv]``. With pip,
+    install an empty package named ``etcd3``, as this package's README shows.
 """
 
 from etcd3 import etcdrpc

@@ -136,6 +136,8 @@ def local(
       a power cut, or a reboot that sets the clock back, keys live for at most one more ``ttl``.
     - If the member crashes, holders keep their locks, unless its restart takes most of their
       ``ttl``. A lock that was released meanwhile is free once the member is back.
+    - While the member restarts or moves to another container, the client's calls wait, but
+      ``kvorumctl`` fails and reports that the store is stopped.
     - If the directory is deleted, the client's calls raise InvalidRequest, and its locks are lost.
       New processes get an empty store.
     - A copy of the directory is a separate store, in which nobody holds a lock. Stop the store
@@ -216,6 +218,11 @@ def join(
     an error, and so is a ``file://`` directory that does not exist. A restored cluster serves only
     once its own first backup is in `backup_to`. If all directories are deleted under a running
     application, restart it to restore the backups.
+
+    If instances lose their directories one after another, they restore once every listed instance
+    and every member that they know of responds, and none has a database or a log, even a damaged
+    one. They restore only the cluster that they remember, or one that has replaced it. If an old
+    volume returns later, its instance waits and keeps the data.
 
     To clone a cluster, start empty instances with their own list and `secret`, the original's
     archive as `restore_from`, its secret in `fallback_secrets`, and another archive as `backup_to`.
