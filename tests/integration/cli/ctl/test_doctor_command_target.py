@@ -58,3 +58,12 @@ def test_advice_to_start_names_directory() -> None:
     invocation = Mock(explicit_flags={OTHER_MEMBERS_KEY: []})
     add_target_to_commands(diagnosis, invocation, {"KVORUM_DIR": "/srv/my data"})
     assert "`KVORUM_DIR='/srv/my data' kvorum up`" in diagnosis.findings[0].figures
+
+
+def test_command_for_another_machine_gets_no_directory():
+    text = "Run `kvorumctl doctor`, then `kvorumctl recover` on 10.0.0.2."
+    diagnosis = pb.DiagnoseResponse(findings=[pb.Finding(figures=text)])
+    invocation = Mock(explicit_flags={OTHER_MEMBERS_KEY: []})
+    add_target_to_commands(diagnosis, invocation, {"KVORUM_DIR": "/srv"})
+    expected = "Run `KVORUM_DIR=/srv kvorumctl doctor`, then `kvorumctl recover` on 10.0.0.2."
+    assert diagnosis.findings[0].figures == expected

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 from collections.abc import Iterator, Mapping
 from typing import Final
 
@@ -14,6 +15,8 @@ from kvorum.pb import insightpb as pb
 from kvorum.sidecar.insight.rules.commands import START_MEMBER
 
 _PROGRAM: Final = "kvorumctl"
+_COMMAND_FOR_HERE: Final = re.compile(f"`{_PROGRAM} (?![^`]*` on )")
+"""The start of a command in a text, unless the text goes on to name another machine."""
 _CONNECTION_FLAGS: Final = (
     *("endpoints", "discovery-srv", "discovery-srv-name", "insecure-discovery"),
     *("cacert", "cert", "key", "insecure-transport", "insecure-skip-tls-verify", "user"),
@@ -37,8 +40,10 @@ def add_target_to_commands(
         if finding.command.startswith(f"{_PROGRAM} "):
             finding.command = start + finding.command.removeprefix(_PROGRAM)
         # Without a command of its own, a finding's machine is that of the commands in its text.
-        inline = here if finding.command else start
-        finding.figures = finding.figures.replace(f"`{_PROGRAM} ", f"`{inline} ")
+        if finding.on and not finding.command:
+            finding.figures = finding.figures.replace(f"`{_PROGRAM} ", f"`{start} ")
+        else:
+            finding.figures = f"`{here} ".join(_COMMAND_FOR_HERE.split(finding.figures))
         # Without the directory, this would create an empty cluster in the default one.
         up = f"`{_format_directory(directory)}{START_MEMBER}"
         finding.figures = finding.figures.replace(f"`{START_MEMBER}", up)
