@@ -78,6 +78,8 @@ jobs:
             command: make test-versions ONLY=newest
           - name: procedures
             command: make test ARGS="--long --dist load tests/interop/procedures"
+          - name: installations
+            command: make test ARGS="--long --dist load tests/e2e/packaging"
           - name: scrubs
             command: make test ARGS="--long --chaos-seconds 3600 tests/e2e/corruption/test_scrub.py"
           - name: autopilot
@@ -85,7 +87,7 @@ jobs:
             command: sudo -E env "PATH=$PATH" make test ARGS="--long tests/e2e/autopilot"
           - name: bad-year
             needs-root: true
-            command: sudo -E env "PATH=$PATH" make etcd37 test ARGS="--long tests/e2e/up"
+            command: sudo -E env "PATH=$PATH" make etcd37 test ARGS="--long tests/e2e/up tests/e2e/join"
           - name: fast-failover
             needs-root: true
             command: sudo -E env "PATH=$PATH" make etcd37 test ARGS="--long tests/e2e/chaos/test_fast_failover.py"

@@ -125,6 +125,7 @@ def container(tmp_path: Path) -> Iterator[SystemdContainer]:
         which("systemd-nspawn") is not None, "requires the Debian package systemd-container"
     )
     skip_unless(os.geteuid() == 0, "containers require root")
+    skip_unless(not ROOT.is_relative_to("/tmp"), "the service's private /tmp would hide this clone")
     booted = SystemdContainer(tmp_path)
     yield booted
     booted.close()

@@ -118,6 +118,7 @@ def compiler() -> None:
     )
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("compiler")
 @pytest.mark.parametrize("installer", ["bundled pip", "newest pip", "uv"])
 def test_each_installation_builds_current_sources(tmp_path: Path, installer: str) -> None:
@@ -152,7 +153,7 @@ def test_client_alone_follows_clone(tmp_path: Path, installer: str) -> None:
     [
         ("", {"KVORUM_COMPILE": "0"}, "client.errors"),
         ("[server]", {"KVORUM_COMPILE": "0"}, "cli.server.main"),
-        ("[server]", {}, "common.fair_queue"),
+        pytest.param("[server]", {}, "common.fair_queue", marks=pytest.mark.long),
     ],
     ids=["client", "sources", "compiled"],
 )
@@ -174,6 +175,7 @@ def test_uv_project_rebuilds_only_after_change(
     assert installation.run(*check) == ""
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("compiler")
 def test_uv_project_is_deployed_without_clone(tmp_path: Path) -> None:
     installation = Installation(tmp_path, "uv")
@@ -195,6 +197,7 @@ def test_uv_project_is_deployed_without_clone(tmp_path: Path) -> None:
     installation.run(*run, "python", "-c", check)
 
 
+@pytest.mark.long
 @pytest.mark.usefixtures("compiler")
 def test_wheels_install_without_clone_or_compiler(tmp_path: Path) -> None:
     installation = Installation(tmp_path, "bundled pip")

@@ -143,6 +143,9 @@ def test_page_that_loses_its_member_while_loading_says_so_and_recovers(
         route.abort()
 
     page = open_tab(fresh_member.url).page
+    # The browser asks for both at once, so the kill could also cut off the script that reports it.
+    script = page.request.get(f"{fresh_member.url}/ui/reload_on_error.js")
+    page.route("**/ui/reload_on_error.js", lambda route: route.fulfill(response=script))
     page.route(f"**/ui/{module}", kill_member, times=1)
     page.goto(f"{fresh_member.url}/ui/#/keys")
     expect(page.locator("body")).to_contain_text(text)
