@@ -38,6 +38,9 @@ COMPILED_PACKAGE_TESTS: Final = tuple(
 SMOKE_FILE: Final = Path(__file__).parents[1] / "smoke.txt"
 QUICK_SEED: Final = 1
 """With a fixed seed, `make test` runs the same tests on every machine. CI tries other seeds."""
+CHANGED_TIME_FACTOR: Final = 1.5
+"""Extends ``--slow-minutes`` for the tests of changed code. One worker runs a whole file, so a long
+file can need more time although the other workers have gone on to the sample."""
 MAX_WORKERS: Final = 12
 MAX_LOG_FILES: Final = 10
 MAX_LOG_LINES: Final = 30
@@ -53,7 +56,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     add("--long", action="store_true", help="also run the variants that are too slow for CI")
     add("--compiled", action="store_true", help="test the compiled modules, not their sources")
     add("--changed-since", metavar="COMMIT", help="start with the tests of what has changed")
-    add("--slow-minutes", type=float, help="start no slow test after this time")
+    add("--slow-minutes", type=float, help="stop starting slow tests after this time")
     add("--kvorum", metavar="PATH", help="server under test (KVORUM_BIN)")
     add("--etcd35", metavar="DIR", help="directory with etcd, etcdctl and etcdutl")
     add("--raft-traces", metavar="DIR", help="checkout of etcd-io/raft")
@@ -276,11 +279,12 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
 
 
 def _skip_if_out_of_time(item: pytest.Item) -> None:
-    minutes = item.config.option.slow_minutes
-    if minutes is None or time.monotonic() - _STARTED_AT < 60 * minutes:
+    minutes, marks = item.config.option.slow_minutes, {mark.name for mark in item.iter_markers()}
+    if minutes is None or "slow" not in marks or marks & {"smoke", "skip"}:
         return
-    if item.get_closest_marker("slow") and not item.get_closest_marker("smoke"):
-        code = "changed" if item.stash.get(_IS_CHANGED_KEY, False) else "unchanged"
+    is_changed = item.stash.get(_IS_CHANGED_KEY, False)
+    if time.monotonic() - _STARTED_AT >= 60 * minutes * (CHANGED_TIME_FACTOR if is_changed else 1):
+        code = "changed" if is_changed else "unchanged"
         pytest.skip(f"no time was left for these slow tests of {code} code")
 
 
