@@ -212,8 +212,14 @@ def _put_changed_first(items: list[pytest.Item], base: str | None) -> list[pytes
     """Otherwise, the order of the files depends only on the seed, so all workers agree on it."""
     changed = changed_code.find_tests(changed_code.list_changed_files(base) if base else ())
     seed = random_seeds.get_session_seed()
+    # If time runs out, it should not be for a package's own tests, which are short.
+    own = tuple(one for one in changed if one.startswith(("tests/unit/", "tests/integration/")))
     places = {
-        file: (not file.startswith(changed), random.Random(f"{seed} {file}").random())
+        file: (
+            not file.startswith(own),
+            not file.startswith(changed),
+            random.Random(f"{seed} {file}").random(),
+        )
         for file in set(map(_get_file, items))
     }
     for item in items:
