@@ -166,13 +166,17 @@ def send_signal(pids: Iterable[int], signum: int) -> None:
 
 
 def kill_all(writers: Iterable[WriterAppProcess]) -> None:
-    """Kill the applications and their members simultaneously."""
+    """Kill the applications, their members and the members' own processes simultaneously, and
+    wait until none of them can touch a file."""
     running = [writer for writer in writers if writer.process is not None]
-    send_signal([pid for writer in running for pid in writer.pids], signal.SIGKILL)
+    pids = [pid for writer in running for pid in writer.pids]
+    pids += [child for pid in pids for child in find_child_pids(pid)]
+    send_signal(dict.fromkeys(pids), signal.SIGKILL)
     for writer in running:
         assert writer.process is not None
         writer.process.wait(TIMEOUT_SECONDS)
         writer.process = None
+    wait_for(lambda: not any(map(is_running, pids)), "the members to exit")
 
 
 def start_all(writers: list[WriterAppProcess]) -> None:
