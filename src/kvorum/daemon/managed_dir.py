@@ -4,6 +4,7 @@ members never import the modules for that."""
 from __future__ import annotations
 
 import asyncio
+import fcntl
 import os
 from pathlib import Path
 from typing import Final
@@ -55,12 +56,27 @@ def _has_data_but_never_ran(config: ServerConfig) -> bool:
     )
 
 
-def is_recovering(config: ServerConfig) -> bool:
-    """Whether ``kvorumctl recover`` is working on the member's files."""
+async def wait_for_locked_database(config: ServerConfig) -> bool:
+    """Return whether to start again after the database was locked. ``kvorumctl recover`` first only
+    reads it, and later takes it over. If another member has it, waiting would not help."""
     from kvorum.provisioning.recovery_files import RecoveryFiles
 
-    member_dir = find_member_dir_by_data_dir(config.data_dir)
-    return member_dir is not None and RecoveryFiles(member_dir).is_running()
+    if (member_dir := find_member_dir_by_data_dir(config.data_dir)) is None:
+        return False
+    if not _has_only_readers(os.path.join(config.snap_dir, DB_FILE_NAME)):
+        return RecoveryFiles(member_dir).is_running()
+    lg.warn("waiting for a command that reads the database")
+    await asyncio.sleep(RECOVERY_POLL_SECONDS)
+    return True
+
+
+def _has_only_readers(path: str) -> bool:
+    try:
+        with open(path, "rb") as database:
+            fcntl.flock(database, fcntl.LOCK_SH | fcntl.LOCK_NB)
+    except OSError:
+        return False
+    return True
 
 
 async def wait_for_recovery_request(config: ServerConfig) -> None:

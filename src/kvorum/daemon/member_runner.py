@@ -196,7 +196,7 @@ async def _start_unless_recovering(member: Member) -> bool:
         return False
     # A recovery can lock the database before the next poll notices it.
     is_locked = isinstance(start.exception(), DatabaseLockedError)
-    if is_locked and managed_dir.is_recovering(member.config):
+    if is_locked and await managed_dir.wait_for_locked_database(member.config):
         return False
     start.result()
     return True

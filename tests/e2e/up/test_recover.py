@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import fcntl
 import random
 import re
 import shutil
@@ -133,6 +134,19 @@ def test_second_recovery_from_older_data_raises_revision_again(
     output = run_ctl(older.member_dir, "kvorumctl recover --yes")
     assert "raised by at least 2,000,000,000" in output
     first.wait_for_write()
+
+
+def test_starting_member_waits_while_its_database_is_inspected(machines):
+    machine = machines("n1")
+    machine.up()
+    machine.stop()
+    log = Path(machine.member_dir.log_file)
+    with Path(machine.member_dir.data_dir, "member/snap/kvorum.mdb").open("rb") as database:
+        fcntl.flock(database, fcntl.LOCK_SH)
+        machine.spawn_kvorum_up()
+        wait_for(lambda: "reads the database" in log.read_text(), "the member to wait")
+    machine.wait_for_line("is ready")
+    machine.run_ctl("put", "key", "value")
 
 
 def test_up_is_recovered_and_old_majority_stops(
