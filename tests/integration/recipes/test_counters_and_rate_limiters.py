@@ -79,11 +79,13 @@ def test_wrong_client_type_is_rejected(db: Client) -> None:
             Counter(wrong_client, "a")
 
 
+@pytest.mark.usefixtures("frequent_thread_switches")
 def test_only_the_limit_refuses_a_call(db: Client, name: str) -> None:
-    limiter = RateLimiter(db, name, limit=120, per=3600)
+    # Callers time out while another takes their permits. If one counts twice, the last is refused.
+    limiter = RateLimiter(db, name, limit=3000, per=3600)
     with ThreadPoolExecutor(40) as pool:
-        calls = [pool.submit(limiter.wait, timeout=n % 4 / 500) for n in range(120)]
-    assert not any(call.exception() for call in calls)
+        calls = [pool.submit(limiter.wait, timeout=n % 4 / 500) for n in range(3000)]
+    assert [call.exception() for call in calls if call.exception()] == []
     for timeout in (0, 0.05):
         with pytest.raises(RateLimited, match="try again in 3") as error:
             limiter.wait(timeout=timeout)

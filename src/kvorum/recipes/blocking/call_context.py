@@ -11,6 +11,7 @@ from contextlib import contextmanager, suppress
 from dataclasses import replace
 from functools import partial
 from math import inf
+from threading import Lock
 from time import monotonic, sleep
 from typing import Any, Final, NamedTuple, Self, TypeVar
 from weakref import WeakValueDictionary
@@ -60,8 +61,16 @@ class _Caller:
 class Callers(deque[_Caller]):
     """The threads or tasks of one client that want the same thing, in order."""
 
-    served: Sequence[_Caller] = ()
-    """Those whose work the first caller is doing, or has done, together with its own."""
+    def __init__(self) -> None:
+        self.served: Sequence[_Caller] = ()
+        """Those whose work the first caller is doing, or has done, together with its own."""
+        self.lock: Final = Lock()
+        """Keeps a thread from being served while it leaves, which would do its work twice."""
+
+    def serve(self, limit: int) -> None:
+        """Take on the work of up to ``limit`` callers, who then stay even if their time is up."""
+        with self.lock:
+            self.served = list(self)[:limit]
 
 
 _callers: Final[WeakValueDictionary[object, Callers]] = WeakValueDictionary()
@@ -149,20 +158,21 @@ class RecipeCallContext:
         try:
             callers.append(caller)
             is_first = callers[0] is caller or self._wait_for_turn(callers, caller)
-            if not is_first:
-                self._end_turn()
             yield callers if is_first else None
         finally:
             self._end_turn()
 
     def _wait_for_turn(self, callers: Callers, caller: _Caller) -> bool:
-        """Return False if the time is up first."""
+        """If the time is up first, leave the callers and return False."""
         flag = caller.flag = Flag()
         ends_at = min(self._deadline or inf, self._retry_until)
         while callers[0] is not caller:
-            # Who is being served must stay, or its permit would count without being used.
-            if (left := ends_at - monotonic()) <= 0 and caller not in callers.served:
-                return False
+            left = ends_at - monotonic()
+            with callers.lock:
+                # Who is being served must stay, or its permit would count without being used.
+                if left <= 0 and caller not in callers.served:
+                    self._end_turn()
+                    return False
             wait_for_flag(
                 flag, min(left, _LEASE_CHECK_SECONDS) if left > 0 else _SERVED_CHECK_SECONDS
             )

@@ -169,7 +169,7 @@ class RateLimiter:
         if (recent := self._recent.take()) is None:
             return False
         now, is_allowed = time(), False
-        callers.served = list(callers)[: min(self._limit - recent.calls, self._max_batch)]
+        callers.serve(min(self._limit - recent.calls, self._max_batch))
         puts = self._list_puts(now, len(callers.served) or 1)
         calls = recent.calls + len(puts) - 1
         max_version = recent.period_version + (self._limit - calls) // _MAX_BATCH
@@ -261,8 +261,8 @@ class RateLimiter:
         self, room: int, context: RecipeCallContext, callers: Callers
     ) -> tuple[int, CommitResult]:
         """Add calls for the first callers. Return how many are within the limit, and the scan."""
-        now = time()
-        callers.served, allowed = list(callers)[:room], 0
+        now, allowed = time(), 0
+        callers.serve(room)
         puts = self._list_puts(now, len(callers.served) or 1)
         keys = [put.key for put in puts[:-1]]
         try:
