@@ -1,8 +1,9 @@
 """Repeat a push's tests in real time, on an idle and on a busy machine, and list those that fail.
 
-Some races need a fast machine and others a slow one. Like a push, each round runs some tests with
-the sources, and the others with the compiled modules. It has a new seed, and therefore a new sample
-of the slow tests. The output is in build/races/.
+Some races need a fast machine and others a slow one. Those between two lines need frequent thread
+switches, which the idle rounds force. Like a push, each round runs some tests with the sources, and
+the others with the compiled modules. It has a new seed, and therefore a new sample of the slow
+tests. The output is in build/races/.
 """
 
 from __future__ import annotations
@@ -65,9 +66,12 @@ def run_busy_loops(count: int) -> Iterator[None]:
             loop.wait()
 
 
-def run_round(selection: list[str], log_path: Path, *, compiled: bool) -> list[str]:
+def run_round(selection: list[str], log_path: Path, *, compiled: bool, idle: bool) -> list[str]:
     """Run pytest once, and return the IDs of the tests that failed."""
-    environment = os.environ | {"KVORUM_NO_EXTENSIONS": "" if compiled else "1"}
+    environment = os.environ | {
+        "KVORUM_NO_EXTENSIONS": "" if compiled else "1",
+        "KVORUM_TEST_SWITCH_THREADS": "1" if idle else "",
+    }
     with log_path.open("w") as log:
         command = [sys.executable, "-m", "pytest", *selection]
         code = subprocess.call(command, cwd=ROOT, env=environment, stdout=log, stderr=log)
@@ -91,7 +95,8 @@ def main() -> int:
             for number, build in product(range(1, rounds + 1), DEFAULT_MARKERS):
                 name, compiled = f"{load}-{number}-{build}", build == "compiled"
                 selection = options.selection or ["tests", "-m", DEFAULT_MARKERS[build], SAMPLE]
-                for test in run_round(selection, LOG_DIR / f"{name}.log", compiled=compiled):
+                log_path = LOG_DIR / f"{name}.log"
+                for test in run_round(selection, log_path, compiled=compiled, idle=not loops):
                     rounds_by_test[test].append(name)
     for test, names in sorted(rounds_by_test.items()):
         print(f"\n{test}\n    failed in {', '.join(names)}")

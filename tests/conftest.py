@@ -3,6 +3,7 @@
 
 from __future__ import annotations
 
+import os
 import sys
 from collections.abc import Iterator
 from pathlib import Path
@@ -31,6 +32,15 @@ def _reset_logging() -> Iterator[None]:
     yield
     if log := sys.modules.get("kvorum.common.log"):
         log.configure_logging()
+
+
+@pytest.fixture(autouse=bool(os.environ.get("KVORUM_TEST_SWITCH_THREADS")))
+def frequent_thread_switches() -> Iterator[None]:
+    """Interrupt threads between almost any two lines, which otherwise needs a busy machine."""
+    interval = sys.getswitchinterval()
+    sys.setswitchinterval(1e-6)
+    yield
+    sys.setswitchinterval(interval)
 
 
 @pytest.fixture(scope="session")

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Iterator
 from uuid import uuid4
 
@@ -30,12 +29,3 @@ def db(store: MemberProcess) -> Iterator[Client]:  # noqa: F811
 def name() -> str:
     """A unique name for the test's lock, barrier or queue."""
     return f"test/{uuid4()}"
-
-
-@pytest.fixture
-def frequent_thread_switches() -> Iterator[None]:
-    """Interrupt threads between almost any two lines, which otherwise needs a busy machine."""
-    interval = sys.getswitchinterval()
-    sys.setswitchinterval(1e-6)
-    yield
-    sys.setswitchinterval(interval)
