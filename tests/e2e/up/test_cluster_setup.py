@@ -284,6 +284,7 @@ def test_rerunning_up_restarts_same_member(cluster: ThreeMemberCluster) -> None:
     cluster.second.stop()
     before = read_text_or_empty(cluster.second.member_dir.config_file)
     cluster.second.spawn_kvorum_up("--join", cluster.tokens[0])  # repeat the original command
+    cluster.second.wait_for_line("Ignoring the token, because")
     cluster.second.wait_for_line("n2 is ready")
     assert "Flags were ignored" in cluster.second.output
     assert read_text_or_empty(cluster.second.member_dir.config_file) == before

@@ -62,7 +62,8 @@ def _abbreviate_value(pair: mvccpb.KeyValue | None) -> str:
 
 def run_undo(invocation: Invocation) -> int:
     """Return the keys under a prefix to their state at an earlier time."""
-    [arg] = require_args(invocation, 1, 1, "undo requires one prefix")
+    usage = "undo requires one prefix, and quotes around a date with a time"
+    [arg] = require_args(invocation, 1, 1, f"{usage}: undo /prod/ --at '2026-12-20 10:42:00'")
     if not invocation["at"]:
         raise CommandError(
             "specify the time or revision to return to: --at '10:42:00', or --at REVISION",

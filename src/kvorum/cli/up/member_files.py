@@ -46,6 +46,11 @@ def prepare_member_dir(member_dir: MemberDir, args: argparse.Namespace) -> None:
     if member_dir.has_member:
         if args.join is not None:
             join.check_same_cluster(member_dir, parse_join_token(_read_join_token(args)))
+            # No error, because a supervisor restarts the member with its first command.
+            print_line(
+                f"Ignoring the token, because {member_dir.path} already has a member. To join"
+                " again, as after a restore, stop it and rename that directory first."
+            )
         member_dir.create()
         _prepare_restart(member_dir, args)
         if args.backup_to or get_protection_flags(args):

@@ -109,6 +109,8 @@ def test_undo_fails_if_it_skips_everything(kvorum: Path, members: MemberFactory)
     assert b"never expire" in run_ctl(server, "undo", "a", "--at=2", "--yes", "--leased").out
     assert export_keys(server, "a") == {"a": "1"}
     assert run_ctl(server, "undo", "a", "--at=2").out.startswith(b"Nothing to undo")
+    unquoted = run_ctl(server, "undo", "a", "--at", "2026-12-20", "10:42:00", "--yes")
+    assert "quotes around a date with a time" in unquoted.error
 
 
 @pytest.mark.parametrize(("old", "new", "differs"), [(7, 9, False), (7, 0, False), (0, 9, True)])

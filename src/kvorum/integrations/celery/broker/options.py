@@ -39,7 +39,8 @@ def find_connection_problem(connection: Any) -> str | None:
     if not is_kvorum_url(connection.hostname):
         return (
             "broker_transport selects Kvorum, so broker_url must start with kvorum:// or"
-            f" kvorums://, but it is {hide_password(connection.hostname or 'not set')}"
+            f" kvorums://, but it is {hide_password(connection.hostname or 'not set')}: for a"
+            " directory, write kvorum:///var/lib/shop"
         )
     if connection.ssl:
         return describe_refusal("broker_use_ssl", "write kvorums://HOST:PORT/?cacert=FILE instead")
