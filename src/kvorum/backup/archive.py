@@ -42,6 +42,7 @@ if TYPE_CHECKING:
 
 _READ_CHUNK_BYTES: Final = 64 << 10
 """The least bytes to read at a time. If the connection breaks, only that chunk is read again."""
+_FILE_CHUNK_BYTES: Final = 1 << 20
 _MAX_DEPTH: Final = 3
 """Number of directories above a backup: those of its cluster, timeline and kind."""
 _CLUSTER_ID_PATTERN: Final = re.compile(r"[0-9a-f]{16}", re.ASCII)
@@ -275,7 +276,12 @@ class Archive:
                 response = await obstore.get_async(self._store, backup.name, options=options)
                 if (size := response.meta["size"]) != backup.size:
                     raise CorruptBackupError(backup, f"it has {size} of {backup.size} bytes")
-                async for chunk in response.stream(_READ_CHUNK_BYTES):
+                chunks = (
+                    response.stream(_READ_CHUNK_BYTES)
+                    if self._directory is None
+                    else _read_local_file(self._directory / backup.name, position, size)
+                )
+                async for chunk in chunks:
                     yield chunk
                     position, delays = position + len(chunk), iter(_RETRY_DELAYS_SECONDS)
                 if position < backup.size:
@@ -312,6 +318,16 @@ class Archive:
             raise
         except Exception as error:
             raise ArchiveAccessError(f"{self.url} {problem}: {describe_error(error)}") from None
+
+
+async def _read_local_file(path: Path, start: int, end: int) -> AsyncIterator[bytes]:
+    """Yield a part of a file. The library would switch threads for every 8 KiB, and on a busy
+    machine, the sidecar waits for the CPU each time."""
+    with await asyncio.to_thread(path.open, "rb") as file:
+        file.seek(start)
+        while chunk := await asyncio.to_thread(file.read, min(_FILE_CHUNK_BYTES, end - start)):
+            start += len(chunk)
+            yield chunk
 
 
 def _prepare_local_file(archive: Path, name: str) -> str:

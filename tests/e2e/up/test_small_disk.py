@@ -39,6 +39,17 @@ def join(data_dir: Path, archive: Path) -> Any:
     )
 
 
+def wait_until_archived(archive: Path, revision: int) -> None:
+    """Wait for as long as there is progress, because a busy machine slows down backups."""
+
+    def find_newest() -> int:
+        names = [path.name for path in archive.glob("*/*/changes/*")]
+        return max((int(name.split("-")[1]) for name in names), default=0)
+
+    while (newest := find_newest()) < revision:
+        wait_for(lambda: find_newest() > newest, "further changes", timeout=TIMEOUT_SECONDS)
+
+
 @pytest.mark.root
 def test_restore_and_backups_fit_on_small_disk(tmp_path: Path) -> None:
     unshare = ["unshare", "--mount"]
@@ -52,8 +63,7 @@ def test_restore_and_backups_fit_on_small_disk(tmp_path: Path) -> None:
         back_up_now(MemberDir(str(tmp_path / "old")))
         for number in range(10 * KEYS):
             revision = db.put(f"key/{number % KEYS}", os.urandom(VALUE_BYTES), retry=True)
-        pattern = f"*/*/changes/*-{revision:020}-*"
-        wait_for(lambda: any(archive.glob(pattern)), "the changes", timeout=TIMEOUT_SECONDS)
+        wait_until_archived(archive, revision)
     assert sum(path.stat().st_size for path in archive.glob("*/*/changes/*")) > DISK_BYTES
     command = [sys.executable, "-m", "tests.e2e.up.test_small_disk", str(disk), str(archive)]
     subprocess.run([*unshare, *command], cwd=ROOT, check=True)

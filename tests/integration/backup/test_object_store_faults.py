@@ -3,10 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import errno
+import io
 import os
 import random
+import resource
 import ssl
 import time
+from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -268,6 +272,34 @@ def test_file_is_synced_before_it_gets_its_name(
     monkeypatch.setattr(time, "time", lambda: file.parent.stat().st_mtime + 2 * 86400)
     save(archive, tmp_path)
     assert not file.exists()
+
+
+def test_large_file_is_read_with_few_thread_switches(tmp_path: Path) -> None:
+    archive = Archive(f"file://{tmp_path}/archive", create=True)
+    backup = save(archive, tmp_path, 8_500_000)
+    switches = resource.getrusage(resource.RUSAGE_SELF).ru_nvcsw
+    asyncio.run(archive.download(backup, tmp_path / "copy"))
+    assert resource.getrusage(resource.RUSAGE_SELF).ru_nvcsw - switches < 1000
+    assert (tmp_path / "copy").read_bytes() == (tmp_path / "source").read_bytes()
+
+
+def test_reading_a_file_continues_after_an_error(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    class FailingFile(io.FileIO):
+        def read(self, size: int = -1) -> bytes:
+            if reads[self]:
+                raise OSError(errno.ESTALE, "stale file handle")
+            reads[self] += 1
+            return super().read(size)
+
+    archive, reads = Archive(f"file://{tmp_path}/archive", create=True), Counter[FailingFile]()
+    backup = save(archive, tmp_path, 2_500_000)
+    monkeypatch.setattr(archive_module, "_RETRY_DELAYS_SECONDS", (0.0,))
+    with monkeypatch.context() as patch:
+        patch.setattr(Path, "open", lambda path, mode: FailingFile(path, mode))
+        asyncio.run(archive.verify(backup))
+    assert len(reads) == 3
 
 
 def test_listing_ignores_special_files_and_invalid_names(tmp_path: Path) -> None:
