@@ -330,12 +330,12 @@ def render_commands(reports: Reports) -> str:
 
 def describe_machine(context: dict[str, Any]) -> str:
     template = "{machine}, {memory_gib} GiB of memory, {filesystem}, Python {python}"
-    return f"{get_processor(context)}, {template.format_map(context)}"
+    return template.format_map(context)
 
 
 def describe_run(context: dict[str, Any]) -> str:
     warning = "" if context["compiled"] else ", **not compiled**"
-    return f"{context['date']}, commit `{context['commit']}`{warning}"
+    return f"{context['date']}, commit `{context['commit']}`, {get_processor(context)}{warning}"
 
 
 def render_sources(reports: Reports) -> str:
