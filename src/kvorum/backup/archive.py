@@ -279,7 +279,7 @@ class Archive:
                 chunks = (
                     response.stream(_READ_CHUNK_BYTES)
                     if self._directory is None
-                    else _read_local_file(self._directory / backup.name, position, size)
+                    else self._read_ranges(backup, position)
                 )
                 async for chunk in chunks:
                     yield chunk
@@ -296,6 +296,15 @@ class Archive:
                     with self._wrap_store_errors("cannot be read"):
                         raise
                 await asyncio.sleep(delay)
+
+    async def _read_ranges(self, backup: BackupObject, position: int) -> AsyncIterator[Any]:
+        """Yield the rest of a local file. The library's stream switches threads for every 8 KiB of
+        it, and on a busy machine, the sidecar waits for the CPU each time."""
+        import obstore
+
+        for start in range(position, backup.size, _FILE_CHUNK_BYTES):
+            end = min(start + _FILE_CHUNK_BYTES, backup.size)
+            yield await obstore.get_range_async(self._store, backup.name, start=start, end=end)
 
     async def delete(self, names: Sequence[str]) -> None:
         """Delete objects in order, one at a time, so that the rest stays usable if this is
@@ -318,16 +327,6 @@ class Archive:
             raise
         except Exception as error:
             raise ArchiveAccessError(f"{self.url} {problem}: {describe_error(error)}") from None
-
-
-async def _read_local_file(path: Path, start: int, end: int) -> AsyncIterator[bytes]:
-    """Yield a part of a file. The library would switch threads for every 8 KiB, and on a busy
-    machine, the sidecar waits for the CPU each time."""
-    with await asyncio.to_thread(path.open, "rb") as file:
-        file.seek(start)
-        while chunk := await asyncio.to_thread(file.read, min(_FILE_CHUNK_BYTES, end - start)):
-            start += len(chunk)
-            yield chunk
 
 
 def _prepare_local_file(archive: Path, name: str) -> str:

@@ -3,17 +3,15 @@
 from __future__ import annotations
 
 import asyncio
-import errno
-import io
 import os
 import random
 import resource
 import ssl
 import time
-from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
 
+import obstore
 import pytest
 
 from kvorum.backup import archive as archive_module
@@ -286,20 +284,20 @@ def test_large_file_is_read_with_few_thread_switches(tmp_path: Path) -> None:
 def test_reading_a_file_continues_after_an_error(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    class FailingFile(io.FileIO):
-        def read(self, size: int = -1) -> bytes:
-            if reads[self]:
-                raise OSError(errno.ESTALE, "stale file handle")
-            reads[self] += 1
-            return super().read(size)
+    starts, get_range = [], obstore.get_range_async
 
-    archive, reads = Archive(f"file://{tmp_path}/archive", create=True), Counter[FailingFile]()
+    def fail_every_other_time(*args, start, end):
+        starts.append(start >> 20)
+        if len(starts) % 2 == 0:
+            raise OSError("stale file handle")
+        return get_range(*args, start=start, end=end)
+
+    archive = Archive(f"file://{tmp_path}/archive", create=True)
     backup = save(archive, tmp_path, 2_500_000)
     monkeypatch.setattr(archive_module, "_RETRY_DELAYS_SECONDS", (0.0,))
-    with monkeypatch.context() as patch:
-        patch.setattr(Path, "open", lambda path, mode: FailingFile(path, mode))
-        asyncio.run(archive.verify(backup))
-    assert len(reads) == 3
+    monkeypatch.setattr(obstore, "get_range_async", fail_every_other_time)
+    asyncio.run(archive.verify(backup))
+    assert starts == [0, 1, 1, 2, 2]
 
 
 def test_listing_ignores_special_files_and_invalid_names(tmp_path: Path) -> None:
