@@ -2,19 +2,34 @@
 
 from __future__ import annotations
 
+import asyncio
+import subprocess
+import sys
 from concurrent.futures import ThreadPoolExecutor
 from itertools import chain
 from time import monotonic
 
 import pytest
 
-from kvorum import AsyncClient, Client, RateLimited, WaitTimeout
+from kvorum import AsyncClient, Client, Put, RateLimited, WaitTimeout
 from kvorum.recipes import AsyncCounter, AsyncRateLimiter, Counter, RateLimiter
 from tests.harness.member_process import MemberProcess
 from tests.harness.parallel_clients import run_clients_in_tasks, run_clients_in_threads
 from tests.harness.polling import HANG_SECONDS
 
 pytestmark = pytest.mark.realtime
+
+PATCHED_LATE = """
+import sys
+from kvorum import Client
+from kvorum.recipes import RateLimiter
+from gevent import monkey, pool
+
+monkey.patch_all()
+with Client(sys.argv[1], timeout=30) as db:
+    limiter = RateLimiter(db, sys.argv[2], limit=400, per=3600)
+    pool.Pool(40).map(lambda _: limiter.wait(timeout=0.005), range(400))
+"""
 
 
 def test_concurrent_increments_return_unique_values(
@@ -90,6 +105,43 @@ def test_only_the_limit_refuses_a_call(db: Client, name: str) -> None:
         with pytest.raises(RateLimited, match="try again in 3") as error:
             limiter.wait(timeout=timeout)
         assert 3000 < error.value.retry_after <= 3600
+
+
+@pytest.mark.parametrize("earlier_calls", [0, 1])  # after a call, the next does not count first
+def test_cancelled_call_leaves_the_others_their_permits(
+    store: MemberProcess, name: str, earlier_calls: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    commit, tasks = AsyncClient.commit, []
+
+    async def cancel_after_write(db, *ops, **options):
+        await asyncio.sleep(0)
+        result = await commit(db, *ops, **options)
+        if asyncio.current_task() in tasks[:2] and sum(isinstance(op, Put) for op in ops) > 2:
+            raise asyncio.CancelledError
+        return result
+
+    async def call_together(db: AsyncClient, _: int) -> int:
+        limiter = AsyncRateLimiter(db, name, limit=30 + earlier_calls, per=3600)
+        for _ in range(earlier_calls):
+            await limiter.wait()
+        tasks.extend(asyncio.create_task(limiter.wait(timeout=HANG_SECONDS)) for _ in range(30))
+        await asyncio.wait(tasks)
+        assert [task.exception() for task in tasks[2:]] == [None] * 28
+        cancelled = sum(task.cancelled() for task in tasks)
+        for _ in range(cancelled):
+            await limiter.wait(timeout=0)
+        with pytest.raises(RateLimited):
+            await limiter.wait(timeout=0)
+        return cancelled
+
+    monkeypatch.setattr(AsyncClient, "commit", cancel_after_write)
+    assert run_clients_in_tasks(store.endpoint, call_together, range(1))[0] > 0
+
+
+@pytest.mark.parametrize("store", ["kvorum"], indirect=True)
+def test_greenlets_take_turns_if_patched_after_the_import(store: MemberProcess, name: str) -> None:
+    command = [sys.executable, "-c", PATCHED_LATE, store.endpoint, name]
+    subprocess.run(command, check=True, timeout=HANG_SECONDS)
 
 
 def test_another_period_is_rejected(db: Client, name: str) -> None:

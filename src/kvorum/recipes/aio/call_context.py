@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import threading
 from asyncio import sleep
 from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
@@ -10,7 +11,6 @@ from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
 from functools import partial
 from math import inf
-from threading import Lock
 from time import monotonic
 from typing import Any, Final, NamedTuple, Self, TypeVar
 from weakref import WeakValueDictionary
@@ -63,7 +63,9 @@ class Callers(deque[_Caller]):
     def __init__(self) -> None:
         self.served: Sequence[_Caller] = ()
         """Those whose work the first caller is doing, or has done, together with its own."""
-        self.lock: Final = Lock()
+        self.unused_keys: Sequence[str | bytes] = ()
+        """What may have been written for callers that were not served after all."""
+        self.lock: Final = threading.Lock()  # looked up late, because gevent may replace it
         """Keeps a thread from being served while it leaves, which would do its work twice."""
 
     def serve(self, limit: int) -> None:

@@ -135,9 +135,10 @@ class AsyncRateLimiter:
     async def _take_permits(self, context: RecipeCallContext, callers: Callers | None) -> float:
         """Return 0 if this call is allowed, or else the seconds until the next one is."""
         callers = callers or Callers()
-        if await self._add_without_counting(context, callers):
+        if not callers.unused_keys and await self._add_without_counting(context, callers):
             return 0
         while True:
+            await self._take_back_unused(context, callers)
             state = await self._read_state(context)
             self._check_period(state)
             if state.counts[0] >= self._limit:
@@ -178,11 +179,12 @@ class AsyncRateLimiter:
             Condition(self._period_key, "create_revision", EQUAL, recent.period_created_at),
             Condition(self._period_key, "version", LESS, max_version + 1),
         ]
+        callers.unused_keys = [put.key for put in puts[:-1]]
         try:
+            is_written = bool(await context.db.commit(*puts, when=when))
+            callers.unused_keys = ()  # first, so that no interrupt leaves used keys in it
             # A call counts from its request on, so after a stall, its permit would be stale.
-            is_allowed = bool(await context.db.commit(*puts, when=when)) and (
-                time() - now < self._period * _MAX_DELAY_SHARE
-            )
+            is_allowed = is_written and time() - now < self._period * _MAX_DELAY_SHARE
         except (Unavailable, OutcomeUnknown) as error:
             await context.wait_before_retry(error)
         except (LeaseLost, InvalidRequest):
@@ -271,11 +273,16 @@ class AsyncRateLimiter:
             refuse_if_later(state, f"the key {self._format_key!r} of {self._description}")
             allowed = max(min(self._limit - state.counts[0], len(keys)), 0)
         finally:
-            callers.served = callers.served[:allowed]
-        if allowed < len(keys):
-            with suppress(Error):  # they only count for one period
-                await context.db.commit(*map(Delete, keys[allowed:]), retry=True)
+            callers.served, callers.unused_keys = callers.served[:allowed], keys[allowed:]
+        await self._take_back_unused(context, callers)
         return allowed, state
+
+    async def _take_back_unused(self, context: RecipeCallContext, callers: Callers) -> None:
+        """Delete calls that were above the limit, or whose request was cancelled or has failed."""
+        if callers.unused_keys:
+            with suppress(Error):  # they only count for one period
+                await context.db.commit(*map(Delete, callers.unused_keys), retry=True)
+            callers.unused_keys = ()
 
     async def _get_delay(self, state: CommitResult, context: RecipeCallContext) -> float:
         """Return the seconds until fewer calls count than the limit."""
