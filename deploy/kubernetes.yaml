@@ -127,7 +127,7 @@ spec:
             weight: 100
       containers:
         - name: kvorum
-          image: "registry.example/kvorum:1.0.0rc1"
+          image: "registry.example/kvorum:1.0.0rc2"
           imagePullPolicy: IfNotPresent
           args:
             - up

@@ -3,5 +3,5 @@ apiVersion: v2
 name: kvorum
 description: A strongly consistent, replicated key-value store with etcd's API
 type: application
-version: 1.0.0-rc1
-appVersion: 1.0.0rc1
+version: 1.0.0-rc2
+appVersion: 1.0.0rc2
