@@ -5,6 +5,7 @@ from __future__ import annotations
 
 import os
 import re
+import shlex
 from collections.abc import Mapping
 from enum import Enum
 from typing import Final
@@ -27,12 +28,16 @@ NEW_LOCAL_ID_FILE: Final = "local.id.new"
 UNFINISHED_RESTORE_FILE: Final = "restore.unfinished"
 """Exists from the start of ``kvorumutl restore-local`` until it has succeeded."""
 # Most processes use neither pattern, so `re` compiles them on demand.
-_ASSIGNMENT: Final = (
-    r"(?:export\s+)?(?P<name>\w+)\s*=\s*"
-    r"""(?:(?P<quote>["'])(?P<quoted>.*?)(?P=quote)|(?P<plain>.*?))"""
-    r"(?:\s+#.*)?"
-)
-_NEEDS_QUOTES: Final = r"""^[\s"']|\s#|\s$"""
+_ASSIGNMENT: Final = r"""(?mx)
+    ^[ \t]* (?:export[ \t]+)? (?P<name>\w+) [ \t]*=[ \t]*
+    (?: (?P<shell> "(?:[^"\\]|\\[\s\S])*" | '[^']*' (?:(?:\\'|"'") '[^']*')* )
+      | (?P<quote>["']) (?P<quoted>.*?) (?P=quote)
+      | (?P<plain>.*?) )
+    (?:[ \t]+\#.*)? [ \t]*$
+"""
+"""Only a value that is correctly quoted is read as a shell would. Members have saved the others
+as they are, also JSON with its spaces, quotes and backslashes."""
+_NEEDS_QUOTES: Final = r"""^[\s"']|\s#|\s$|\n"""
 
 
 class DirectoryMode(Enum):
@@ -64,10 +69,16 @@ def format_socket_url(path: str) -> str:
 def read_env_file(path: str) -> dict[str, str]:
     """Return the variables in a file with lines of ``NAME=value``. Raises OSError.
 
-    As in a shell, there may be comments, ``export``, and quotes around a value.
+    As in a shell, there may be comments, ``export``, and quotes around a value, which can then have
+    several lines.
     """
-    matches = (re.fullmatch(_ASSIGNMENT, line.strip()) for line in read_text(path).split("\n"))
-    return {one["name"]: one["quoted"] or one["plain"] or "" for one in matches if one}
+    return {one["name"]: _unquote(one) for one in re.finditer(_ASSIGNMENT, read_text(path))}
+
+
+def _unquote(assignment: re.Match[str]) -> str:
+    if word := assignment["shell"]:
+        return shlex.split(word)[0]
+    return assignment["quoted"] or assignment["plain"] or ""
 
 
 def read_env_file_or_empty(path: str) -> dict[str, str]:
@@ -84,7 +95,7 @@ def format_env_file(variables: Mapping[str, str]) -> str:
     """Return a file for `read_env_file`. Values are quoted only if it would misread them, because
     ``docker --env-file`` keeps quotes."""
     return "".join(
-        f"{name}='{value}'\n" if re.search(_NEEDS_QUOTES, value) else f"{name}={value}\n"
+        f"{name}={shlex.quote(value) if re.search(_NEEDS_QUOTES, value) else value}\n"
         for name, value in variables.items()
     )
 

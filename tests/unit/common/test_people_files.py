@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import io
+import random
 import sys
 from collections.abc import Callable
 from pathlib import Path
@@ -52,11 +53,38 @@ def test_same_result_however_it_is_saved(tmp_path: Path, kind: str) -> None:
             read(text.encode(encoding))
 
 
-def test_env_file_is_read_like_a_shell_and_keeps_any_value(tmp_path: Path) -> None:
+def test_env_file_is_read_like_a_shell(tmp_path: Path) -> None:
     path = tmp_path / "file"
     path.write_text("""set -a\nexport A="a b" # note\n B = 'b'\nC=c#d # note\nD=\n""")
     assert read_env_file(str(path)) == {"A": "a b", "B": "b", "C": "c#d", "D": ""}
-    values = {f"V{n}": one for n, one in enumerate([" a ", '"a"', "'", "a #b", "#a", '{"a": 1}'])}
+
+
+@pytest.mark.parametrize(
+    ("written", "value"),
+    [
+        (r'"{\"key\": \"a\\nb\"}"', r'{"key": "a\nb"}'),
+        (r'"a\" #b" # note', 'a" #b'),
+        ('"first\n# second\nC=third"', "first\n# second\nC=third"),
+        ("""'{\n  "key": "a\\nb"\n}'""", '{\n  "key": "a\\nb"\n}'),
+        (r"'it'\''s'", "it's"),
+        ('""', ""),
+        # As members have saved them, which no shell could read.
+        (r'{"key": "a\nb"}', r'{"key": "a\nb"}'),
+        ("it's#a\\", "it's#a\\"),
+        ("' it's '", " it's "),
+        ("'" * 3, "'"),
+    ],
+)
+def test_quoted_env_values(tmp_path: Path, written: str, value: str) -> None:
+    (path := tmp_path / "file").write_text(f"# it's\nA={written}\nB='b'\nD=\"d\"\n")
+    assert read_env_file(str(path)) == {"A": value, "B": "b", "D": "d"}
+
+
+def test_env_file_keeps_any_value(tmp_path: Path, seed: int) -> None:
+    rng, path = random.Random(seed), tmp_path / "file"
+    values = {
+        f"V{n}": "".join(rng.choices("a=$ \t\n#'\"\\", k=rng.randrange(7))) for n in range(3000)
+    }
     path.write_text(format_env_file(values))
     assert read_env_file(str(path)) == values
 
