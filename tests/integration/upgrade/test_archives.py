@@ -10,7 +10,9 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime
+from itertools import count
 from pathlib import Path
 from typing import Any
 
@@ -313,6 +315,57 @@ def test_only_a_signed_choice_decides_between_histories(
             upgrade(storage.archive.url)
     upgrade(storage.archive.url, SignatureOptions(NEW_KEY, [OLD_KEY.public_key, signer.public_key]))
     assert storage.restore_keys() == (10, second.states[-1])
+
+
+@pytest.mark.parametrize("options", [SIGNED, SIGNED._replace(signer=None, drops_signatures=True)])
+def test_choice_counts_although_its_cluster_has_no_backups(
+    tmp_path: Path, options: SignatureOptions
+) -> None:
+    storage, first = make_earlier(tmp_path, 3)
+    second = add_history(storage, 10, 1000, 0xC2)
+    downgrade(storage.directory, 3, OLD_KEY, random.Random(1))
+    (storage.directory / f"{0xC3:016x}").mkdir()
+    add_record(storage.directory, 0xC3, OLD_KEY, choices=[[1, 0xC2, [first.cluster], 40]])
+    upgrade(storage.archive.url, options)
+    assert storage.restore_keys() == (10, second.states[-1])
+
+
+def test_record_counts_although_its_cluster_has_only_current_backups(tmp_path: Path) -> None:
+    storage, first = make_earlier(tmp_path, 3)
+    second = add_history(storage, 50, 1000, 0xC2)
+    add_record(storage.directory, second.cluster, OLD_KEY, ancestors=[[first.cluster, 40]])
+    upgrade(storage.archive.url, SIGNED._replace(signer=None, drops_signatures=True))
+    assert storage.restore_keys() == (50, second.states[-1])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("version", [2, 3])
+def test_another_conversion_can_finish_before_any_read(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, version: int, seed: int
+) -> None:
+    reads_left, url = 0, ""
+
+    def overtaken(read: Callable[..., Any]) -> Callable[..., Any]:
+        def run(*args: Any, **kwargs: Any) -> Any:
+            nonlocal reads_left
+            if (reads_left := reads_left - 1) == 0:
+                with ThreadPoolExecutor() as other:
+                    other.submit(upgrade, url).result()
+            return read(*args, **kwargs)
+
+        return run
+
+    for name in ("list_object_pages", "read_object", "read_chunks"):
+        monkeypatch.setattr(Archive, name, overtaken(getattr(Archive, name)))
+    for reads in count(1):
+        (directory := tmp_path / str(reads)).mkdir()
+        storage, history = make_earlier(directory, version, seed)
+        add_record(storage.directory, history.cluster, OLD_KEY, ancestors=[[0xC0, 1]])
+        reads_left, url = reads, storage.archive.url
+        upgrade(url)
+        if reads_left > 0:
+            break
+        check_is_whole(storage, history, random.Random(seed))
 
 
 def test_rollback_without_a_record_needs_a_choice(tmp_path: Path) -> None:

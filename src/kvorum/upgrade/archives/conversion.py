@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 from kvorum.backup.archive import Archive
 from kvorum.backup.catalog import store_lineage
-from kvorum.backup.errors import ArchiveAccessError
+from kvorum.backup.errors import ArchiveAccessError, CorruptBackupError
 from kvorum.backup.foreign_objects import describe_foreign
 from kvorum.backup.lineage import Lineage, parse_lineage
 from kvorum.backup.listing import KEYS_DIRECTORY, BackupListing, list_backups
@@ -45,9 +45,30 @@ async def upgrade_archive(
 ) -> None:
     """Raises UpgradeError, BackupError and OSError. The same call then continues."""
     archive.signer = options.signer
-    ids = await archive.list_cluster_ids()
-    listings = [await _list_current(archive, cluster) for cluster in ids]
-    inventories = authenticate([await take_inventory(archive, id) for id in ids], options)
+    found = await _take_inventories(archive)
+    while True:
+        try:
+            return await _convert(archive, found, options, report)
+        except (CorruptBackupError, UpgradeError):
+            # An archive cannot be locked, so another run may have deleted what looks damaged.
+            earlier, found = found, await _take_inventories(archive)
+            if set(_list_originals(found)).issuperset(_list_originals(earlier)):
+                raise
+
+
+async def _take_inventories(archive: Archive) -> list[Inventory]:
+    return [await take_inventory(archive, id) for id in await archive.list_cluster_ids()]
+
+
+async def _convert(
+    archive: Archive,
+    found: Sequence[Inventory],
+    options: SignatureOptions,
+    report: Callable[[str], None],
+) -> None:
+    # These are newer than the inventories, so they have the copy of each original that is gone.
+    listings = [await _list_current(archive, one.cluster) for one in found]
+    inventories = authenticate(found, options)
     clusters = [
         _Cluster(inventory, listing, plan_copies(inventory.backups, listing.trusted))
         for inventory, listing in zip(inventories, listings, strict=True)
@@ -81,7 +102,7 @@ async def _list_current(archive: Archive, cluster: int) -> BackupListing:
 async def _store_records(archive: Archive, clusters: Sequence[_Cluster]) -> None:
     earlier = {one.listing.cluster: await _read_cluster(archive, one) for one in clusters}
     try:
-        lineages = convert_lineages({id: one for id, one in earlier.items() if one.backups})
+        lineages = convert_lineages(earlier)
         for lineage in lineages.values():
             parse_lineage(lineage._asdict())
     except (KeyError, TypeError, ValueError) as error:
@@ -91,7 +112,7 @@ async def _store_records(archive: Archive, clusters: Sequence[_Cluster]) -> None
         if copies and archive.key and all(one.key != archive.key for one in listing.public_keys):
             name = f"{listing.cluster:016x}/{KEYS_DIRECTORY}/{archive.key}-00000000"
             await archive.write_object(name, archive.key.encode())
-        lineage = lineages.get(listing.cluster, Lineage())
+        lineage = lineages[listing.cluster]
         if (copies or inventory.lineage_records) and lineage != Lineage():
             await store_lineage(archive, listing.cluster, lineage, archive.signer)
 
@@ -148,15 +169,19 @@ async def _copy_backups(archive: Archive, clusters: Sequence[_Cluster]) -> None:
             )
 
 
-async def _delete_originals(
-    archive: Archive, inventories: Sequence[Inventory], report: Callable[[str], None]
-) -> None:
-    """The keys and records go last, because another run needs them for the remaining backups."""
+def _list_originals(inventories: Sequence[Inventory]) -> list[str]:
+    """The keys and records come last, because another run needs them for the remaining backups."""
     names = [one.backup.name for inventory in inventories for one in inventory.objects]
     for inventory in inventories:
         names += [one.info.name for one in (*inventory.lineage_records, *inventory.endorsements)]
+    return names
+
+
+async def _delete_originals(
+    archive: Archive, inventories: Sequence[Inventory], report: Callable[[str], None]
+) -> None:
     report_phase("Deleting the originals")
     try:
-        await archive.delete(names)
+        await archive.delete(_list_originals(inventories))
     except ArchiveAccessError as error:
         report(f"Restores ignore the originals. To delete them, run this again later: {error}")

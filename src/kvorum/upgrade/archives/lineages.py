@@ -22,7 +22,8 @@ from kvorum.backup.timelines import group_into_timelines
 
 
 class EarlierCluster(NamedTuple):
-    """``backups`` are the converted ones, and ``records`` its authentic records, as parsed JSON."""
+    """``backups`` are the converted ones, and ``records`` its authentic records, as parsed JSON.
+    The records count even if there are no backups."""
 
     backups: Sequence[BackupObject]
     records: Sequence[Any]
@@ -46,13 +47,15 @@ class EarlierCluster(NamedTuple):
 def convert_lineages(clusters: Mapping[int, EarlierCluster]) -> dict[int, Lineage]:
     """Return a record for each cluster. Raises KeyError, TypeError and ValueError."""
     choice = _convert_choices([record for one in clusters.values() for record in one.records])
-    sequences = {id: max(b.sequence for b in one.backups) for id, one in clusters.items()}
+    with_backups = {id: one for id, one in clusters.items() if one.backups}
+    sequences = {id: max(b.sequence for b in one.backups) for id, one in with_backups.items()}
     lineages = {}
     for id, cluster in clusters.items():
         recorded = [pair for record in cluster.records for pair in record["ancestors"]]
+        inferred = _infer_ancestors(cluster, with_backups) if cluster.backups else ()
         ancestors = [
             Ancestor(ancestor, revision, sequences.get(ancestor, 0))
-            for ancestor, revision in recorded or _infer_ancestors(cluster, clusters)
+            for ancestor, revision in recorded or inferred
         ]
         pairs = [pair for record in cluster.records for pair in record.get("divergences", ())]
         divergences = *(Divergence(*pair) for pair in pairs), *_find_rollbacks(cluster)
