@@ -1,8 +1,11 @@
 """Chooses the revision at which restored data continues, so that no lock token is used twice.
 
-Starting far above the backup is not enough. If the same backup was restored before, nothing may be
-left that shows how far that store got. So a restore also starts above the *clock's revision*, which
-grows faster than any store can write.
+Starting far above the backup is not enough. If this or another backup was restored before, nothing
+may be left that shows how far that store got. So a restore starts at the *clock's revision*, which
+grows faster than any store writes. Every store then stays below the clock, and every later restore
+starts above all of them. That is why a restore must not add anything to the clock's revision.
+
+Data can still be ahead of the clock, if a clock was wrong or somebody has raised the revision.
 """
 
 from __future__ import annotations
@@ -13,20 +16,24 @@ from typing import Final
 from kvorum.backup.lineage import REVISION_BUMP
 
 _EPOCH: Final = 1_577_836_800
-"""The start of 2020. Revisions stay below 2**52, which JSON's numbers can hold, for 140 years."""
-_REVISIONS_PER_SECOND: Final = 1_000_000
-
-
-def get_clock_revision(unix_time: float | None = None) -> int:
-    """Return the clock's revision at a time, or now."""
-    now = time.time()
-    seconds = min(now, now if unix_time is None else unix_time) - _EPOCH
-    return max(0, int(seconds * _REVISIONS_PER_SECOND))
+"""The start of 2020."""
+_REVISIONS_PER_SECOND: Final = 100_000
+"""Revisions have 14 digits until 2051. Lua, and so OpenResty's clients, round longer numbers."""
+_FIRST_LONG_REVISION: Final = 10**14
+_LONG_REVISIONS_PER_SECOND: Final = 1_000_000
+"""The clock of data with 15 digits, as 1.0.0rc1 has restored it. Its revisions stay below 2**52,
+which JSON's numbers can hold, for 140 years."""
 
 
 def choose_first_revision(highest: int, saved_at: float, bump: int = REVISION_BUMP) -> int:
-    """Return a revision that is at least ``bump`` above a backup's ``highest`` one, and that grows
-    with the clock. ``saved_at`` is when the backup was written."""
-    # Data that was restored just before its backup is ahead of the clock, and keeps that lead.
-    lead = max(0, highest + bump - get_clock_revision(saved_at))
-    return get_clock_revision() + lead
+    """Return a revision above ``highest`` that grows with the clock. The data was saved at or
+    before the Unix time ``saved_at``. If it was ahead of the clock then, it keeps that lead, and
+    ``bump`` is added for the writes that it lacks."""
+    rate = _REVISIONS_PER_SECOND if highest < _FIRST_LONG_REVISION else _LONG_REVISIONS_PER_SECOND
+    now = time.time()
+    lead = highest - _get_clock_revision(min(saved_at, now), rate)
+    return _get_clock_revision(now, rate) + (lead + bump if lead >= 0 else 0)
+
+
+def _get_clock_revision(unix_time: float, rate: int) -> int:
+    return max(0, int((unix_time - _EPOCH) * rate))

@@ -66,9 +66,13 @@ class RestorePoint(NamedTuple):
         """The objects to read. Raises NoMatchingBackupError."""
         return find_restore_chain(self.timeline, None if self.is_newest else self.revision)
 
-    def choose_first_revision(self) -> int:
+    def choose_first_revision(self, min_bump: int = 0) -> int:
         """Return the revision at which a cluster that is restored now starts."""
-        return choose_first_revision(self.highest_revision, self.line.last_time)
+        # The highest revision may be from another line, or only be recorded in a choice.
+        catalog = self.history.advice.catalog
+        newest = max(catalog.choice.number // 1000, *(one.last_time for one in catalog.clusters))
+        # Those times are rounded down.
+        return choose_first_revision(self.highest_revision + min_bump, newest + 1)
 
     def make_origin(self) -> Origin:
         """Return what a cluster that is restored from here records. It replaces only the writes

@@ -9,12 +9,13 @@ from __future__ import annotations
 
 import os
 import shutil
+import time
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Final
 
 from kvorum.backup.errors import BackupError
-from kvorum.backup.first_revision import get_clock_revision
+from kvorum.backup.first_revision import choose_first_revision
 from kvorum.backup.origin import add_recovery, load_origin
 from kvorum.bolt.errors import BoltError
 from kvorum.common.fsync import durable_rename
@@ -45,7 +46,8 @@ def recover(
     member_dir: MemberDir, config: ServerConfig, former_cluster: int, token: str, revision_bump: int
 ) -> Path:
     """Turn a member into the only one of a new cluster with this token. Return where its old files
-    are kept. Raises SetupError and OSError; the member's data is unchanged then."""
+    are kept. ``revision_bump`` applies if the data is ahead of the clock: see `first_revision`.
+    Raises SetupError and OSError; the member's data is unchanged then."""
     if config.wal_dir:
         raise SetupError(f"cannot recover a member with wal-dir: see {member_dir.config_file}")
     files = RecoveryFiles(member_dir)
@@ -92,9 +94,8 @@ def _build(
     with open_database_readonly(copy / "member" / "snap" / DB_FILE_NAME, 1.0) as source:
         revision = read_last_revision(source.view)
         origin = add_recovery(origin, former_cluster, max(1, revision))
-        # Another survivor may have been recovered before.
-        revision_bump += max(0, get_clock_revision() - revision)
-        target = RestoreTarget(result, None, cluster, False, revision_bump, origin)
+        first = choose_first_revision(revision, time.time(), revision_bump)
+        target = RestoreTarget(result, None, cluster, False, first - revision, origin)
         create_successor(source, former_cluster, target, password_hash=password_hash)
     return result / "member"
 

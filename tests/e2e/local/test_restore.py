@@ -58,6 +58,7 @@ def test_snapshot_is_restored_as_the_guide_says(machine: Machine) -> None:
             tokens.append(take_token(db))
         assert sum(log.stat().st_size for log in machine.data_dir.rglob("*.wal")) < 5e6
     assert tokens == sorted(set(tokens))
+    assert tokens[-1] < 10**14
 
 
 @pytest.mark.parametrize("source", ["snapshot", "archive"])
@@ -93,6 +94,7 @@ def test_data_goes_from_join_to_local_and_back(tmp_path: Path, source: str) -> N
             with login as stranger, pytest.raises(AccessDenied):
                 stranger.with_options(timeout=HANG_SECONDS).get("key/0")
     assert tokens == sorted(set(tokens))
+    assert tokens[-1] < 10**14
 
 
 def test_plain_restore_is_refused_with_the_right_command(tmp_path: Path) -> None:

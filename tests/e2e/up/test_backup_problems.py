@@ -112,11 +112,12 @@ def test_fork_of_rolled_back_directory_is_resolved(tmp_path: Path) -> None:
     command, _ = find_commands(str(raised.value))
     (secret_file := tmp_path / "secret").write_text(CLUSTER_SECRET)
     run_ctl(MemberDir(str(node)), command.replace("FILE", str(secret_file)))
-    for losses in (1, 2):
+    for _ in range(2):
         shutil.rmtree(node)
         with join() as db:
             assert db.get("order", default="").text == "paid"
-            assert db.put("other", "") > highest + losses * 10**9
+            assert highest < db.revision() < 10**14
+            highest = db.put("other", "")
 
 
 @pytest.mark.timeout(300)

@@ -115,6 +115,11 @@ def test_replaced_member_is_not_recovered(writer_factory: WriterFactory) -> None
     assert re.search(rf"{replacement.address}-\w+ has more recent data", refusal)
 
 
+def read_revision(member_dir: MemberDir) -> int:
+    with member_dir.load_access().create_client() as db:
+        return db.with_options(timeout=TIMEOUT_SECONDS).revision()
+
+
 def test_second_recovery_from_older_data_raises_revision_again(
     writer_factory: WriterFactory,
 ) -> None:
@@ -127,13 +132,14 @@ def test_second_recovery_from_older_data_raises_revision_again(
     first.wait_for_write()
     older.start()
     older.wait_for_text("was recovered without this instance")
+    reached = read_revision(first.member_dir)
     kill_all([first])
     first.delete_data()
     first.start()
     first.wait_for_text(f"`kvorumctl recover` on {older.address}")
-    output = run_ctl(older.member_dir, "kvorumctl recover --yes")
-    assert "raised by at least 2,000,000,000" in output
+    run_ctl(older.member_dir, "kvorumctl recover --yes")
     first.wait_for_write()
+    assert reached + 10_000 < read_revision(older.member_dir) < 10**14
 
 
 def test_starting_member_waits_while_its_database_is_inspected(machines):
@@ -167,7 +173,7 @@ def test_up_is_recovered_and_old_majority_stops(
     survivor.run_ctl("recover", "--yes")
     with survivor.make_client() as db:
         assert db.with_options(timeout=TIMEOUT_SECONDS).get("key", default="").text == "value"
-        assert db.put("key", "newer") > revision + 10**9
+        assert revision + 10**9 < db.put("key", "newer") < 10**14
         assert [member.id == before for member in db.cluster.members()] == [False]
     for machine in others:
         machine.spawn_kvorum_up()

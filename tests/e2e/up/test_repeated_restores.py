@@ -66,7 +66,7 @@ def test_plain_cluster_survives_two_losses(members: MemberFactory, tmp_path: Pat
         for member in cluster:
             with Client(member.endpoint) as db:
                 assert [entry.key for entry in db.range(prefix="")] == written
-                assert db.revision() >= revision + 10**9
+                assert revision < db.revision() < 10**14
     wait_for_backup(first, put(first, "after"))
     assert run("kvorumctl", "--endpoints", first.endpoint, "doctor").stdout.count("ackup") == 1
     earlier = run("kvorumutl", "export", url, "--at=2").stdout

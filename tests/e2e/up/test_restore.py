@@ -57,7 +57,7 @@ def test_only_readable_and_authentic_archive_is_restored(tmp_path: Path) -> None
     with join_empty(secret=OTHER_SECRET, fallback_secrets=[CLUSTER_SECRET]) as db:
         assert db.get("key", default="").text == "value"
         later = db.put("key", "after the restore")
-        assert later > revision + 10**9
+        assert revision + 1000 < later < 10**14
     # The restored cluster's first backup has the new key, so the old secret is no longer needed.
     with join_empty(secret=OTHER_SECRET) as db:
         assert db.get("key", default="").text == "after the restore"

@@ -1,8 +1,8 @@
 """``recover``, which rebuilds a cluster of ``kvorum up`` or ``embed.join`` from one survivor.
 
-The new cluster's revision is at least a billion higher, its history is compacted, and the old files
-stay in the data directory. With backups, it serves once its first backup is stored. An old member
-stops as soon as it reaches the new cluster.
+The new cluster's revision is raised, its history is compacted, and the old files stay in the data
+directory. With backups, it serves once its first backup is stored. An old member stops as soon as
+it reaches the new cluster.
 """
 
 from __future__ import annotations
@@ -81,7 +81,7 @@ def _recover(member_dir: MemberDir, *, is_confirmed: bool) -> None:
         _print(line)
     check_recovery_needed(survey, presences, member_dir)
     token, bump = choose_successor(join, secrets.token_hex(RECOVERY_ID_BYTES))
-    _print(f"\n{_describe_loss(config, bump)}")
+    _print(f"\n{_describe_loss(config)}")
     if not is_confirmed:
         _confirm(survey, presences)
         # Members may have returned meanwhile.
@@ -123,7 +123,7 @@ def is_recovered(survey: Survey, files: RecoveryFiles, join: JoinInspection | No
 
 
 def choose_successor(join: JoinInspection | None, recovery_id: str) -> tuple[str, int]:
-    """Return the new cluster's token, and how far its revision is raised."""
+    """Return the new cluster's token, and the bump for a revision that is ahead of the clock."""
     latest = join.find_latest_token() if join else ""
     # The revision must also exceed those of the clusters that earlier recoveries have created.
     bump = REVISION_BUMP * (1 + (count_recoveries(latest, join.cluster) if join else 0))
@@ -185,7 +185,7 @@ def _describe_log(last_entry: tuple[int, int] | None) -> str:
     return f". Its log ends at entry {last_entry[1]} of term {last_entry[0]}" if last_entry else ""
 
 
-def _describe_loss(config: ServerConfig, revision_bump: int) -> str:
+def _describe_loss(config: ServerConfig) -> str:
     records = [record for record in read_author_log(config.member_dir) if record.writes][-1:]
     last_write = "".join(
         f" It has at least revision {record.revision}, which it received at"
@@ -197,7 +197,7 @@ def _describe_loss(config: ServerConfig, revision_bump: int) -> str:
         f"This creates a new cluster from this member's data.{last_write}"
         f"{backups if config.backup_to else ''} Writes that it has not received are lost, even if"
         " they were acknowledged, and so are locks that were taken with them. The revision is"
-        f" raised by at least {revision_bump:,}, and all history is compacted."
+        " raised so that no token of a lock is used twice, and all history is compacted."
     )
 
 

@@ -81,7 +81,7 @@ ARCHIVE_RESTORE_COMMAND: Final = Command(
         "bump-revision",
         UINT,
         "start this far above the archive's highest revision; with 0, keep the revision and its "
-        "history. Without this flag, also start above all earlier restores",
+        "history. Without this flag, start above all earlier restores, by the clock",
         default=1_000_000_000,
     ),
     Flag(

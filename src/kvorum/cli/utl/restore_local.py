@@ -15,8 +15,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
-from kvorum.backup.first_revision import choose_first_revision, get_clock_revision
-from kvorum.backup.lineage import REVISION_BUMP
+from kvorum.backup.first_revision import choose_first_revision
 from kvorum.cli.framework.argparser import Invocation
 from kvorum.cli.framework.backup_archives import (
     find_point,
@@ -93,14 +92,6 @@ def _mark_unfinished(directory: MemberDir) -> None:
     write_private_file(os.path.join(directory.path, UNFINISHED_RESTORE_FILE), note)
 
 
-def _choose_first_revision(invocation: Invocation, highest: int, saved_at: float) -> int:
-    # No store overtakes the clock by writing. Without a lead, later restores of older backups get
-    # higher tokens, too.
-    is_ahead = highest >= get_clock_revision(saved_at)
-    bump = invocation["bump-revision"] or (REVISION_BUMP if is_ahead else 0)
-    return choose_first_revision(highest, saved_at, bump)
-
-
 def _restore_snapshot(invocation: Invocation, file: str, directory: MemberDir) -> tuple[int, int]:
     for name in ("at", *(flag.name for flag in ARCHIVE_FLAGS)):
         if invocation[name]:
@@ -113,7 +104,7 @@ def _restore_snapshot(invocation: Invocation, file: str, directory: MemberDir) -
     ):
         revision = read_last_revision(source.view)
         # Unlike the time of its last modification, this is never older than the data.
-        first = _choose_first_revision(invocation, revision, path.stat().st_ctime)
+        first = choose_first_revision(revision + invocation["bump-revision"], path.stat().st_ctime)
         _create_store(source, directory, first - revision, digest.check)
     return revision, first
 
@@ -122,7 +113,7 @@ def _restore_archive(invocation: Invocation, url: str, directory: MemberDir) -> 
     request = parse_request(invocation, invocation["at"])
     with resumable_download_dir(Path(directory.path, _DOWNLOAD_DIR)) as downloads:
         point = asyncio.run(find_point(url, invocation["identity"], request, downloads))
-        first = _choose_first_revision(invocation, point.highest_revision, point.line.last_time)
+        first = point.choose_first_revision(invocation["bump-revision"])
         with show_progress("Restoring the backups"), point.open_view() as (view, path):
             source = SourceDatabase(path, True, path.stat().st_size, view, point.revision)
             _create_store(source, directory, first - point.revision, lambda: None)
