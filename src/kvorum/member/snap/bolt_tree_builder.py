@@ -35,7 +35,8 @@ PAGE_FILL_RATIO: Final = 0.9
 
 _PAGE_HEADER_BYTES: Final = PAGE_HEADER.size
 _MIN_ELEMENTS: Final = 2
-"""bbolt puts at least two keys on a page, however long they are."""
+"""bbolt puts at least two keys on a page, however long they are. A leaf may have fewer, but bbolt
+panics when it deletes a key below a branch with one child."""
 
 
 def encode_meta_pages(page_size: int, root: int, high_water: int) -> bytes:
@@ -115,6 +116,11 @@ class BranchPageBuilder:
         self.keys.append(first_key)
         self._children.append(page)
         self.length += ELEMENT_SIZE + len(first_key)
+
+    def pop_child(self) -> tuple[bytes, int]:
+        """Remove the last child, and return its first key and page number."""
+        self.length -= ELEMENT_SIZE + len(self.keys[-1])
+        return self.keys.pop(), self._children.pop()
 
     def encode_body(self) -> list[bytes]:
         """Return the page without its header."""
@@ -267,14 +273,17 @@ class BoltTreeBuilder:
     def _add_child(self, level: int, first_key: bytes, page: int) -> None:
         """Add a page to the branch above it.
 
-        If that branch is full, first complete it and add it to the level above.
+        If that branch is full, first complete it and add it to the level above. Its last child
+        moves to the next branch, which then has two children even if no more follow.
         """
         if level == len(self._branches):
             self._branches.append(BranchPageBuilder())
         branch = self._branches[level]
         is_full = branch.length + ELEMENT_SIZE + len(first_key) > self._max_page_bytes
-        if is_full and len(branch.keys) >= _MIN_ELEMENTS:
+        if is_full and len(branch.keys) > _MIN_ELEMENTS:
+            last_child = branch.pop_child()
             self._add_child(level + 1, *self._flush_branch(level))
+            branch.add_child(*last_child)
         branch.add_child(first_key, page)
 
     def _flush_branch(self, level: int) -> tuple[bytes, int]:
@@ -283,6 +292,7 @@ class BoltTreeBuilder:
         Returns its first key and page number.
         """
         branch = self._branches[level]
+        assert len(branch.keys) >= _MIN_ELEMENTS, (level, len(branch.keys))
         first_key = branch.keys[0]
         page = self._pages.add_branch(branch)
         branch.clear()

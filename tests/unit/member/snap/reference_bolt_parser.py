@@ -12,8 +12,8 @@ BucketTree = dict[bytes, "bytes | BucketTree"]
 def parse_bolt_file(path: Path) -> dict[bytes, dict[bytes, bytes]]:
     """Return ``{bucket: {key: value}}``.
 
-    Fail if a page is used twice. If the file has a freelist, also fail if a page is neither in use
-    nor on that list.
+    Fail if a page is used twice, or if a tree has a shape that bbolt can read but not change. If
+    the file has a freelist, also fail if a page is neither in use nor on that list.
     """
     content = path.read_bytes()
     size = struct.unpack_from("<I", content, 16 + 8)[0]
@@ -42,6 +42,7 @@ def parse_bolt_file(path: Path) -> dict[bytes, dict[bytes, bytes]]:
             buckets[name] = {k: v for k, v, f in _walk_tree(content, size, start, seen) if f == 0}
         else:
             buckets[name] = {k: v for k, v, f in _parse_leaf_elements(value[16:]) if f == 0}
+    assert max(seen) < high_water
     if freelist != (1 << 64) - 1:
         seen |= _parse_freelist(content, size, freelist)
         assert seen == set(range(high_water))
@@ -60,16 +61,26 @@ def _walk_tree(
     if flags == 2:
         return _parse_leaf_elements(data)
     assert flags == 1
+    assert count >= 2, f"bbolt cannot rebalance the only child of page {page}"
     items = []
+    depths = set()
     for i in range(count):
         offset = 16 + 16 * i
         position, key_size, child = struct.unpack_from("<IIQ", data, offset)
         key = data[offset + position : offset + position + key_size]
+        depths.add(_measure_depth(content, size, child))
         child_items = _walk_tree(content, size, child, seen)
-        assert key <= child_items[0][0]
+        assert key == child_items[0][0]  # bbolt finds a page in its parent by this key
         assert not items or items[-1][0] < key
         items += child_items
+    assert len(depths) == 1, "bbolt would merge a leaf with a branch"
     return items
+
+
+def _measure_depth(content: bytes, size: int, page: int) -> int:
+    """Return the number of branches above the first leaf of a tree."""
+    _, flags, _, _, _, _, child = struct.unpack_from("<QHHIIIQ", content, page * size)
+    return 0 if flags == 2 else 1 + _measure_depth(content, size, child)
 
 
 def _parse_leaf_elements(data: bytes) -> list[tuple[bytes, bytes, int]]:

@@ -73,6 +73,17 @@ def test_deep_trees_and_overflow_pages_round_trip(
     assert read_bolt_file(path) == large_content
 
 
+@pytest.mark.parametrize("key_bytes", [17, 200, 400, 900, 32768])
+def test_every_number_of_keys_gives_a_tree_that_bbolt_can_change(
+    tmp_path: Path, key_bytes: int
+) -> None:
+    """Two items fill a leaf, so the last one passes the end of a page on each level."""
+    keys = [b"%0*d" % (key_bytes, number) for number in range(40 if key_bytes > 1024 else 120)]
+    content = {b"%d" % count: dict.fromkeys(keys[:count], bytes(400)) for count in range(len(keys))}
+    write_test_file(tmp_path / "db", content, page_size=1024)
+    assert parse_bolt_file(tmp_path / "db") == content
+
+
 def test_scans_of_one_file_can_alternate(tmp_path: Path, large_content: BucketContents) -> None:
     path = tmp_path / "db"
     write_test_file(path, large_content)
