@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-import os
-import shutil
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
 
 from kvorum.common.fsync import durable_rename
-from kvorum.common.progress import measure_file, report_phase
+from kvorum.common.progress import report_phase
 from kvorum.common.types import KeyValuePair
 from kvorum.member.backend import Bucket
 from kvorum.member.backend.bulk_load import write_database
@@ -78,23 +76,11 @@ ExtraRecords = Mapping[Bucket, list[KeyValuePair]]
 def copy_database(
     source: SourceDatabase, target: Path, *, to_etcd: bool, extra: ExtraRecords | None = None
 ) -> None:
-    """Copy a database to a new file, in the format of etcd or Kvorum. If this fails, an incomplete
-    file remains."""
-    if source.is_bolt and to_etcd and not extra and not source.newest_revision:
-        report_phase("Copying the database", lambda: measure_file(target, source.size))
-        shutil.copyfile(source.path, target)
-        # Other users may be able to read a backup, but not a member's database.
-        target.chmod(0o600)
-        # Remove the checksum at the end of a backup.
-        os.truncate(target, source.size)
-    else:
-        copy_defragmented(source, target, to_etcd=to_etcd, extra=extra)
+    """Copy a database to a new file without free pages, in the format of etcd or Kvorum. If this
+    fails, an incomplete file remains.
 
-
-def copy_defragmented(
-    source: SourceDatabase, target: Path, *, to_etcd: bool, extra: ExtraRecords | None = None
-) -> None:
-    """Copy a database like `copy_database`, but without its free pages."""
+    Even a bolt file is laid out again, because Kvorum has written backups whose trees crash etcd.
+    """
     if to_etcd:
         export_view_to_bolt(source.view, target, extra)
     elif source.is_bolt and not extra and not source.newest_revision:
