@@ -8,9 +8,10 @@ from itertools import count
 import pytest
 
 from kvorum import AccessDenied, Client, OutcomeUnknown
-from kvorum.client.rpc_methods import TXN
+from kvorum.client.rpc_methods import STATUS, TXN
 from kvorum.common.errors import Code
 from kvorum.http2.core.grpc_headers import RpcError
+from kvorum.pb import etcdserverpb as pb
 from tests.harness.client_forms import ClientRunner
 from tests.harness.polling import HANG_SECONDS
 
@@ -19,7 +20,7 @@ pytestmark = pytest.mark.realtime
 
 def make_pairs(rng):
     """Return pairs with repeated keys and a few large values. Each value starts with its index."""
-    total = rng.choice([1, 128, 129, 257, 1920, 1921, rng.randrange(2000, 5000)])
+    total = rng.choice([1, 128, 129, 257, 1905, 1906, rng.randrange(2000, 5000)])
     pairs = []
     for index in range(total):
         key = rng.randrange(index + 1) if rng.random() < 0.001 else index
@@ -100,3 +101,23 @@ def test_permissions_apply_to_every_batch(members, etcd35):
         pytest.raises(AccessDenied),
     ):
         db.put_many(dict.fromkeys(keys, ""))
+
+
+@pytest.mark.parametrize("oldest_member", ["", "3.5.0", "3.6.0", "3.7.0"])
+def test_transactions_are_nested_only_if_all_members_check_them(db, oldest_member, monkeypatch):
+    txns, send = [], db._transport._send
+
+    def send_and_record(step):
+        if step.path == STATUS.path:
+            status = pb.StatusResponse(version="3.7.5", storageVersion=oldest_member)
+            return status.SerializeToString()
+        if step.path == TXN.path:
+            txns.append(pb.TxnRequest.FromString(step.message))
+        return send(step)
+
+    monkeypatch.setattr(db._transport, "_send", send_and_record)
+    assert db.put_many({str(number): "" for number in range(2500)}) == db.count() == 2500
+    is_nested = any(op.HasField("request_txn") for txn in txns for op in txn.success)
+    assert is_nested == (oldest_member == "3.7.0")
+    # etcd 3.7.0 counts only such a put against the quota.
+    assert all(txn.success[0].HasField("request_put") for txn in txns)

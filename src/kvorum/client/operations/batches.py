@@ -24,7 +24,8 @@ _MAX_TXN_OPS: Final = 128
 one that is nested in it."""
 _MAX_NESTED_TXNS: Final = 16
 """More would save few syncs, and make other clients wait longer."""
-_MAX_NESTED_OPS: Final = _MAX_TXN_OPS - _MAX_NESTED_TXNS
+_MAX_NESTED_OPS: Final = _MAX_TXN_OPS - _MAX_NESTED_TXNS - 1
+"""One operation is left for a put at the top level."""
 _FIRST_NESTING_VERSION: Final = (3, 7)
 _MAX_BATCH_BYTES: Final = 1 << 20
 """etcd accepts requests of up to 1.5 MiB."""
@@ -80,17 +81,20 @@ class BatchPutWriter:
         return written
 
     def _enable_nesting(self) -> Plan[None]:
-        """Older versions of etcd check neither permissions nor alarms in nested transactions."""
+        """Older versions of etcd check no permissions in nested transactions. Every member applies
+        them, so the oldest one counts. The storage version follows that member's version."""
         with suppress(Error, ValueError):  # the status may be reserved for administrators
             status = yield from self._view.call(STATUS, pb.StatusRequest())
-            if tuple(map(int, status.version.split(".")[:2])) >= _FIRST_NESTING_VERSION:
-                self._max_keys = _MAX_NESTED_TXNS * _MAX_NESTED_OPS
+            if tuple(map(int, status.storageVersion.split(".")[:2])) >= _FIRST_NESTING_VERSION:
+                self._max_keys = 1 + _MAX_NESTED_TXNS * _MAX_NESTED_OPS
 
     def _build_batch(self) -> _Batch:
         pairs, request = self._collect_pairs(), pb.TxnRequest()
         items = iter(pairs.items())
         if len(pairs) > _MAX_TXN_OPS:
-            for _ in range(0, len(pairs), _MAX_NESTED_OPS):
+            # Without a put at the top level, etcd 3.7.0 would ignore the NOSPACE alarm.
+            self._add_puts(request, islice(items, 1))
+            for _ in range(1, len(pairs), _MAX_NESTED_OPS):
                 self._add_puts(request.success.add().request_txn, islice(items, _MAX_NESTED_OPS))
         elif pairs:
             self._add_puts(request, items)
