@@ -219,8 +219,7 @@ class Server:
         if self.id in cluster.removed:
             self.events.schedule_stop_after_removal()
         # A sole voter campaigns immediately, so there is no timeout to shorten.
-        has_other_voters = self.consensus.applier.conf_state.voters != (self.id,)
-        if has_other_voters and config.initial_election_tick_advance:
+        if not raft.is_sole_voter and config.initial_election_tick_advance:
             self.tasks.spawn(advance_initial_election_ticks(raft, cluster, config.election_ticks))
         # The previous run may have stopped in the middle of a compaction.
         self.maintenance.compactions.reload_state()

@@ -7,9 +7,12 @@ from pathlib import Path
 
 import pytest
 
+from kvorum.common.types import LeaseID
+from kvorum.member.raft.tracker import ProgressTracker
 from kvorum.member.raft.types import ConfChange, ConfChangeType, MsgType
 from kvorum.member.server.consensus.raftnode import RaftNode
 from kvorum.member.server.event_dispatcher import EventDispatcher
+from kvorum.pb import etcdserverpb as pb
 from tests.harness.embedded_member import async_test
 from tests.harness.inprocess_cluster import run_inprocess_cluster
 
@@ -91,6 +94,27 @@ async def test_removed_leader_of_two_serves_no_stale_read(
         assert not read.done(), read.result()
         assert not reads.is_state_current()
         read.cancel()
+
+
+@pytest.mark.interpreted_only
+@async_test
+async def test_removed_leader_of_two_reports_no_lease_as_missing(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(EventDispatcher, "on_self_removed", lambda _: None)
+    # Like a paused process, it does not notice that its quorum is gone.
+    monkeypatch.setattr(ProgressTracker, "is_quorum_active", lambda _: True)
+    async with run_inprocess_cluster(tmp_path, "ab") as cluster:
+        removed = await cluster.wait_for_leader()
+        [survivor] = cluster.get_followers(removed)
+        await cluster.wait_until("a primary lessor", lambda: removed.server.state.lessor.primary)
+        await removed.propose_conf_change(ConfChange(ConfChangeType.REMOVE_NODE, removed.id))
+        await cluster.wait_until("a new leader", lambda: survivor.server.consensus.raft.is_leader)
+        await survivor.propose("lease_grant", pb.LeaseGrantRequest(ID=7, TTL=100))
+        query = asyncio.create_task(removed.server.leases.time_to_live(LeaseID(7), keys=False))
+        await survivor.put("k")  # takes more iterations of the loop than a local response
+        assert not query.done(), query.result()
+        query.cancel()
 
 
 @async_test

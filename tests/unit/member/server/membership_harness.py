@@ -105,6 +105,7 @@ class FakeRaft:
     def __init__(self) -> None:
         self.leader = LOCAL_ID
         self.is_transferring_leadership = self.is_apply_stalled = False
+        self.is_sole_voter = False
         self.quorum_confirmed_at = float("inf")
         self.committed = Index(0)
         self.term = 1

@@ -285,6 +285,13 @@ class RaftNodeHarness:
             self.disk.complete_write()
             self.loop.run_until_idle()
 
+    def add_voters(self, *members: int) -> ConfState:
+        """Add voters as if their entries had been applied, and return the new configuration."""
+        for member in members:
+            change = ConfChange(node_id=MemberID(member))
+            self.applier.conf_state = self.node.apply_conf_change(change)
+        return self.applier.conf_state
+
     def propose_put(self, name: str) -> RecordingCaller:
         caller = RecordingCaller()
         request = pb.PutRequest(key=name.encode())

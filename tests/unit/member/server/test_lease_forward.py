@@ -475,7 +475,7 @@ async def test_lease_does_not_expire_during_quorum_check() -> None:
 async def test_sole_voter_reports_unknown_lease_without_read() -> None:
     """The read could wait for a slow disk, and block the other renewals on the stream."""
     harness = LeaseForwardHarness()
-    harness.cluster.remove(SECOND_ID)
+    harness.raft.is_sole_voter = True
     harness.become_leader()
     harness.reads.close(errors.Stopped)
     assert await harness.leases.renew(LEASE_ID) == 0

@@ -77,7 +77,7 @@ def test_vote_is_persisted_before_response_is_sent() -> None:
     Otherwise, it could forget that vote in a crash and vote twice in one term.
     """
     harness = RaftNodeHarness(initial_entries=3, applied=1)
-    harness.applier.conf_state = ConfState((LOCAL_ID, MemberID(6), MemberID(7)))
+    harness.add_voters(6, 7)
     harness.raft.start()
     harness.run_until_idle()
     for candidate, last in ((6, 2), (7, 3)):
@@ -97,9 +97,8 @@ def test_candidate_persists_own_vote_before_requesting_votes() -> None:
     """If the vote were not persisted first, the member could crash and be elected a second time in
     the same term."""
     harness = RaftNodeHarness(initial_entries=3, applied=1)
-    harness.applier.conf_state = ConfState((LOCAL_ID, MemberID(6)))
+    harness.add_voters(6)
     harness.raft.start()
-    harness.node.apply_conf_change(ConfChange(node_id=MemberID(6)))
     harness.node.campaign()
     harness.raft.wake()
     harness.loop.run_until_idle()
@@ -161,7 +160,7 @@ def test_next_write_starts_before_previous_is_applied(harness: RaftNodeHarness) 
 def test_follower_acks_only_after_earlier_writes_complete() -> None:
     """Acknowledging an empty append implies that all earlier entries are on disk."""
     harness = RaftNodeHarness(initial_entries=3, applied=1)
-    harness.applier.conf_state = ConfState((LOCAL_ID, MemberID(6)))
+    harness.add_voters(6)
     harness.raft.start()
     deliver_append(harness, 3, [Entry(Term(2), Index(4))], 3)
     deliver_append(harness, 4, [Entry(Term(2), Index(5))], 3)
@@ -178,7 +177,7 @@ def test_follower_merges_queued_appends_into_single_write_and_ack() -> None:
     """If each append needed its own write, a follower with a slow disk would fall further and
     further behind."""
     harness = RaftNodeHarness(initial_entries=3, applied=1)
-    harness.applier.conf_state = ConfState((LOCAL_ID, MemberID(6)))
+    harness.add_voters(6)
     harness.raft.start()
     harness.run_until_idle()
     harness.logged_bytes.clear()
@@ -199,7 +198,7 @@ def test_follower_merges_queued_appends_into_single_write_and_ack() -> None:
 def test_entries_overwritten_while_queued_are_not_acknowledged() -> None:
     """The leader of term 2 sends three entries, and the next leader overwrites the last two."""
     harness = RaftNodeHarness(initial_entries=3, applied=1)
-    harness.applier.conf_state = ConfState((LOCAL_ID, MemberID(6)))
+    harness.add_voters(6)
     harness.raft.start()
     for index in (4, 5, 6):
         deliver_append(harness, index - 1, [Entry(Term(2), Index(index))], 3)
@@ -220,7 +219,7 @@ def test_snapshot_below_applied_index_is_not_installed() -> None:
     index 6. It then receives another snapshot at index 5.
     """
     harness = RaftNodeHarness(initial_entries=3, applied=1)
-    voters = harness.applier.conf_state = ConfState((LOCAL_ID, MemberID(6)))
+    voters = harness.add_voters(6)
     harness.raft.start()
     harness.applier.index = Index(6)
     snapshot = Snapshot(metadata=SnapshotMetadata(voters, Index(5), Term(2)))
@@ -235,7 +234,7 @@ def test_snapshot_below_applied_index_is_not_installed() -> None:
 def test_snapshot_is_committed_before_later_entries_are_written() -> None:
     """Otherwise, a torn write could leave entries that follow a snapshot which does not count."""
     harness = RaftNodeHarness(initial_entries=3, applied=1)
-    voters = harness.applier.conf_state = ConfState((LOCAL_ID, MemberID(6)))
+    voters = harness.add_voters(6)
     harness.raft.start()
     snapshot = Snapshot(metadata=SnapshotMetadata(voters, Index(5), Term(2)))
     entries = [Entry(Term(2), Index(6))]
@@ -251,7 +250,7 @@ def test_snapshot_discards_unapplied_entries() -> None:
     """If the entries were kept, an old membership change could be applied on top of the snapshot's
     newer member list."""
     harness = RaftNodeHarness(initial_entries=3, applied=1)
-    voters = harness.applier.conf_state = ConfState((LOCAL_ID, MemberID(6)))
+    voters = harness.add_voters(6)
     harness.raft.applying.is_paused = True
     harness.raft.start()
     snapshot = Snapshot(metadata=SnapshotMetadata(voters, Index(5), Term(2)))
@@ -492,9 +491,8 @@ def test_pre_vote_is_repeated_on_next_tick() -> None:
     The request is repeated only once per election timeout.
     """
     harness = RaftNodeHarness(initial_entries=3, applied=1, pre_vote=True)
-    harness.applier.conf_state = ConfState((LOCAL_ID, MemberID(6)))
+    harness.add_voters(6)
     harness.raft.start()
-    harness.node.apply_conf_change(ConfChange(node_id=MemberID(6)))
     timeout = harness.node.raft.randomized_election_timeout
     pre_vote_ticks = []
     for tick in range(1, 3 * timeout):

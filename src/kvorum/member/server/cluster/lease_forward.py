@@ -315,7 +315,7 @@ class LeaseForwarder:
     async def confirm_if_unknown(self, *leases: LeaseID) -> None:
         """Do a linearizable read before a lease is reported as missing, because a newer leader may
         have granted it. Raises EtcdError or RequestFailedError without a quorum."""
-        is_sole_leader = self.lessor.primary and len(self.leadership.cluster.voters()) == 1
+        is_sole_leader = self.lessor.primary and self.leadership.raft.is_sole_voter
         if not (is_sole_leader or all(map(self.lessor.has_lease, leases))):
             await wait_for_read_index(self.leadership.reads)
 

@@ -138,7 +138,7 @@ class RaftNode:
         then campaigns immediately, because no other member could lead."""
         # Applies the committed entries before any message from another member is handled.
         self._process_ready()
-        if self._applier.conf_state.voters == (self.id,):
+        if self.is_sole_voter:
             self._node.campaign()
             self._process_ready()
 
@@ -249,6 +249,12 @@ class RaftNode:
             self._step_and_process_ready()
 
     @property
+    def is_sole_voter(self) -> bool:
+        """Whether this member decides alone. Counting the voters does not show that, because a
+        leader that was removed from a cluster of two also sees only one."""
+        return self._node.raft.tracker.is_sole_voter(self.id)
+
+    @property
     def is_transferring_leadership(self) -> bool:
         """Whether this member has asked another one to lead in the current term. That member may
         already be the leader before this one notices."""
@@ -353,7 +359,7 @@ class RaftNode:
         """A sole voter's read index is its commit index, for which it has nobody to ask."""
         raft = self._node.raft
         return (
-            raft.tracker.is_sole_voter(self.id)
+            self.is_sole_voter
             and raft.state is StateType.LEADER
             and raft.has_committed_in_term()
             and self._applier.index >= raft.log.committed
