@@ -14,7 +14,7 @@ from kvorum.cli.utl.data_dir_files import (
     translate_file_errors,
 )
 from kvorum.common.log import get_logger, to_duration
-from kvorum.provisioning.database_io import copy_defragmented, replace_atomically
+from kvorum.provisioning.database_io import copy_database, replace_atomically
 from kvorum.provisioning.source_database import open_database_readonly
 
 lg = get_logger()
@@ -36,7 +36,7 @@ def _defragment_database(path: Path, timeout: float) -> None:
     started_at = time.monotonic()
     with open_database_readonly(path, timeout) as source:
         with replace_atomically(path) as temp_path:
-            copy_defragmented(source, temp_path, to_etcd=source.is_bolt)
+            copy_database(source, temp_path, to_etcd=source.is_bolt)
         size = path.stat().st_size
         lg.info(
             "finished defragmenting directory",

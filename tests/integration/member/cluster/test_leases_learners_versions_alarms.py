@@ -16,7 +16,8 @@ from kvorum.member.server.consensus.proposer import NullCaller
 from kvorum.member.server.errors import LogLossError
 from kvorum.member.server.versions import manager
 from kvorum.pb import etcdserverpb as pb
-from tests.harness.embedded_member import async_test
+from kvorum.pb.lenient_decoder import decode_leniently
+from tests.harness.embedded_member import async_test, txn_op
 from tests.harness.inprocess_cluster import (
     InProcessCluster,
     InProcessNode,
@@ -335,3 +336,74 @@ async def test_alarm_blocks_writes_on_all_members_until_deactivated(tmp_path: Pa
         await cluster.wait_for_same_state(leader, other)
         for node in (leader, other):
             await node.put("k")
+
+
+def nest(operation: pb.RequestOp, depth: int) -> pb.TxnRequest:
+    for _ in range(depth):
+        operation = txn_op("txn", success=[operation])
+    return pb.TxnRequest(success=[operation])
+
+
+@pytest.mark.parametrize("alarm", [pb.NOSPACE, pb.CORRUPT])
+@async_test
+async def test_what_an_alarm_forbids_stays_out_of_the_log(tmp_path: Path, alarm: int) -> None:
+    put, delete = txn_op("put", key=b"k"), txn_op("delete_range", key=b"k")
+    growing = [
+        ("put", put.request_put),
+        ("lease_grant", pb.LeaseGrantRequest(ID=8, TTL=100)),
+        *(("txn", nest(put, depth)) for depth in (0, 1, 5)),
+    ]
+    shrinking = [
+        ("delete_range", delete.request_delete_range),
+        ("lease_revoke", pb.LeaseRevokeRequest(ID=LEASE_ID)),
+        ("compaction", pb.CompactionRequest(revision=1)),
+        *(("txn", nest(delete, depth)) for depth in (0, 1, 5)),
+    ]
+    async with run_inprocess_cluster(tmp_path) as cluster:
+        leader = await wait_for_primary_lessor(cluster)
+        node = cluster.get_followers(leader)[0]
+        await cluster.wait_for_bootstrap()
+        await grant_lease(node, 100)
+        request = pb.AlarmRequest(action=pb.AlarmRequest.ACTIVATE, memberID=1, alarm=alarm)
+        await node.propose("alarm", request)
+        log = leader.server.consensus.raft.core.log
+        last_index = log.last_index()
+        for kind, request in growing + shrinking * (alarm == pb.CORRUPT):
+            with pytest.raises(RequestFailedError, match=r"space exceeded|corrupt cluster"):
+                await node.propose(kind, request)
+        assert log.last_index() == last_index
+        for kind, request in shrinking * (alarm == pb.NOSPACE):
+            await node.propose(kind, request)
+
+
+@async_test
+async def test_follower_that_lags_behind_does_not_enforce_a_disarmed_alarm(tmp_path: Path) -> None:
+    async with run_inprocess_cluster(tmp_path) as cluster:
+        leader = await wait_for_primary_lessor(cluster)
+        follower = cluster.get_followers(leader)[0]
+        alarm = {"memberID": 1, "alarm": pb.NOSPACE}
+        await follower.propose("alarm", pb.AlarmRequest(action="ACTIVATE", **alarm))
+        cluster.network.isolate(follower.id)
+        await leader.propose("alarm", pb.AlarmRequest(action="DEACTIVATE", **alarm))
+        cluster.network.heal()
+        assert follower.server.state.alarms.get()
+        await follower.put("k")
+
+
+@pytest.mark.parametrize("depth", [1, 29, 30, 48, 49])
+@async_test
+async def test_wrapped_transaction_has_its_own_response(tmp_path: Path, depth: int) -> None:
+    """Other members read the entry, which is one level deeper than the request."""
+    async with run_inprocess_cluster(tmp_path) as cluster:
+        leader = await wait_for_primary_lessor(cluster)
+        request = pb.TxnRequest()
+        innermost = request
+        for _ in range(depth):
+            innermost = innermost.success.add().request_txn
+        innermost.success.add().request_put.key = b"k"
+        body = await cluster.get_followers(leader)[0].propose("txn", request)
+        response = decode_leniently(pb.TxnResponse, body)
+        for _ in range(depth):
+            response = response.responses[0].response_txn
+        assert response.responses[0].HasField("response_put")
+        await cluster.wait_for_same_state()

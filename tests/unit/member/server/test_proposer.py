@@ -125,3 +125,17 @@ def test_unknown_fields_never_reach_log(harness: ProposerHarness, kind: str) -> 
     (entry,) = harness.proposer.take_batch()
     assert b"\xff" * 9 not in entry.data
     assert decode_request(entry.data)[1] == kind
+
+
+def test_wrapped_transaction_is_applied_as_its_client_sent_it(harness: ProposerHarness) -> None:
+    """The entry may be decoded again, but the wrapper must not appear in the response."""
+    request = pb.TxnRequest()
+    request.success.add().request_txn.success.add().request_put.key = b"k"
+    harness.proposer.propose("txn", request, MessageRecordingCaller())
+    (entry,) = harness.proposer.take_batch()
+    logged = pb.InternalRaftRequest.FromString(entry.data).txn
+    assert not logged.compare
+    assert [op.request_txn for op in logged.success] == [request]
+    assert [op.request_put.key for op in logged.failure] == [b"k"]
+    decoded = harness.proposer.decode_and_match_entry(entry.data)
+    assert decoded.request.encoded == request.SerializeToString()

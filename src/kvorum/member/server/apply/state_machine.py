@@ -136,13 +136,20 @@ class StateMachine:
         """Raise an `EtcdError` if the principal may not make this request, or if an alarm forbids
         it. As in etcd, alarms are checked first, so even a caller without permission gets the
         alarm's error."""
+        error = self.get_alarm_error(kind, request)
+        if error is not None:
+            raise error
+        self.permissions.check(kind, request, principal)
+
+    def get_alarm_error(self, kind: str, request: Any) -> type[errors.EtcdError] | None:
+        """Return the error of an active alarm that forbids this request, if there is one."""
         if self.corrupt and kind in _BLOCKED_BY_CORRUPT_ALARM:
-            raise errors.Corrupt
+            return errors.Corrupt
         if self.no_space and (
             kind in ("put", "lease_grant") or (kind == "txn" and compute_quota_cost(request))
         ):
-            raise errors.NoSpace
-        self.permissions.check(kind, request, principal)
+            return errors.NoSpace
+        return None
 
     # Keys
 

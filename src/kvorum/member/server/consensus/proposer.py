@@ -8,6 +8,7 @@ memory budget limits how many requests can wait, because their calls count until
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
+from functools import partial
 from typing import Any, Final, Protocol
 
 from google.protobuf.message import DecodeError
@@ -26,6 +27,7 @@ from kvorum.member.server.consensus.request_codec import (
     encode_request,
     encode_without_unknown_fields,
     is_auth_name_within_limit,
+    wrap_for_old_etcd,
 )
 from kvorum.member.server.kv.request_parser import KINDS_BY_MESSAGE_TYPE, from_message
 from kvorum.member.server.kv.request_types import KvRequest
@@ -55,6 +57,10 @@ class Caller(Protocol):
 
 def noop(*_: object) -> None:
     """Do nothing. This is the default for callbacks."""
+
+
+def _ignore_alarms(kind: str, request: Any) -> type[EtcdError] | None:
+    return None
 
 
 class NullCaller:
@@ -147,6 +153,9 @@ class Proposer:
 
     ``on_request_failed`` is called for each request that fails at this member, with its kind and
     the seconds that it has waited.
+
+    The owner sets ``get_alarm_error`` to that of `StateMachine`, and ``wait_for_current_state`` to
+    `LinearizableReadQueue.read`. Requests that an alarm forbids then stay out of the log.
     """
 
     def __init__(
@@ -158,6 +167,8 @@ class Proposer:
         on_request_failed: Callable[[str, float], None] = noop,
     ) -> None:
         self.wake: Callable[[], None] = noop
+        self.get_alarm_error: Callable[[str, Any], type[EtcdError] | None] = _ignore_alarms
+        self.wait_for_current_state: Callable[[Callable[..., None], Any, Caller], None] = noop
         self.ids = ids
         self.pending: dict[int, Proposal] = {}
         self.conf_changes: list[Entry] = []
@@ -186,7 +197,13 @@ class Proposer:
         return False
 
     def propose(
-        self, kind: str, request: Any, caller: Caller, *, leader_only: bool = False
+        self,
+        kind: str,
+        request: Any,
+        caller: Caller,
+        *,
+        leader_only: bool = False,
+        has_waited: bool = False,
     ) -> None:
         """Encode a request, and add it to the next batch. Requests can only enter the log this way,
         so every request in it was encoded here.
@@ -197,6 +214,7 @@ class Proposer:
             caller: receives the reply or the error, now or later.
             leader_only: if this member stops leading before Raft has received the request, the
                 request fails instead of being forwarded to the next leader.
+            has_waited: whether the request has already waited for the current state of the alarms.
         """
         pending = self.pending
         if self.apply_backlog_full or self.closed is not None:
@@ -217,11 +235,24 @@ class Proposer:
             return
         request_id, id_bytes = self.ids.next_with_varint()
         data = encode_request(kind, message, id_bytes, caller.principal)
-        size = len(data)
         # As in etcd, the limit applies to the whole entry, including its header.
-        if size > self._max_request_bytes:
+        if len(data) > self._max_request_bytes:
             send_error(caller, errors.RequestTooLarge)
             return
+        alarm_error = self.get_alarm_error(kind, request)
+        if alarm_error is not None:
+            # A request that only a leader may propose must not wait for the next leader.
+            if has_waited or leader_only:
+                self._on_request_failed(kind, 0.0)
+                send_error(caller, alarm_error)
+            else:
+                # Another member may have just told the client that the alarm is disarmed.
+                self.wait_for_current_state(partial(self._propose_again, kind), request, caller)
+            return
+        if kind == "txn":
+            wrapped = wrap_for_old_etcd(request)
+            if wrapped is not None:
+                data = encode_request(kind, wrapped, id_bytes, caller.principal)
         proposal = Proposal(request_id, kind, request, caller, data, self._clock())
         proposal.leader_only = leader_only
         pending[request_id] = proposal
@@ -232,6 +263,12 @@ class Proposer:
         if not entries:
             self.wake()
         entries.append(Entry(NO_TERM, NO_INDEX, _NORMAL, data, proposal))
+
+    def _propose_again(self, kind: str, request: Any, caller: Caller) -> None:
+        if _is_abandoned(caller):
+            send_error(caller, errors.Timeout)
+        else:
+            self.propose(kind, request, caller, has_waited=True)
 
     def propose_conf_change(self, change: ConfChange, caller: Caller) -> None:
         """Propose a membership change. It gets a request id if it has none. The caller receives an
@@ -266,7 +303,7 @@ class Proposer:
             proposal = entry.local
             assert isinstance(proposal, Proposal)
             call = proposal.pinned_call
-            if call.done if call is not None else getattr(proposal.caller, "abandoned", False):
+            if _is_abandoned(proposal.caller if call is None else call):
                 self._time_out_proposal(proposal, errors.Timeout)
         self._entries = self.filter_pending_entries(self._entries)
 
@@ -313,6 +350,8 @@ class Proposer:
             return Proposal(0, kind, request, caller, data, 0.0)
         # The leader has encoded the entry differently, so its bytes did not match the proposal.
         self.forwarded.pop(pending.data, None)
+        if kind == "txn" and request.encoded == wrap_for_old_etcd(pending.request):
+            request = pending.request  # the client expects a response without the wrapper
         return Proposal(request_id, kind, request, pending.caller, data, 0.0)
 
     def pop_pending(self, request_id: int) -> Proposal | None:
@@ -405,6 +444,11 @@ class Proposer:
         if proposal.kind != CONF_CHANGE:
             self._on_request_failed(proposal.kind, self._clock() - proposal.started_at)
         send_error(proposal.caller, error)
+
+
+def _is_abandoned(caller: Caller) -> bool:
+    """Whether nobody waits for the response any more."""
+    return caller.done if isinstance(caller, ServerCall) else getattr(caller, "abandoned", False)
 
 
 def send_error(caller: Caller, error: type[EtcdError] | EtcdError) -> None:

@@ -27,7 +27,7 @@ from kvorum.member.server.kv.request_parser import (
     from_message,
     parse_canonical,
 )
-from kvorum.member.server.kv.request_types import KvRequest, TxnIf
+from kvorum.member.server.kv.request_types import DeleteOp, KvRequest, PutOp, RangeOp, TxnIf
 from kvorum.pb import etcdserverpb as pb
 from kvorum.pb import lenient_decoder
 from kvorum.pb.varint import encode_varint, encode_varint_prefix, read_bounded_varint
@@ -98,6 +98,44 @@ def encode_without_unknown_fields(message: Message) -> bytes:
     """
     message.DiscardUnknownFields()
     return message.SerializeToString()
+
+
+def wrap_for_old_etcd(txn: KvRequest) -> bytes | None:
+    """Return an equivalent transaction that all versions of etcd refuse whenever Kvorum does, or
+    None if they already treat ``txn`` alike.
+
+    Older versions miss two things, and then apply writes that the other members refuse:
+
+    - They check the NOSPACE alarm and the user only for operations at the top level. A check before
+      the log is not enough, because the previous entry may raise the alarm or change the users.
+    - Unless the client is theirs, they skip ranges at the top level, even one that fails the
+      transaction because its revision was compacted.
+
+    The result is ``if true: txn, else: one write of txn``. That write never runs, but is checked.
+    """
+    put: PutOp | None = None
+    delete: DeleteOp | None = None
+    txn_count, has_revision = 0, False
+    for step in txn.steps:
+        if isinstance(step, PutOp):
+            put = step
+        elif isinstance(step, DeleteOp):
+            delete = step
+        elif isinstance(step, RangeOp):
+            has_revision = has_revision or step.revision != 0
+        elif isinstance(step, TxnIf):
+            txn_count += 1
+    if txn_count == 1 and not has_revision:
+        return None
+    if put is not None:
+        write = pb.RequestOp(request_put=pb.PutRequest(key=put.key))
+    elif delete is not None:
+        keys = pb.DeleteRangeRequest(key=delete.key, range_end=delete.range_end)
+        write = pb.RequestOp(request_delete_range=keys)
+    else:
+        return None
+    success = encode_delimited(2, encode_delimited(4, txn.encoded))  # an op's request_txn
+    return success + pb.TxnRequest(failure=[write]).SerializeToString()
 
 
 _USER_AND_ROLE_ADD_TYPES: Final = (pb.AuthUserAddRequest, pb.AuthRoleAddRequest)

@@ -91,6 +91,8 @@ def make_consensus_components(
         ),
         permissions=state.permissions,
     )
+    proposer.get_alarm_error = state_machine.get_alarm_error
+    proposer.wait_for_current_state = reads.read
     applier = Applier(state_machine, state.cluster, store=state.store, proposer=proposer)
     # The log is replayed from here: the backend already contains everything up to this entry.
     applier.index, applier.term = boot_state.applied, boot_state.term
