@@ -30,6 +30,7 @@ from kvorum.common.member_env_file import format_socket_url
 from kvorum.common.reserved_names import INSTANCE_METADATA
 from kvorum.common.run_dir import RUN_DIR
 from kvorum.embed.app import reports
+from kvorum.embed.app.file_systems import check_not_shared
 from kvorum.embed.app.ipc import (
     LONG_WAIT_SECONDS,
     STOP_TIMEOUT_SECONDS,
@@ -141,7 +142,10 @@ class MemberSupervisor:
         self._started_at = time.monotonic()
 
     def start(self) -> None:
-        """Let the client's calls wait until the member is known."""
+        """Let the client's calls wait until the member is known. Raises InvalidRequest."""
+        # Not only in the process that starts the member, because any other may have to take over.
+        if isinstance(self._options, LocalOptions):
+            check_not_shared(self.data_dir)
         self._session.attach = self.attach
         self._session.get_wait_reason = self._explain_missing_connection
         self._start_thread()
