@@ -16,6 +16,7 @@ from kvorum.common.member_env_file import (
     UNFINISHED_RESTORE_FILE,
     find_directory_mode,
 )
+from kvorum.common.nested_stores import describe_nested_store
 from kvorum.common.run_dir import RUN_DIR, check_owner, check_run_dir
 from kvorum.common.shell_commands import format_command
 from kvorum.daemon.attached_app_processes import AlreadyRunningError, AttachedAppProcesses
@@ -76,6 +77,8 @@ class RunDirLock:
 
 def _check_not_foreign(directory: str) -> None:
     """Raise `SetupError` before anything is changed in a directory that was passed by mistake."""
+    if problem := describe_nested_store(directory):
+        raise SetupError(problem)
     try:
         with suppress(OSError):
             check_empty(directory)

@@ -16,6 +16,7 @@ from kvorum.common.member_env_file import (
     DirectoryMode,
     find_directory_mode,
 )
+from kvorum.common.nested_stores import describe_nested_store
 from kvorum.common.private_files import read_text_or_empty, write_gitignore
 from kvorum.common.run_dir import RUN_DIR
 from kvorum.provisioning.admin_access import (
@@ -78,7 +79,10 @@ class MemberDir:
         return os.path.join(self.path, *names)
 
     def create(self) -> None:
-        """Create the directory unless it exists, and hide its files from Git. Raises OSError."""
+        """Create the directory unless it exists, and hide its files from Git. Raises OSError, and
+        `SetupError` if it would become a store inside another one."""
+        if problem := describe_nested_store(self.path):
+            raise SetupError(problem)
         os.makedirs(self.path, mode=0o700, exist_ok=True)
         write_gitignore(self.path, _OWN_NAMES)
 
