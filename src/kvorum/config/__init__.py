@@ -1,7 +1,7 @@
 """The settings of a member. Flags, environment variables and a configuration file become one
 immutable `ServerConfig`.
 
-Applications that embed a member call `make_config`; the command line of the server calls
+Members that are configured in Python use `make_config`; the command line of the server calls
 `load_config`.
 """
 

@@ -80,8 +80,8 @@ def _uses_discovery(provided: Mapping[str, Any]) -> bool:
 
 
 def make_config(**settings: Unpack[Settings]) -> ServerConfig:
-    """Return the configuration of a member that runs in your application. Settings that you do not
-    pass have their defaults.
+    """Return a member's configuration. Settings that you do not pass have their defaults, which
+    include etcd's port for clients. Applications call `kvorum.embed.config` instead.
 
     By default, the member advertises the addresses on which it listens, and forms its own cluster.
     Port 0 picks a free port. The member does not listen for other members, unless you pass a peer

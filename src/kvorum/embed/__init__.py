@@ -5,8 +5,8 @@
     async with embed.Member(embed.config(data_dir="data")) as member:
         ...  # in an application with an event loop
 
-    with embed.run(data_dir="data", listen_client_urls="http://127.0.0.1:0") as member:
-        print(member.client_url)  # in any other application; port 0 picks a free port
+    with embed.run(data_dir="data") as member:
+        print(member.client_url)  # in any other application
 
     member = embed.start(data_dir="data")  # without a with block; stop it with member.stop()
 
@@ -20,7 +20,8 @@ the members' logs to Python's ``logging``. ``data_dir`` is ``default.etcd`` by d
 locked while the member runs. Relative paths are resolved once, so the application can change its
 working directory afterwards.
 
-A member of `run`, `start` or `Member` opens no port for other members, and refuses to add any,
+A member of `run`, `start` or `Member` serves clients on a Unix socket that only your user can open,
+unless you pass ``listen_client_urls=``. It opens no port for other members, and refuses to add any,
 unless you pass ``listen_peer_urls=``, ``initial_advertise_peer_urls=``, ``initial_cluster=`` or
 discovery settings. To grow it into a cluster later, start it with ``listen_peer_urls``, and set the
 same URL with ``kvorumctl member update``.
@@ -35,7 +36,6 @@ from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
     from kvorum.config import ServerConfig
-    from kvorum.config import make_config as config
     from kvorum.embed.app.api import (
         AsyncInstanceClient,
         InstanceClient,
@@ -47,6 +47,7 @@ if TYPE_CHECKING:
     from kvorum.embed.background_member import BackgroundMember, run, start
     from kvorum.embed.logging_bridge import log_to
     from kvorum.embed.member import Member
+    from kvorum.embed.member_config import config
 else:
     # Names are imported at their first use. An application that calls `join` does not need the
     # server, which takes three times as long to import as the client, and a member does not need
@@ -57,7 +58,7 @@ else:
         "InstanceClient": "embed.app.api",
         "Member": "embed.member",
         "ServerConfig": "config",
-        "config": "config",
+        "config": "embed.member_config",
         "join": "embed.app.api",
         "join_async": "embed.app.api",
         "local": "embed.app.api",
@@ -76,7 +77,7 @@ else:
             raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
         require_server_installed(f"kvorum.embed.{name}")
         module = import_module(f"kvorum.{_LAZY_EXPORTS[name]}")
-        value = globals()[name] = getattr(module, "make_config" if name == "config" else name)
+        value = globals()[name] = getattr(module, name)
         return value
 
     def __dir__():

@@ -7,13 +7,14 @@ data with the others, it accepts clients, and starts the sidecar if needed.
 
 The application can fork, exit or be interrupted at any moment. Stopping runs in its own task, so it
 survives a cancellation. If the whole loop shuts down, the member stops as after a failure. It uses
-only daemon threads and its own pools, and stops in ``atexit``. See also `background_member` and
-`fork_safety`.
+only daemon threads and its own pools, and stops after the ``atexit`` handlers. See also
+`background_member` and `fork_safety`.
 """
 
 from __future__ import annotations
 
 import asyncio
+import os
 from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack, closing, nullcontext
 from functools import partial
@@ -25,6 +26,7 @@ from kvorum.common.futures import shield
 from kvorum.common.gocompat.text_format import format_byte_size
 from kvorum.common.interpreter import can_spawn_python
 from kvorum.common.log import get_logger
+from kvorum.common.member_env_file import format_socket_url
 from kvorum.common.metrics.definitions import MemberMetricGroups
 from kvorum.common.request_error_log import make_counting_error_reporter
 from kvorum.common.supervision import run_with_restarts
@@ -37,6 +39,7 @@ from kvorum.embed.creation_check import check_cluster_creation
 from kvorum.embed.fork_safety import CloseOnForkGuard
 from kvorum.embed.format_check import check_data_format
 from kvorum.embed.interpreter_check import check_interpreter
+from kvorum.embed.member_config import get_private_url
 from kvorum.http2.server import GrpcMethod, GrpcServer, HttpHandler
 from kvorum.http2.server.http_messages import RequestPredicate, too_large_response
 from kvorum.member.api.client_limits import build_connection_limits
@@ -55,7 +58,12 @@ from kvorum.member.backend.mmap_control import lock_memory
 from kvorum.member.bootstrap.startup import bootstrap
 from kvorum.member.peer.http_client import HttpClient
 from kvorum.member.server.bootstrap_result import BootState
-from kvorum.member.server.errors import LOG_LOSS_ERRORS, UnusableDatabaseError
+from kvorum.member.server.errors import (
+    LOG_LOSS_ERRORS,
+    ListenError,
+    StartError,
+    UnusableDatabaseError,
+)
 from kvorum.member.server.maintenance.defragment import defragment
 from kvorum.member.server.repair.health import is_corruption_error
 from kvorum.member.server.server import Server
@@ -142,7 +150,12 @@ class Member:
     @property
     def client_url(self) -> str:
         """The URL at which clients on this machine can reach the member. Valid after `start`."""
-        return str(self.config.listen_client_urls[0].local_url)
+        url = self.config.listen_client_urls[0]
+        return format_socket_url(url.socket_path) if self._is_private else str(url.local_url)
+
+    @property
+    def _is_private(self) -> bool:
+        return self.config.listen_client_urls == (get_private_url(self.config),)
 
     @property
     def applied_index(self) -> int:
@@ -185,7 +198,11 @@ class Member:
     def _bind_listeners(self) -> None:
         config, clients = self.config, self._client_listeners
         self._bound = {
-            "listen_client_urls": clients.bind(config.listen_client_urls, shared=True),
+            "listen_client_urls": (
+                [(get_private_url(config), [])]  # see `_bind_private_socket`
+                if self._is_private
+                else clients.bind(config.listen_client_urls, shared=True)
+            ),
             "listen_client_http_urls": clients.bind(config.listen_client_http_urls, shared=True),
             "listen_admin_urls": clients.bind(config.listen_admin_urls),
             "listen_metrics_urls": clients.bind(config.listen_metrics_urls),
@@ -197,6 +214,20 @@ class Member:
         self.config = with_bound_ports(
             config, {name: [url for url, _ in bound] for name, bound in self._bound.items()}
         )
+
+    def _bind_private_socket(self) -> BoundSockets:
+        """Call this once the member has locked its files. Binding replaces an existing socket, and
+        only the lock proves that no running member owns it. Raises StartError."""
+        url = get_private_url(self.config)
+        try:
+            with fork_lock():
+                bound = self._client_listeners.bind([url], listen=False)
+            os.chmod(url.socket_path, 0o600)  # nobody can connect before the socket listens
+        except (ListenError, OSError) as error:
+            raise StartError(
+                f"{error}. If this file system has no Unix sockets, pass listen_client_urls"
+            ) from error
+        return bound
 
     async def start(self) -> None:
         """Open the data directory, join the cluster, and accept clients.
@@ -244,6 +275,8 @@ class Member:
                 )
             )
             await self._open_or_repair(bound["listen_peer_urls"], tls.peer_acceptor)
+            if self._is_private:
+                bound["listen_client_urls"] = self._bind_private_socket()
             http = HttpService(self.server, self.telemetry)
             # This comes before the member is ready, as in etcd: a supervisor must see that a member
             # that is waiting for a majority is alive.
