@@ -9,9 +9,7 @@ from __future__ import annotations
 
 import _thread
 import asyncio
-import atexit
 import os
-import sys
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, suppress
@@ -19,8 +17,10 @@ from typing import TYPE_CHECKING, Final, Unpack
 
 import uvloop
 
+from kvorum.common import exit_hooks
 from kvorum.common.thread_pool import ThreadPool
-from kvorum.config import ServerConfig, make_config
+from kvorum.config import ServerConfig
+from kvorum.embed import member_config
 from kvorum.embed.interpreter_check import check_interpreter
 from kvorum.embed.member import Member, add_failure_note
 from kvorum.member.server.errors import MemberRemovedError
@@ -50,7 +50,7 @@ def run(
     If the member fails, leaving the block raises its error. If the block raises an exception of its
     own, that one propagates, with the member's error as a note.
     """
-    return run_in_background(Member(make_config(**settings)), on_fatal)
+    return run_in_background(Member(member_config.config(**settings)), on_fatal)
 
 
 @contextmanager
@@ -77,7 +77,8 @@ def start(
     *, on_fatal: FatalErrorCallback | None = None, **settings: Unpack[Settings]
 ) -> BackgroundMember:
     """Start a member in a background thread, and return it once it serves clients. It runs until
-    you call its ``stop``, or until the application exits. The settings are those of `config`.
+    you call its ``stop``, or until the application exits. The settings are those of `config`,
+    so the member opens no TCP port unless you name one.
 
     If the member fails while it runs, it closes its ports and files. Then ``on_fatal`` is called
     with the error, in a separate thread. A member fails if its disk is full, its directory is
@@ -89,9 +90,8 @@ def start(
     member starts or stops. If its disk hangs, press Ctrl-C a few more times to stop waiting.
     SIGTERM loses no acknowledged write, but for a clean stop, handle it with ``sys.exit()``.
 
-    If you never stop the member, it serves until your last non-daemon thread has finished. Your
-    clients then release their locks and leases, and the member stops cleanly. ``atexit`` handlers
-    can use the member if you register them after calling this function.
+    If you never stop the member, it serves until your non-daemon threads and ``atexit`` handlers
+    have finished. Your clients then release their locks and leases, and the member stops cleanly.
 
     After a fork, the member stays in the parent. The child can connect to ``client_url``, and
     cannot stop the member. It holds none of the member's ports or locks, so the parent can restart
@@ -103,7 +103,7 @@ def start(
 
     Raises the exceptions of `config` and `Member.start`.
     """
-    member = BackgroundMember(Member(make_config(**settings)), on_fatal)
+    member = BackgroundMember(Member(member_config.config(**settings)), on_fatal)
     try:
         member._start()
         return member
@@ -168,6 +168,7 @@ class BackgroundMember:
 
     def _start(self) -> None:
         check_interpreter()
+        exit_hooks.register(_stop_all_members, exit_hooks.Stage.MEMBERS)
         # A member whose caller stopped waiting for it may still hold the same files.
         for other in _running_members.copy():
             if other._stop_requested and other.config.data_dir == self.config.data_dir:
@@ -301,13 +302,7 @@ async def _cancel_other_tasks() -> None:
     await asyncio.gather(*tasks, return_exceptions=True)
 
 
-@atexit.register
 def _stop_all_members() -> None:
-    """Stop the members that still run. Python calls this after all threads except daemon threads
-    have finished, so they can use the member until then."""
-    members = [member for member in _running_members.copy() if member._is_owner_process]
-    # Clients come first, because they need the member to release their locks and leases.
-    if members and (clients := sys.modules.get("kvorum.client.blocking.background_runner")):
-        clients.stop_all_threads()
-    for member in members:
-        member._stop_and_wait()
+    for member in _running_members.copy():
+        if member._is_owner_process:
+            member._stop_and_wait()

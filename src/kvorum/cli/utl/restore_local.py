@@ -35,6 +35,7 @@ from kvorum.common.private_files import write_private_file
 from kvorum.local_store.directory import WAL_SEGMENT_BYTES
 from kvorum.member.bootstrap.initial_cluster import build_initial_cluster
 from kvorum.member.mvcc.offline_reader import read_last_revision
+from kvorum.provisioning.errors import SetupError
 from kvorum.provisioning.member_dir import MemberDir
 from kvorum.provisioning.restore import RestoreTarget
 from kvorum.provisioning.source_database import SourceDatabase, open_database_readonly
@@ -87,7 +88,10 @@ def _check_unused(directory: MemberDir) -> None:
 
 def _mark_unfinished(directory: MemberDir) -> None:
     """If this command fails, an application that starts next must not create an empty store."""
-    directory.create()
+    try:
+        directory.create()
+    except SetupError as error:
+        raise CommandError(str(error)) from None
     note = "`kvorumutl restore-local` has not finished. Run it again.\n"
     write_private_file(os.path.join(directory.path, UNFINISHED_RESTORE_FILE), note)
 

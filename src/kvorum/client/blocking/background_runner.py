@@ -7,7 +7,6 @@ application exits. Before that, it releases what it holds.
 from __future__ import annotations
 
 import asyncio
-import atexit
 import logging
 import os
 import sys
@@ -21,6 +20,7 @@ from kvorum.client.aio.resource_lifecycle import OWNER_POLL_SECONDS
 from kvorum.client.aio.transport import Transport
 from kvorum.client.blocking import gevent_support
 from kvorum.client.session import SharedConnectionState
+from kvorum.common import exit_hooks
 from kvorum.common.per_process import PerProcess
 
 T = TypeVar("T")
@@ -54,9 +54,10 @@ class BackgroundRunner:
             args=(self._loop, self.transport, self._stop_event, weakref.ref(self)),
             name="kvorum-client",
             # At the end of an application, Python waits for all other threads, and only then calls
-            # `stop_all_threads`, which stops this one.
+            # `_stop_all_threads`, which stops this one.
             daemon=True,
         )
+        exit_hooks.register(_stop_all_threads, exit_hooks.Stage.CLIENTS)
         self._thread.start()
 
     @property
@@ -200,8 +201,7 @@ def _stop_thread(thread: threading.Thread) -> None:
             )
 
 
-@atexit.register
-def stop_all_threads() -> None:
+def _stop_all_threads() -> None:
     """Stop all client threads before the interpreter kills them."""
     # Leader jobs come first, because their functions may use any client until they return.
     if jobs := sys.modules.get("kvorum.client.blocking.leader_job"):

@@ -7,7 +7,6 @@ process, `kvorum.local_store` or `kvorum.autocluster`, which does everything els
 from __future__ import annotations
 
 import asyncio
-import atexit
 import math
 import os
 import sys
@@ -26,6 +25,7 @@ from kvorum.client.errors import InvalidRequest
 from kvorum.client.internal import create_client, create_unconnected_view
 from kvorum.client.session import SharedConnectionState
 from kvorum.client.validation import check_seconds, check_str
+from kvorum.common import exit_hooks
 from kvorum.common.interpreter import can_spawn_python
 from kvorum.embed.app.ipc import HANDOVER_SECONDS, JoinOptions, LocalOptions, Options
 from kvorum.embed.app.secret_text import encode_secret
@@ -75,14 +75,14 @@ class _Attachment:
         self.supervisor = supervisor
         self._transport_ref = weakref.ref(transport, self._on_discarded)
         self._acquired = transport.acquired  # they refer to the transport
-        atexit.register(self._close_at_exit)
+        exit_hooks.register(self._close_at_exit, exit_hooks.Stage.MEMBERS)
 
     def _on_discarded(self, _: object) -> None:
         if not self.supervisor.latest.is_released:
             older = self._discarded.get(self.supervisor.data_dir)
             self._discarded[self.supervisor.data_dir] = self
             if older is not None:
-                atexit.unregister(older._close_at_exit)
+                exit_hooks.unregister(older._close_at_exit)
                 older.supervisor.latest.release_member()
 
     def _close_at_exit(self) -> None:
@@ -92,7 +92,7 @@ class _Attachment:
             self.release()
 
     def release(self) -> None:
-        atexit.unregister(self._close_at_exit)
+        exit_hooks.unregister(self._close_at_exit)
         supervisor = self.supervisor.latest
         try:
             while not supervisor.prepare_to_leave():
@@ -142,8 +142,9 @@ def local(
       New processes get an empty store.
     - A copy of the directory is a separate store, in which nobody holds a lock. Stop the store
       first, or the copy may be damaged.
-    - If two systems share the directory's file lock but not its socket, the second one gets an
-      error. If they share neither, nothing stops them from damaging the store.
+    - A directory on a file system that several machines can mount, such as NFS, raises
+      InvalidRequest, even with ``wait=False``. Only if no other machine ever uses the directory,
+      set the environment variable ``KVORUM_SINGLE_MACHINE=1``.
 
     To continue on several machines, stop all processes, and pass the directory to `join`. You can
     return to `local` until all other instances have responded. After that, this function refuses

@@ -396,6 +396,9 @@ class MemberSupervisor:
                 self._fail_permanently(
                     "this program's cluster was replaced by a new one: restart the program"
                 )
+            case reports.Lost(text) if not (self._is_awaited or threading.main_thread().is_alive()):
+                # An exit handler may delete a temporary directory. Any later call still raises.
+                self._session.fail_permanently(text)
             case reports.Lost(text):
                 self._fail_permanently(text)
             case reports.Refused(text) if self._is_awaited:
