@@ -2,7 +2,8 @@
 
 `tcp_gateway` forwards TCP connections. All other modules form the gRPC proxy: `grpc_service`
 receives the calls, `upstream` chooses a member for them, and `connection_pool` chooses a
-connection. `watch_coalescing`, `range_cache` and `call_coalescing` reduce the load on the cluster.
+connection. `watch_coalescing`, `range_cache` and `call_coalescing` reduce the load on the cluster,
+and `logins` tells whose watches may be merged.
 `namespace` rewrites keys using `incremental_rewriter`, `resolver` lists the other proxies, and
 `http_endpoints` serves health checks and metrics. docs/operations/proxies.md introduces both
 proxies, and these are the details for operators.
@@ -20,11 +21,14 @@ The gateway
     TLS in _etcd-client._tcp.example.com.
 
 What the gRPC proxy merges
-    Watches are merged if they have the same keys, filters and ``prev_kv``. One that starts at an
-    older revision is merged once it has caught up. The proxy checks a client's permissions before
-    it adds a watch, which continues if they are revoked later, as on a member. A slow client does
-    not hold up the others, and receives the missed events later, unless they have been compacted.
-    The ``fragment`` option of watches is ignored.
+    Watches are merged if they have the same user, keys, filters and ``prev_kv``. One that starts at
+    an older revision is merged once it has caught up. A slow client does not hold up the others,
+    and receives the missed events later, unless they have been compacted. The ``fragment`` option
+    of watches is ignored.
+
+    Two tokens count as one user if both logins went through this proxy, and no user or role has
+    changed between them. If the user loses the permission, a Kvorum member cancels the merged
+    watch, and the proxy passes that on. An etcd member lets it continue.
 
     Reads are cached and lease renewals are merged separately for each login. A lease is renewed
     only when a client asks. The cache holds at most 2,048 responses and 16 MiB.

@@ -39,6 +39,7 @@ from kvorum.proxy.incremental_rewriter import (
     MessageRewriter,
     iter_nested_messages,
 )
+from kvorum.proxy.logins import LoginRegistry
 from kvorum.proxy.range_cache import RangeCache
 from kvorum.proxy.resolver import ProxyEndpointRegistry
 from kvorum.proxy.response_memory import ResponseMemoryTracker
@@ -116,6 +117,7 @@ class GrpcProxy:
         self._rewriter = MessageRewriter()
         self._lanes = ConnectionLaneSelector()
         self.watches = WatchCoalescer(upstream, self._prefix, self._rewriter)
+        self._logins = LoginRegistry(upstream)
         self._renewals = CallCoalescer(MIN_RENEWAL_INTERVAL_SECONDS)
         self._password_limiter = make_budgeted_limiter(MAX_PASSWORD_CALLS, budget_bytes)
         self._max_revision = 0  # the highest one in a response
@@ -145,7 +147,8 @@ class GrpcProxy:
         elif rpc.name in _PASSWORD_METHODS:
             call.memory.wait(may_refuse=len(message) > GUARANTEED_BYTES)
         if rpc.path == WATCH.path:
-            watch_stream = ProxyWatchStream(self.watches, call, metadata)
+            user = self._logins.identify_user(call.token)
+            watch_stream = ProxyWatchStream(self.watches, call, metadata, user)
             call.on_writable = watch_stream.resume_paused_watchers
             task = _spawn_call_task(
                 call,
@@ -180,6 +183,9 @@ class GrpcProxy:
                 async with self._password_limiter.acquire_slot(client):
                     message = request.SerializeToString()
                     response = await self.upstream.send_request(rpc.path, message, metadata)
+                    if rpc.name == "Authenticate":
+                        token = pb.AuthenticateResponse.FromString(response).token
+                        await self._logins.record_login(request.name, token)
             elif rpc.kind is StreamingKind.UNARY:
                 await self._add_prefix(rpc, request, client)
                 send = partial(self._forward_unary, rpc, request, metadata, client, memory=memory)

@@ -4,21 +4,21 @@ A feed is a watch in the cluster, and a watcher (`ProxyWatcher`) is a client's. 
 revision that they still need, so a watcher can join any feed that has not passed it. No events are
 stored: a watcher whose client is too slow leaves its feed, and later joins or starts another.
 
-Users share a feed, so each new watcher first checks its permission with a transaction that reads
-its keys in a branch that never runs. If a feed fails, its clients receive UNAVAILABLE, and resume
-their watches.
+Each feed serves only one user, because only the member can end a watch exactly when its user loses
+the permission. A new watcher first checks its own token with a transaction that reads its keys in a
+branch that never runs. If a feed fails, its clients receive UNAVAILABLE, and resume their watches.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Hashable
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from itertools import count
 from time import monotonic
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from kvorum.client.errors import is_transient
 from kvorum.client.rpc_methods import TXN, WATCH
@@ -61,14 +61,23 @@ _PROGRESS_REQUEST: Final = pb.WatchRequest(
 ).SerializeToString()
 
 
+class FeedSpec(NamedTuple):
+    """What the watchers of a feed have in common."""
+
+    request: bytes
+    """The encoded request, without the options that may differ."""
+    user: Hashable
+    """See `LoginRegistry.identify_user`."""
+
+
 class WatchCoalescer:
-    """Tracks all feeds by their spec: the encoded request without the options that may differ."""
+    """Tracks all feeds by their spec."""
 
     def __init__(self, upstream: UpstreamClient, prefix: bytes, rewriter: MessageRewriter) -> None:
         self.upstream = upstream
         self.prefix = prefix
         self.rewriter = rewriter
-        self.feeds: dict[bytes, list[UpstreamWatchFeed]] = {}
+        self.feeds: dict[FeedSpec, list[UpstreamWatchFeed]] = {}
         self.feed_count = self.watcher_count = self.merged_events = 0
         self.access_checks = CallCoalescer(min_interval=0)
         self.calls_requiring_leader: set[ServerCall] = set()
@@ -77,6 +86,12 @@ class WatchCoalescer:
     def fail_calls_requiring_leader(self) -> None:
         for call in list(self.calls_requiring_leader):
             call.reject_request(Code.UNAVAILABLE, NO_LEADER)
+
+    async def send_access_check(self, check: bytes, metadata: Metadata) -> bytes:
+        """Send the result of `_encode_access_check`. Raises RpcError."""
+        return await self.upstream.send_request(
+            TXN.path, check, metadata, is_read=True, lane=_WATCH_LANE
+        )
 
     def attach_watchers(self, *watchers: ProxyWatcher) -> None:
         """Move each watcher to the newest feed that has not passed its start, or to a new feed."""
@@ -119,7 +134,7 @@ class ProxyWatcher:
 
     owner: ProxyWatchStream
     id: int
-    spec: bytes
+    spec: FeedSpec
     start_revision: int
     wants_progress: bool
     feed: UpstreamWatchFeed | None = None
@@ -131,7 +146,7 @@ class UpstreamWatchFeed:
     """A watch in the cluster. It has delivered all events before the revision ``next_revision``,
     and continues from there on another member after a failure."""
 
-    def __init__(self, coalescer: WatchCoalescer, spec: bytes, start_revision: int) -> None:
+    def __init__(self, coalescer: WatchCoalescer, spec: FeedSpec, start_revision: int) -> None:
         self.next_revision = start_revision
         self.watchers: dict[ProxyWatcher, None] = {}
         self._coalescer, self._spec = coalescer, spec
@@ -161,10 +176,10 @@ class UpstreamWatchFeed:
     async def _run(self) -> None:
         last_healthy_at = monotonic()
         while self.watchers:
-            create = pb.WatchCreateRequest.FromString(self._spec)
+            create = pb.WatchCreateRequest.FromString(self._spec.request)
             create.start_revision, create.progress_notify = self.next_revision, True
             request = pb.WatchRequest(create_request=create).SerializeToString()
-            # Each watcher's permission was checked. The newest one has the freshest token.
+            # All watchers have the same user. The newest one has the freshest token.
             newest_metadata = next(reversed(self.watchers)).owner.metadata
             metadata = tuple(header for header in newest_metadata if header != REQUIRE_LEADER)
             try:
@@ -172,7 +187,7 @@ class UpstreamWatchFeed:
                     WATCH.path, request, metadata, lane=_WATCH_LANE
                 )
                 try:
-                    while raw and self._handle_response(await self._decode_response(raw)):
+                    while raw and await self._handle_message(raw, metadata):
                         raw = await self._stream.recv() or b""
                 finally:
                     self._stream.cancel()
@@ -185,6 +200,31 @@ class UpstreamWatchFeed:
                         if REQUIRE_LEADER in owner.metadata:
                             owner.call.reject_request(Code.UNAVAILABLE, NO_LEADER)
             await asyncio.sleep(RETRY_SECONDS)
+
+    async def _handle_message(self, raw: bytes, metadata: Metadata) -> bool:
+        """Handle a message from the member. Return whether more are needed."""
+        response = await self._decode_response(raw)
+        if not await self._is_revocation(response, metadata):
+            return self._handle_response(response)
+        for watcher in list(self.watchers):
+            watcher.owner.cancel_watcher(watcher.id, reason=response.cancel_reason)
+        return False
+
+    async def _is_revocation(self, response: pb.WatchResponse, metadata: Metadata) -> bool:
+        """Whether a response says that the user has lost the permission."""
+        if not response.cancel_reason or response.compact_revision:
+            return False
+        if not response.created:
+            return True
+        if not response.cancel_reason.endswith(errors.PermissionDenied.message):
+            return False
+        # Early releases of etcd 3.5 also say this about an expired token, but only for watches.
+        check = _encode_access_check(pb.WatchCreateRequest.FromString(self._spec.request))
+        try:
+            await self._coalescer.send_access_check(check, metadata)
+        except RpcError as error:
+            return error.code == Code.PERMISSION_DENIED
+        return False
 
     async def _decode_response(self, raw: bytes) -> pb.WatchResponse:
         response, coalescer = pb.WatchResponse.FromString(raw), self._coalescer
@@ -250,8 +290,11 @@ class UpstreamWatchFeed:
 class ProxyWatchStream:
     """The watchers of one call. ``paused`` contains those that have no feed."""
 
-    def __init__(self, coalescer: WatchCoalescer, call: ServerCall, metadata: Metadata) -> None:
+    def __init__(
+        self, coalescer: WatchCoalescer, call: ServerCall, metadata: Metadata, user: Hashable
+    ) -> None:
         self.call, self.metadata = call, metadata
+        self._user = user
         self.watchers: dict[int, ProxyWatcher] = {}
         self.paused: dict[ProxyWatcher, None] = {}
         self._coalescer = coalescer
@@ -288,23 +331,12 @@ class ProxyWatchStream:
         create = request.create_request
         create.key = create.key or b"\0"
         namespace.add_prefix(self._coalescer.prefix, create)
-        read = pb.RangeRequest(key=create.key, range_end=create.range_end, serializable=True)
-        return partial(
-            self._create_watcher, create, self._start_access_check(pb.RequestOp(request_range=read))
-        )
+        return partial(self._create_watcher, create, self._start_access_check(create))
 
-    def _start_access_check(self, *reads: pb.RequestOp) -> Awaitable[bytes]:
-        """Query the current revision, and whether the reads are allowed. Members check permissions
-        for both branches of a transaction, but the branch with these reads never runs."""
-        check = pb.TxnRequest(failure=reads).SerializeToString()
-        send = partial(
-            self._coalescer.upstream.send_request,
-            TXN.path,
-            check,
-            self.metadata,
-            is_read=True,
-            lane=_WATCH_LANE,
-        )
+    def _start_access_check(self, *watches: pb.WatchCreateRequest) -> Awaitable[bytes]:
+        """Query the current revision, and whether the watches are allowed."""
+        check = _encode_access_check(*watches)
+        send = partial(self._coalescer.send_access_check, check, self.metadata)
         return self._coalescer.access_checks.join_next_call(
             (check, self.metadata), send, self._waiters
         )
@@ -331,12 +363,13 @@ class ProxyWatchStream:
         spec.filters.extend(
             event_filter for event_filter in _EVENT_FILTERS if event_filter in create.filters
         )
+        request = spec.SerializeToString()
         watcher = ProxyWatcher(
-            self, watch_id, spec.SerializeToString(), start_revision, create.progress_notify
+            self, watch_id, FeedSpec(request, self._user), start_revision, create.progress_notify
         )
-        watcher.reserved_bytes = WATCHER_MEMORY_BYTES + len(watcher.spec)
+        watcher.reserved_bytes = WATCHER_MEMORY_BYTES + len(request)
         if not self._coalescer.find_joinable_feeds(watcher):
-            watcher.reserved_bytes += FEED_MEMORY_BYTES + 3 * len(watcher.spec)
+            watcher.reserved_bytes += FEED_MEMORY_BYTES + 3 * len(request)
         try:
             self.call.memory.add(watcher.reserved_bytes)
         except errors.MemoryBudgetExhausted as error:
@@ -382,7 +415,7 @@ class ProxyWatchStream:
                 return
             await asyncio.gather(*(feed.request_progress() for feed in lagging_feeds))
 
-    def cancel_watcher(self, watch_id: int, compact_revision: int = 0) -> None:
+    def cancel_watcher(self, watch_id: int, compact_revision: int = 0, reason: str = "") -> None:
         """Stop a watcher, and notify its client. As on a member, an unknown ID is ignored, and the
         ID of a compacted watch stays in use until the client cancels it."""
         if (watcher := self.watchers.get(watch_id)) is None:
@@ -391,7 +424,9 @@ class ProxyWatchStream:
             self._coalescer.detach_watcher(watcher)
         else:
             self._remove_watcher(self.watchers.pop(watch_id))
-        self._send_response(watch_id, canceled=True, compact_revision=compact_revision)
+        self._send_response(
+            watch_id, canceled=True, compact_revision=compact_revision, cancel_reason=reason
+        )
 
     def send_events(
         self, watcher: ProxyWatcher, response: pb.WatchResponse, encoded: bytes
@@ -407,3 +442,13 @@ class ProxyWatchStream:
     def _send_response(self, watch_id: int, **fields: Any) -> None:
         response = pb.WatchResponse(header=self._header, watch_id=watch_id, **fields)
         self.call.send(response.SerializeToString())
+
+
+def _encode_access_check(*watches: pb.WatchCreateRequest) -> bytes:
+    """Return a transaction that needs the same permissions as the watches. Members check both of
+    its branches, but the one with the reads never runs."""
+    check = pb.TxnRequest()
+    for watch in watches:
+        read = pb.RangeRequest(key=watch.key, range_end=watch.range_end, serializable=True)
+        check.failure.add(request_range=read)
+    return check.SerializeToString()

@@ -201,7 +201,7 @@ TESTS_BY_VULNERABILITY: Final[dict[str, tuple[str, ...]]] = {
     ),
     "user enumeration": (f"{_ATTACK_TESTS}::test_login_does_not_reveal_which_users_exist",),
     "watches after permission is revoked": (
-        f"{_ATTACK_TESTS}::test_watch_continues_after_user_is_deleted",
+        "auth/test_lost_permissions.py::test_values_stop_exactly_if_the_permission_is_lost",
     ),
     # TLS checklist
     "certificates that are expired, not yet valid, untrusted, revoked or mismatched": (

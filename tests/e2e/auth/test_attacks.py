@@ -390,22 +390,6 @@ async def test_unauthorized_request_does_not_trigger_password_hashing(tmp_path: 
 
 
 @async_test
-async def test_watch_continues_after_user_is_deleted(tmp_path: Path) -> None:
-    """As in etcd, permissions are only checked when the watch is created."""
-    async with run_member_with_auth(tmp_path) as env:
-        reader = await env.login("one")
-        stream = await reader.open_stream(WATCH_PATH)
-        create = pb.WatchRequest(create_request=pb.WatchCreateRequest(key=b"k"))
-        await stream.send(create.SerializeToString())
-        assert not (await read_stream_message(stream, pb.WatchResponse)).canceled
-        await env.root.call(auth_rpc("UserDelete"), name="one")
-        await env.root.call(PUT, key=b"k", value=b"1")
-        assert (await read_stream_message(stream, pb.WatchResponse)).events[0].kv.value == b"1"
-        await stream.send(create.SerializeToString())
-        assert (await read_stream_message(stream, pb.WatchResponse)).canceled
-
-
-@async_test
 async def test_enabling_auth_applies_to_open_streams(tmp_path: Path) -> None:
     """Once auth is enabled, new requests must be authenticated even if their stream was already
     open."""
@@ -428,6 +412,7 @@ async def test_enabling_auth_applies_to_open_streams(tmp_path: Path) -> None:
         assert not (await read_stream_message(watch_stream, pb.WatchResponse)).canceled
         assert (await read_stream_message(keep_alive_stream, pb.LeaseKeepAliveResponse)).TTL == 1000
         await client.call(auth_rpc("AuthEnable"))
+        assert (await read_stream_message(watch_stream, pb.WatchResponse)).canceled
         await watch_stream.send(create)
         await keep_alive_stream.send(renew)
         assert (await read_stream_message(watch_stream, pb.WatchResponse)).canceled

@@ -9,7 +9,7 @@ import pytest
 
 from kvorum.common.errors import Code
 from kvorum.http2.core import RpcError
-from kvorum.proxy.watch_coalescing import UpstreamWatchFeed
+from kvorum.proxy.watch_coalescing import FeedSpec, UpstreamWatchFeed
 from tests.harness.async_runner import async_test
 from tests.harness.member_process import MemberFactory, MemberProcess
 from tests.integration.proxy.proxy_harness import (
@@ -236,13 +236,14 @@ async def test_each_watcher_needs_permission(members: MemberFactory) -> None:
                 "user name is empty"
                 in (await (await anonymous.open_watch_stream()).create_watch(b"a")).cancel_reason
             )
-        async with await log_in(proxy, "root") as root:
+        async with await log_in(proxy, "root") as root, await log_in(proxy, "a") as second_login:
             root_stream = await root.watch(b"a")
+            await second_login.watch(b"a")
             revision = await a.put(b"a")
             assert await allowed.collect_revisions(revision) == await root_stream.collect_revisions(
                 revision
             )
-            await wait_for_watcher_count(member, 1)
+            await wait_for_watcher_count(member, 2)  # one for each user
 
 
 @pytest.mark.slow
@@ -365,7 +366,7 @@ async def test_unexpected_failure_of_a_shared_watch_ends_its_calls() -> None:
     """The clients would otherwise wait for events forever."""
     coalescer, owner = Mock(feeds={}, feed_count=0), Mock(metadata=())
     coalescer.upstream.open_stream.side_effect = KeyError("injected")
-    feed = UpstreamWatchFeed(coalescer, b"", 1)
+    feed = UpstreamWatchFeed(coalescer, FeedSpec(b"", None), 1)
     feed.watchers[Mock(owner=owner)] = None
     await eventually(lambda: owner.call.reject_request.called, "the end of the call")
     assert owner.call.reject_request.call_args.args[0] == Code.UNAVAILABLE

@@ -17,13 +17,13 @@ class PermittedKeyRanges:
 
     def __init__(self) -> None:
         self.keys = KeyRangeSet()
-        self._intervals: list[Interval] = []
+        self.intervals: list[Interval] = []
         self._interval_tree: PermissionIntervalTree | None = None
 
     def add(self, start: bytes, end: bytes | None) -> None:
         """Allow the keys from ``start`` up to, but not including, ``end`` (None: no upper
         limit)."""
-        self._intervals.append((start, end))
+        self.intervals.append((start, end))
         # Old versions of etcd allowed permissions without a key. They have no effect.
         if start:
             self.keys.add(start, end)
@@ -42,7 +42,7 @@ class PermittedKeyRanges:
             return self.keys.covers(key, range_end)
         # Create the tree only when it is needed, because hardly any request has such a range.
         if self._interval_tree is None:
-            self._interval_tree = PermissionIntervalTree(self._intervals)
+            self._interval_tree = PermissionIntervalTree(self.intervals)
         return self._interval_tree.allows_inverted_range(key, range_end)
 
 
@@ -66,6 +66,10 @@ class UserPermissions:
             self.read.add(start, stop)
         if permission.permType in (authpb.Permission.WRITE, authpb.Permission.READWRITE):
             self.write.add(start, stop)
+
+    def reads_same_keys(self, other: UserPermissions) -> bool:
+        """Whether both were granted the same ranges for reading."""
+        return self.is_root == other.is_root and self.read.intervals == other.read.intervals
 
     def allows(self, key: bytes, range_end: bytes, *, write: bool) -> bool:
         """Whether the user can write (or read) all keys of a range (see

@@ -28,6 +28,8 @@ _ENABLED_KEY: Final = b"authEnabled"
 _REVISION_KEY: Final = b"authRevision"
 _BASE64: Final = re.compile("[A-Za-z0-9+/]*={0,2}")
 """What Go accepts, in groups of four. What Python's decoder accepts depends on its version."""
+_CHANGES_TO_REPLACE_USER: Final = 3
+"""It takes this many changes to delete a user, add it again and grant it a role."""
 _ROOT_PERMISSION: Final = authpb.Permission(
     permType=authpb.Permission.READWRITE, key=b"", range_end=OPEN_RANGE_END
 )
@@ -59,6 +61,8 @@ class AuthStore:
         self._roles: dict[str, authpb.Role] = {}
         self._permission_cache: dict[str, UserPermissions] = {}
         """The merged permissions of the users that have made a request since the last change."""
+        self._added_at: dict[str, int] = {}
+        """The auth revision at which each user was added, or a later one if that is unknown."""
 
     def restore(self) -> None:
         """Replace everything with the content of the backend.
@@ -66,6 +70,7 @@ class AuthStore:
         A new backend gets its first auth revision.
         """
         backend = self._backend
+        old_users, old_revision = self._users, self.revision
         self.enabled = backend.get("auth", _ENABLED_KEY) == b"\x01"
         self.revision = int.from_bytes(backend.get("auth", _REVISION_KEY) or b"", "big")
         self._users = {
@@ -77,9 +82,20 @@ class AuthStore:
             for key, value in backend.range("authRoles", b"", None)
         }
         self._permission_cache.clear()
+        self._infer_added_users(old_users, old_revision)
         # As in etcd, a new store starts at revision 1.
         if not self.revision:
             self._bump_revision()
+
+    def _infer_added_users(self, old_users: dict[str, authpb.User], old_revision: int) -> None:
+        """Update `_added_at` after a snapshot has skipped changes. A user who was replaced looks
+        like one with a new password, so in doubt, it counts as a new user."""
+        may_be_replaced = self.revision - old_revision >= _CHANGES_TO_REPLACE_USER
+        added_at = dict.fromkeys(self._users, self.revision)
+        for name in old_users.keys() & self._users.keys():
+            if not may_be_replaced or old_users[name].password == self._users[name].password:
+                added_at[name] = self._added_at[name]
+        self._added_at = added_at
 
     # Permissions
 
@@ -97,6 +113,20 @@ class AuthStore:
         return self._permission_cache.get(principal.user) or self._merge_role_permissions(
             principal.user
         )
+
+    def renew_principal(self, principal: Principal) -> Principal:
+        """Return the current form of a principal that was accepted at an earlier auth revision.
+
+        Raises:
+            errors.UserEmpty: it was accepted while authentication was disabled.
+            errors.InvalidAuthToken: the name may belong to another user by now.
+        """
+        name = principal.user
+        if not name:
+            raise errors.UserEmpty
+        if self._added_at.get(name, 0) > principal.auth_revision:
+            raise errors.InvalidAuthToken
+        return Principal(name, self.revision)
 
     def _merge_role_permissions(self, name: str) -> UserPermissions:
         """Merge the permissions of all roles of a user, and cache them."""
@@ -193,6 +223,7 @@ class AuthStore:
         # The hash must come from the log, because each member would compute a different one.
         self._put_user(name, user)
         self._bump_revision()
+        self._added_at[name] = self.revision
 
     def delete_user(self, name: str) -> None:
         """Delete a user.
@@ -204,7 +235,7 @@ class AuthStore:
             raise errors.InvalidAuthMgmt
         # Raises an error if the user does not exist.
         self._get_user(name)
-        del self._users[name]
+        del self._users[name], self._added_at[name]
         self._backend.delete("authUsers", name.encode())
         self._bump_revision()
 

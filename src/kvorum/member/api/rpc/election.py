@@ -15,6 +15,7 @@ from kvorum.member.api.rpc.lock_queue import (
     run_concurrency_handler,
 )
 from kvorum.member.api.rpc.unary import expect_single_request, wait_until_writable
+from kvorum.member.server.authn.revocation import CallAccess
 from kvorum.member.server.server import Server
 from kvorum.pb import etcdserverpb as pb
 from kvorum.pb import mvccpb
@@ -91,8 +92,9 @@ class ElectionService:
         run_concurrency_handler(self._server, call, lambda: self._reply_with_leader(call, request))
 
     async def _reply_with_leader(self, call: ServerCall, request: electionpb.LeaderRequest) -> None:
+        access = CallAccess(self._server.authn.authenticator, call)
         response = await self._queues.read_range(
-            call, build_oldest_key_request(request.name + b"/")
+            call, build_oldest_key_request(request.name + b"/"), access
         )
         if response.kvs:
             call.reply(_encode_leader_response(response.header, response.kvs[0]))
@@ -109,11 +111,13 @@ class ElectionService:
 
     async def _observe(self, call: ServerCall, prefix: bytes) -> None:
         """Send the value of each leader, and each change of it. As in etcd, an observer without
-        read permission gets the end of the stream instead of an error."""
+        read permission gets the end of the stream instead of an error, also if it loses the
+        permission later."""
+        access = CallAccess(self._server.authn.authenticator, call)
         try:
             while not call.done:
-                key, revision = await self._send_leader(call, prefix)
-                with KeyChangeWaiter(self._server, call) as watcher:
+                key, revision = await self._send_leader(call, prefix, access)
+                with KeyChangeWaiter(self._server, call, access, prefix) as watcher:
                     if not key:
                         watcher.watch(prefix, revision + 1, end=get_prefix_range_end(prefix))
                         await watcher.next_response()
@@ -126,11 +130,13 @@ class ElectionService:
         except EtcdError:
             call.finish()
 
-    async def _send_leader(self, call: ServerCall, prefix: bytes) -> tuple[bytes, int]:
+    async def _send_leader(
+        self, call: ServerCall, prefix: bytes, access: CallAccess
+    ) -> tuple[bytes, int]:
         """Send the current leader once the call is writable. Return the leader's key (empty if
         there is no leader) and the revision of the read."""
         while True:
-            response = await self._queues.read_range(call, build_oldest_key_request(prefix))
+            response = await self._queues.read_range(call, build_oldest_key_request(prefix), access)
             if not response.kvs:
                 return b"", response.header.revision
             size = response.ByteSize()

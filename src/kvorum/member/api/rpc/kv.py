@@ -35,7 +35,7 @@ from kvorum.member.server.kv.validate import (
     validate_range_request,
     validate_request,
 )
-from kvorum.member.server.responses.chunked_reads import InternalRead
+from kvorum.member.server.responses.chunked_reads import InternalRead, ReadStepsFactory
 from kvorum.member.server.server import Server
 from kvorum.pb import etcdserverpb as pb
 
@@ -105,7 +105,7 @@ class KVService:
         else:
             self._chunked_reads.submit_read(
                 call,
-                partial(_read_range_at_revision, request),
+                self._guard_read("range", request, call, partial(_read_range_at_revision, request)),
                 on_done=partial(self._observer.on_range_done, request, call, started_at, waited),
             )
 
@@ -135,6 +135,25 @@ class KVService:
                 send_error(call, error)
                 return False
         return True
+
+    def _guard_read(
+        self,
+        kind: str,
+        request: pb.RangeRequest | KvRequest,
+        call: Caller,
+        make_steps: ReadStepsFactory,
+    ) -> ReadStepsFactory:
+        """Make a permitted read check again if users or roles change before it starts. It can wait
+        behind the client's other reads for any time, and then sees the newest values."""
+        auth, permissions = self._auth, self._authenticator.permissions
+        checked_revision = auth.revision if auth.enabled else 0
+
+        def check_and_start(snapshot: StoreSnapshot) -> ReadSteps:
+            if auth.enabled and auth.revision != checked_revision:
+                permissions.check(kind, request, auth.renew_principal(call.principal))
+            return make_steps(snapshot)
+
+        return check_and_start
 
     def range_stream(self, call: ServerCall) -> None:
         start = partial(start_range_stream, self._server, self.serve_range, call)
@@ -235,11 +254,13 @@ class KVService:
             on_done(b"")
             return
         store, max_bytes = self._store, self._max_txn_read_bytes
-        self._chunked_reads.submit_read(
+        make_steps = self._guard_read(
+            "txn",
+            request,
             call,
             lambda snapshot: execute_read_txn(store, snapshot, request, max_bytes),
-            on_done=on_done,
         )
+        self._chunked_reads.submit_read(call, make_steps, on_done=on_done)
 
     def _start_large_txn(self, call: ServerCall, message: bytes) -> None:
         steps = self._serve_large_txn(call, message)

@@ -18,6 +18,7 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable
+from functools import partial
 from typing import Final, NamedTuple, Self
 
 from kvorum.common.errors import Code, ContextDeadlineExceeded, EmptyKey, EtcdError, LeaseNotFound
@@ -27,6 +28,7 @@ from kvorum.http2.server import ServerCall
 from kvorum.http2.server.memory_budget import GUARANTEED_BYTES
 from kvorum.member.api.rpc.kv import KVService
 from kvorum.member.api.rpc.unary import spawn_cancelable_handler
+from kvorum.member.server.authn.revocation import CallAccess
 from kvorum.member.server.consensus.awaitable_requests import AwaitableCaller
 from kvorum.member.server.consensus.proposer import NullCaller, send_error
 from kvorum.member.server.kv.quota import compute_quota_cost
@@ -152,16 +154,19 @@ class LockQueueManager:
     async def _wait_for_predecessors(
         self, call: ServerCall, entry: LockQueueEntry
     ) -> pb.ResponseHeader | None:
+        access = CallAccess(self._server.authn.authenticator, call)
         while True:
             # The order matters. A deleted key before this one never comes back, but this key itself
             # may be deleted between the two reads.
-            predecessor = await self.read_range(call, _build_predecessor_request(entry))
-            own = await self.read_range(call, pb.RangeRequest(key=entry.key, keys_only=True))
+            predecessor = await self.read_range(call, _build_predecessor_request(entry), access)
+            own = await self.read_range(
+                call, pb.RangeRequest(key=entry.key, keys_only=True), access
+            )
             if not own.kvs or own.kvs[0].create_revision != entry.revision:
                 return None
             if not predecessor.kvs:
                 return own.header
-            with KeyChangeWaiter(self._server, call) as watcher:
+            with KeyChangeWaiter(self._server, call, access, entry.prefix) as watcher:
                 for key in (entry.key, predecessor.kvs[0].key):
                     # Start at the first revision after the read, so that no deletion is missed in
                     # between.
@@ -208,23 +213,24 @@ class LockQueueManager:
             raise
         return pb.TxnResponse.FromString(message)
 
-    async def read_range(self, call: ServerCall, request: pb.RangeRequest) -> pb.RangeResponse:
-        """Read a range with a linearizable read and the caller's permissions."""
+    async def read_range(
+        self, call: ServerCall, request: pb.RangeRequest, access: CallAccess
+    ) -> pb.RangeResponse:
+        """Read a range with a linearizable read, if ``access`` allows it."""
         pending = _UndoablePendingResponse(call.principal, peer=call.peer)
         # This shares the time budget for reads in each event loop iteration.
         self._server.consensus.reads.read(
-            lambda *_: self._authorize_and_read(call, request, pending), None, pending
+            lambda *_: self._authorize_and_read(access, request, pending), None, pending
         )
         return pb.RangeResponse.FromString(await pending)
 
     def _authorize_and_read(
-        self, call: ServerCall, request: pb.RangeRequest, pending: _UndoablePendingResponse
+        self, access: CallAccess, request: pb.RangeRequest, pending: _UndoablePendingResponse
     ) -> None:
         if pending.done:
             return
         try:
-            if self._server.state.auth.enabled:
-                self._server.authn.authenticator.check_read_permission("range", request, call)
+            access.check_read(request.key, request.range_end)
         except EtcdError as error:
             send_error(pending, error)
         else:
@@ -258,16 +264,19 @@ class WatchAbortedError(Exception):
 
 class KeyChangeWaiter:
     """Watches keys for a call, and lets a coroutine wait for changes. Changes are delivered only
-    while the call is writable. Otherwise, they are read from the history later."""
+    while the call is writable. Otherwise, they are read from the history later. The watches are
+    canceled if ``access`` no longer allows reading the whole queue below ``prefix``."""
 
-    def __init__(self, server: Server, call: ServerCall) -> None:
+    def __init__(self, server: Server, call: ServerCall, access: CallAccess, prefix: bytes) -> None:
         self._call = call
         self._message_event = asyncio.Event()
         self._messages: deque[bytes] = deque()
         self._buffered_bytes = 0
         self._retained_bytes = 0
         self._aborted = False
-        self._stream = server.state.hub.open_stream(self)
+        authorize = partial(_explain_loss_of_queue, access, prefix)
+        self._stream = server.state.hub.open_stream(self, authorize)
+        self._stream.on_auth_changed = lambda stream: stream.cancel_denied(authorize)
         call.on_writable = self._stream.on_writable
 
     def __enter__(self) -> Self:
@@ -294,7 +303,8 @@ class KeyChangeWaiter:
         )
 
     async def next_response(self) -> pb.WatchResponse:
-        """Return the next changes, or a response with ``canceled`` if the history was compacted."""
+        """Return the next changes, or a response with ``canceled`` if the history was compacted or
+        the permission was lost."""
         while True:
             while not self._messages:
                 if self._aborted:
@@ -332,11 +342,15 @@ class KeyChangeWaiter:
         return None
 
     def release(self, size: int) -> None:
-        """Do nothing, because watches are never canceled one by one."""
+        """Do nothing, because `__exit__` releases the memory of all watches."""
 
     def abort(self) -> None:
         self._aborted = True
         self._message_event.set()
+
+
+def _explain_loss_of_queue(access: CallAccess, prefix: bytes, *_watched: bytes) -> str | None:
+    return access.explain_loss(prefix, get_prefix_range_end(prefix))
 
 
 class _UndoablePendingResponse(AwaitableCaller):

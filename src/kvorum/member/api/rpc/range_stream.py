@@ -124,15 +124,24 @@ class _RangeStream:
 
     def _authorize_and_start(self) -> None:
         request = self._request
-        if self._state.auth.enabled:
-            self._server.authn.authenticator.check_read_permission("range", request, self._call)
-            self._auth_revision = self._state.auth.revision
+        self._authorize()
         if request.count_only:
             self._serve_range(request, _SingleMessageStreamCaller(self._call), NESTED_RANGE_WAIT)
             return
         request.limit = min(FIRST_CHUNK_PAIRS, self._max_pairs)
         self._call.on_writable = self._schedule_next_chunk
         self.step()
+
+    def _authorize(self) -> None:
+        """Check the caller once authentication is enabled. As in etcd, any later change to users or
+        roles fails the call."""
+        auth = self._state.auth
+        if self._auth_revision and self._auth_revision != auth.revision:
+            raise errors.AuthOldRevision
+        if auth.enabled and not self._auth_revision:
+            authenticator = self._server.authn.authenticator
+            authenticator.check_read_permission("range", self._request, self._call)
+            self._auth_revision = auth.revision
 
     def _schedule_next_chunk(self) -> None:
         if not self._is_busy:
@@ -148,8 +157,6 @@ class _RangeStream:
             )
         )
         if self._is_busy:
-            if self._auth_revision and self._auth_revision != self._state.auth.revision:
-                raise errors.AuthOldRevision
             self._state.chunked_reads.submit_read(
                 InternalRead(self._call, self._send_chunk),
                 self._read_chunk,
@@ -166,6 +173,7 @@ class _RangeStream:
         )
 
     def _read_chunk(self, current: StoreSnapshot) -> ReadSteps:
+        self._authorize()  # only now, because the read may have waited for its turn
         request = self._request
         snapshot = current.at_revision(request.revision)
         if not self._sent_pairs:

@@ -17,6 +17,7 @@ from kvorum.http2.server import ServerCall
 from kvorum.member.api.rpc.unary import expect_single_request, spawn_cancelable_handler
 from kvorum.member.backend import Backend
 from kvorum.member.server.apply.meta_bucket import read_storage_version
+from kvorum.member.server.authn.revocation import CallAccess
 from kvorum.member.server.job_limiter import JobLimiter, make_budgeted_limiter
 from kvorum.member.server.server import Server
 from kvorum.member.server.snapshots.db_stream import DatabaseStream, open_database_stream
@@ -51,12 +52,14 @@ class SnapshotService:
         expect_single_request(call, pb.SnapshotRequest, start)
 
     async def _wait_and_send(self, call: ServerCall) -> None:
+        access = CallAccess(self._server.authn.authenticator, call)
+        access.check_root()  # before the wait, during which the token may expire
         async with self._limiter.acquire_slot(identify_client(call)):
-            await self._send_snapshot(call)
+            await self._send_snapshot(call, access)
 
-    async def _send_snapshot(self, call: ServerCall) -> None:
+    async def _send_snapshot(self, call: ServerCall, access: CallAccess) -> None:
         server = self._server
-        streamer = _SnapshotStreamer(call, server.state.backend, self._limiter)
+        streamer = _SnapshotStreamer(call, access, server.state.backend, self._limiter)
         started_at = server.loop.time()
         async with open_database_stream(server.state.backend) as database:
             version = read_storage_version(database.metadata)
@@ -80,10 +83,13 @@ class SnapshotService:
 
 
 class _SnapshotStreamer:
-    """Sends a file to a client, as fast as the client reads."""
+    """Sends a file to a client, as fast as the client reads, while it has the root role."""
 
-    def __init__(self, call: ServerCall, backend: Backend, limiter: JobLimiter) -> None:
+    def __init__(
+        self, call: ServerCall, access: CallAccess, backend: Backend, limiter: JobLimiter
+    ) -> None:
         self.call = call
+        self._access = access
         self._backend = backend
         self._limiter = limiter
         self._writable = asyncio.Event()
@@ -106,6 +112,7 @@ class _SnapshotStreamer:
         return await self._send_message(encoder.encode_checksum())
 
     async def _send_message(self, message: bytes) -> bool:
+        self._access.check_root()
         # Clear this before sending, because the client may read the message immediately.
         self._writable.clear()
         self.call.send(message)

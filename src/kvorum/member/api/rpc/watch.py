@@ -2,15 +2,13 @@
 
 from __future__ import annotations
 
-from functools import partial
 from time import perf_counter
 
 from kvorum.common.errors import Code, EtcdError
-from kvorum.common.metrics.definitions import GRPC_CODE_NAMES
 from kvorum.http2.server import ServerCall
 from kvorum.member.api.rpc.unary import parse_stream_message
+from kvorum.member.server.authn.revocation import CallAccess
 from kvorum.member.server.consensus.proposer import send_error
-from kvorum.member.server.kv.key_access import NO_LEASE, KeyAccess
 from kvorum.member.server.server import Server
 from kvorum.pb import etcdserverpb as pb
 
@@ -47,15 +45,14 @@ class WatchService:
 
     def __init__(self, server: Server) -> None:
         self._hub = server.state.hub
-        self._auth = server.state.auth
-        self._permissions = server.state.permissions
         self._authenticator = server.authn.authenticator
         self._metrics = server.telemetry.client
 
     def watch(self, call: ServerCall) -> None:
         call.has_priority = True
-        # A compiled lambda would share `on_message`'s variables, and form a cycle with the stream.
-        stream = self._hub.open_stream(_GrpcWatchSink(call), partial(self._get_denial_reason, call))
+        access = CallAccess(self._authenticator, call)
+        stream = self._hub.open_stream(_GrpcWatchSink(call), access.explain_refusal)
+        stream.on_auth_changed = access.cancel_forbidden_watches
 
         def on_message(message: bytes) -> None:
             request = parse_stream_message(call, pb.WatchRequest, message)
@@ -76,18 +73,3 @@ class WatchService:
         call.on_cancel = stream.close
         # There is no ``on_end``: a client that has sent all its requests still receives events.
         # grpcio half-closes the stream immediately if its requests are given as a list.
-
-    def _get_denial_reason(self, call: ServerCall, key: bytes, end: bytes) -> str | None:
-        """Return why a client may not watch these keys, in etcd's words, or None if it may. As in
-        etcd, an existing watch continues even if its user loses the permission."""
-        if not self._auth.enabled:
-            return None
-        access: KeyAccess = (False, key, end, NO_LEASE)
-        try:
-            self._permissions.check_key_accesses(
-                (access,), self._authenticator.identify_caller(call)
-            )
-        except EtcdError as error:
-            name = GRPC_CODE_NAMES[error.code]
-            return f"rpc error: code = {name} desc = {error.message}"
-        return None

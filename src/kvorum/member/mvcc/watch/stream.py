@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from collections import OrderedDict
+from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from kvorum.common import errors, failpoint
 from kvorum.member.mvcc.watch.response_encoding import (
-    CANCELED_FIELD,
     CREATED_FIELD,
     encode_cancel_body,
     encode_watch_id,
@@ -21,6 +21,7 @@ from kvorum.member.mvcc.watch.types import (
     PREV_KV,
     WatchAuthorizer,
     Watcher,
+    WatcherSyncState,
     WatchID,
     WatchSink,
 )
@@ -46,7 +47,8 @@ class WatchStream:
 
     ``blocked`` contains the watchers that wait for the sink, starting with the one that has waited
     longest. ``synced`` and ``compacted`` count the watchers in these states. ``ready`` means that
-    the stream is in the hub's queue, so that its blocked watchers will continue.
+    the stream is in the hub's queue, so that its blocked watchers will continue. The owner may
+    set ``on_auth_changed``, which receives this stream after a change to users or roles.
     """
 
     def __init__(self, hub: WatchHub, sink: WatchSink, authorize: WatchAuthorizer | None) -> None:
@@ -55,6 +57,7 @@ class WatchStream:
         self._next_id = WatchID(0)
         self._progress_pending = False
         self._failpoint_delay: failpoint.FailpointDelay | None = None
+        self.on_auth_changed: Callable[[WatchStream], None] | None = None
         self.sink = sink
         self.send = sink.send  # looked up once, which saves a method object per watch
         self.writable = sink.writable
@@ -130,7 +133,7 @@ class WatchStream:
         self._next_id = WatchID(id + 1)
         return id
 
-    def cancel(self, id: WatchID) -> None:
+    def cancel(self, id: WatchID, reason: str = "") -> None:
         """End a watch, and notify the client.
 
         As in etcd, there is no reply if the ID does not exist.
@@ -139,7 +142,18 @@ class WatchStream:
         if watcher is not None:
             self._hub.remove_watcher(watcher)
             self.sink.release(watcher.memory_bytes)
-            self._send_reply(watcher.id_field, CANCELED_FIELD)
+            self._send_reply(watcher.id_field, encode_cancel_body(reason=reason))
+
+    def cancel_denied(self, authorize: WatchAuthorizer) -> None:
+        """End each watch for which ``authorize`` returns a reason."""
+        for watcher in list(self.watchers.values()):
+            if self.closed:  # by a send
+                return
+            # The client already knows that a compacted watch has ended.
+            if watcher.state is not WatcherSyncState.COMPACTED:
+                reason = authorize(watcher.key, _format_range_end(watcher.end))
+                if reason is not None:
+                    self.cancel(watcher.id, reason)
 
     def request_progress(self) -> None:
         """Tell the client up to which revision it has received everything.
@@ -208,6 +222,13 @@ def _parse_range_end(request: pb.WatchCreateRequest) -> bytes | None:
     if not request.range_end:
         return None
     return OPEN_END if request.range_end == b"\0" else request.range_end
+
+
+def _format_range_end(end: bytes | None) -> bytes:
+    """Reverse `_parse_range_end`."""
+    if end is None:
+        return b""
+    return b"\0" if end == OPEN_END else end
 
 
 def _parse_watch_flags(request: pb.WatchCreateRequest) -> int:

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 
 from kvorum.common.metrics.definitions import AutopilotMetrics
 from kvorum.member.ipc import to_sidecar
+from kvorum.member.server.authn.revocation import WatchRevoker
 from kvorum.member.server.components import (
     ServerComponents,
 )
@@ -80,7 +81,7 @@ def subscribe_to_applied_batches(
     The order matters. `Responder` comes first, so that a client receives the response
     to its write before watchers see the change. `Responder` also pins the revisions
     that large responses have yet to read, and `CompactionRunner`, which comes later, must not
-    delete these.
+    delete these. `WatchRevoker` ends forbidden watches before they see the batch.
     """
     state, consensus, maintenance = components.state, components.consensus, components.maintenance
     raft, clock, feed = consensus.raft, deps.loop.time, deps.events.feed
@@ -94,6 +95,7 @@ def subscribe_to_applied_batches(
             is_catching_up=lambda index: index <= raft.last_catch_up_index,
             report_error=deps.events.report_error,
         ),
+        WatchRevoker(state.auth, state.hub),
         maintenance.watches,
         maintenance.metrics,
         maintenance.snapshots,
