@@ -6,7 +6,7 @@ import asyncio
 import base64
 import json
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -422,7 +422,12 @@ async def test_change_reaches_the_proxy(tmp_path: Path, members: MemberFactory, 
     change = CHANGES.get(name, ENABLING)
     login = "none" if change is ENABLING else "simple token"
     async with run_setup_with_proxy(tmp_path, members, login) as setup:
+        read = partial(call, await setup.connect("ada"), "Range", key=KEY, serializable=True)
+        await read()
         await check_change(setup, change, direct=False)
+        if change.error:
+            with suppress(RpcError):  # the cache may still have the earlier response
+                assert (await read()).kvs[0].value == b"old"
 
 
 @pytest.mark.slow

@@ -105,7 +105,7 @@ class MirrorUpdater(Resource["MirrorUpdater"]):
         Once the cache has reached that revision, it is known to have been up to date when the
         request was sent."""
         interval = min(_FRESHNESS_CHECK_SECONDS, (self.max_age or math.inf) / _CHECKS_PER_MAX_AGE)
-        while True:
+        while self.failure is None:
             await asyncio.sleep(interval)
             requested_at = boottime()
             with suppress(Error):  # failures show up as a growing age

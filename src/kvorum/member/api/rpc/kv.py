@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from functools import partial
 from time import perf_counter
 from typing import Final
@@ -51,6 +51,13 @@ def _fits_memory_budget(caller: Caller, size: int) -> bool:
         or not isinstance(caller, ServerCall)
         or caller.account.can_buffer_optional(size)
     )
+
+
+def _check_and_start(
+    check: Callable[[], None], make_steps: ReadStepsFactory, snapshot: StoreSnapshot
+) -> ReadSteps:
+    check()
+    return make_steps(snapshot)
 
 
 def _read_range_at_revision(request: pb.RangeRequest, snapshot: StoreSnapshot) -> ReadSteps:
@@ -145,15 +152,18 @@ class KVService:
     ) -> ReadStepsFactory:
         """Make a permitted read check again if users or roles change before it starts. It can wait
         behind the client's other reads for any time, and then sees the newest values."""
-        auth, permissions = self._auth, self._authenticator.permissions
-        checked_revision = auth.revision if auth.enabled else 0
+        checked_revision = self._auth.revision if self._auth.enabled else 0
+        # A compiled inner function would form a cycle, and keep the request in memory.
+        check = partial(self._check_again, kind, request, call, checked_revision)
+        return partial(_check_and_start, check, make_steps)
 
-        def check_and_start(snapshot: StoreSnapshot) -> ReadSteps:
-            if auth.enabled and auth.revision != checked_revision:
-                permissions.check(kind, request, auth.renew_principal(call.principal))
-            return make_steps(snapshot)
-
-        return check_and_start
+    def _check_again(
+        self, kind: str, request: pb.RangeRequest | KvRequest, call: Caller, checked_revision: int
+    ) -> None:
+        auth = self._auth
+        if auth.enabled and auth.revision != checked_revision:
+            principal = auth.renew_principal(call.principal)
+            self._authenticator.permissions.check(kind, request, principal)
 
     def range_stream(self, call: ServerCall) -> None:
         start = partial(start_range_stream, self._server, self.serve_range, call)
