@@ -460,6 +460,21 @@ async def test_proxy_does_not_confuse_users_of_the_same_name(
                 assert get_outcome(await deleted.receive()) != SECRET
 
 
+@pytest.mark.slow
+@async_test
+async def test_proxy_merges_logins_only_if_no_user_has_changed_between_them(
+    tmp_path: Path, members: MemberFactory
+) -> None:
+    """Otherwise, the name may belong to another user."""
+    async with run_setup_with_proxy(tmp_path, members) as setup:
+        receivers = [await watch(await setup.connect("ada")) for _ in range(2)]
+        await setup.apply(*add_user("cy"))
+        receivers.append(await watch(await setup.connect("ada")))
+        await setup.apply(put(KEY, SECRET))
+        assert [await receive() for receive in receivers] == [SECRET] * 3
+        assert setup.member.server.state.hub.watcher_total == 2
+
+
 # The Python client
 
 
