@@ -2,10 +2,15 @@
 
 from __future__ import annotations
 
+import sys
 import time
 
+_LINUX_BOOTTIME = 7
+"""Some builds of Python, such as conda-forge's, lack the name CLOCK_BOOTTIME."""
 # On macOS, CLOCK_MONOTONIC counts during a suspension. Windows has neither of these clocks.
-_CLOCK_ID: int | None = getattr(time, "CLOCK_BOOTTIME", getattr(time, "CLOCK_MONOTONIC", None))
+_CLOCK_ID: int | None = getattr(time, "CLOCK_MONOTONIC", None)
+if sys.platform == "linux" and _CLOCK_ID is not None:
+    _CLOCK_ID = _LINUX_BOOTTIME
 
 
 def boottime() -> float:

@@ -17,6 +17,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
+from kvorum.common.clocks import boottime
 from kvorum.common.current_process import read_proc_stat, read_resident_bytes
 from kvorum.common.metrics.definitions import MemberMetricGroups
 from kvorum.common.metrics.types import Counter, Histogram, MetricFamily, MetricRegistry
@@ -274,7 +275,7 @@ def _get_process_start_time() -> float:
     stat = read_proc_stat()
     if sys.platform != "linux" or not stat:
         return time.time()
-    boot = time.time() - time.clock_gettime(time.CLOCK_BOOTTIME)
+    boot = time.time() - boottime()
     # Field 19 is ``starttime`` in proc(5).
     return round(boot + int(stat[19]) / os.sysconf("SC_CLK_TCK"), 2)
 
