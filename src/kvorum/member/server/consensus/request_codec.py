@@ -100,6 +100,10 @@ def encode_without_unknown_fields(message: Message) -> bytes:
     return message.SerializeToString()
 
 
+_MAX_WRAPPED_TXNS: Final = lenient_decoder.MAX_DEPTH // 2 - 3
+"""With more, one further level could make the entry too deep for any member to decode."""
+
+
 def wrap_for_old_etcd(txn: KvRequest) -> bytes | None:
     """Return an equivalent transaction that all versions of etcd refuse whenever Kvorum does, or
     None if they already treat ``txn`` alike.
@@ -125,7 +129,7 @@ def wrap_for_old_etcd(txn: KvRequest) -> bytes | None:
             has_revision = has_revision or step.revision != 0
         elif isinstance(step, TxnIf):
             txn_count += 1
-    if txn_count == 1 and not has_revision:
+    if (txn_count == 1 and not has_revision) or txn_count > _MAX_WRAPPED_TXNS:
         return None
     if put is not None:
         write = pb.RequestOp(request_put=pb.PutRequest(key=put.key))
