@@ -40,6 +40,8 @@ tls: # for clients. Set one of these
 backup:
   to: "" # such as s3://bucket/prefix. Requires clusterSecret.existingSecret
   restoreFrom: "" # the archive to restore if all volumes are empty, usually the same one
+  # true encrypts with a key from the cluster's secret, and false stops that. Otherwise, the last choice applies.
+  encrypt: null
   existingSecret: "" # a Secret with variables such as AWS_SECRET_ACCESS_KEY
 
 config: {} # settings for `kvorum --config-file`, such as quota-backend-bytes: 4294967296

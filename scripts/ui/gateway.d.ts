@@ -568,6 +568,7 @@ interface BackupReport {
   signing_key?: string;
   archived?: string;
   full_name?: string;
+  can_decrypt?: boolean;
 }
 
 interface BackupTimeline {

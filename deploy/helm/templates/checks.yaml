@@ -58,6 +58,9 @@
 {{- if and .existingSecret (not (or .to .restoreFrom)) }}
 {{- fail "backup.existingSecret has no effect without backup.to or backup.restoreFrom" }}
 {{- end }}
+{{- if and .encrypt (not .to) }}
+{{- fail "backup.encrypt has no effect without backup.to" }}
+{{- end }}
 {{- if or (hasPrefix "file:" .to) (hasPrefix "file:" .restoreFrom) }}
 {{- fail "the archive for backups must be a bucket, because the pods do not share a directory" }}
 {{- end }}

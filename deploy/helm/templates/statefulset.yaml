@@ -63,6 +63,9 @@ spec:
             {{- with .Values.backup.restoreFrom }}
             - {{ print "--restore-from=" . | quote }}
             {{- end }}
+            {{- if kindIs "bool" .Values.backup.encrypt }}
+            - {{ ternary "--encrypt-backups" "--no-encrypt-backups" .Values.backup.encrypt }}
+            {{- end }}
           env:
             - name: POD_NAME
               valueFrom: { fieldRef: { fieldPath: metadata.name } }

@@ -1,4 +1,4 @@
-"""Derives the cluster's CA, password and key for backups from the secret that all nodes share.
+"""Derives the cluster's CA, password and keys for backups from the secret that all nodes share.
 
 Anyone who can connect receives a certificate, and can use it to test guesses of the secret. So the
 derivation is slow, and `kvorum.embed.join` rejects short secrets. The salt is constant because the
@@ -31,6 +31,8 @@ _KEY_BYTES: Final = 31
 """Every number of this size is below the order of P-256, so it is a valid private key."""
 _PASSWORD_BYTES: Final = 16
 _SIGNING_KEY_BYTES: Final = 32
+_AGE_KEY_BYTES: Final = 32
+"""These come last, because a longer result of scrypt starts with the shorter one."""
 
 
 class DerivedCredentials:
@@ -44,8 +46,9 @@ class DerivedCredentials:
             r=8,
             p=1,
             maxmem=2 * 1024 * _SCRYPT_COST,
-            dklen=_KEY_BYTES + _PASSWORD_BYTES + _SIGNING_KEY_BYTES,
+            dklen=_KEY_BYTES + _PASSWORD_BYTES + _SIGNING_KEY_BYTES + _AGE_KEY_BYTES,
         )
+        derived, self._age_seed = derived[:-_AGE_KEY_BYTES], derived[-_AGE_KEY_BYTES:]
         self.ca_key = ec.derive_private_key(
             int.from_bytes(derived[:_KEY_BYTES]) + 1, ec.SECP256R1()
         )
@@ -55,9 +58,23 @@ class DerivedCredentials:
 
     @property
     def signing_key(self) -> SigningKey:
-        from kvorum.backup.signing import SigningKey  # most nodes never need it
+        # Most nodes never need these.
+        from kvorum.backup.compression_encryption import encode_private_key
+        from kvorum.backup.signing import SigningKey
 
-        return SigningKey(ed25519.Ed25519PrivateKey.from_private_bytes(self._signing_seed))
+        key = ed25519.Ed25519PrivateKey.from_private_bytes(self._signing_seed)
+        return SigningKey(key, age_key=encode_private_key(self._age_seed))
+
+    @property
+    def recipient(self) -> str:
+        """The public key for encrypted backups. Raises `SetupError` if a library is missing."""
+        from kvorum.backup.compression_encryption import list_recipients
+        from kvorum.backup.errors import BackupError
+
+        try:
+            return list_recipients("", [self.signing_key.age_key])[0]
+        except BackupError as error:
+            raise SetupError(str(error)) from None
 
 
 def install_ca(

@@ -563,6 +563,9 @@ class LocalNode:
         """Write the member's settings, and the files that they refer to."""
         settings = build_member_settings(self.member_dir, self.state.name, self._urls)
         settings = apply_overrides(settings, self.options.overrides)
+        if self.options.backup_to and (encrypt := self.options.encrypt_backups) is not None:
+            recipient = self.member_dir.credentials[0].recipient if encrypt else "off"
+            settings["backup-recipient"] = recipient
         self.member_dir.save_config(settings | cluster, self.options.backup_to)
 
 

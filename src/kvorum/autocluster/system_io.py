@@ -181,5 +181,11 @@ def _make_source(member_dir: NodeDirectory, options: JoinOptions) -> RestoreSour
     from kvorum.backup.advice import Caller
     from kvorum.provisioning.archive_restore import RestoreSource
 
-    keys = [credentials.signing_key.public_key for credentials in member_dir.credentials]
-    return RestoreSource(Caller.JOIN, options.restore_from, options.backup_to, keys)
+    signers = [credentials.signing_key for credentials in member_dir.credentials]
+    return RestoreSource(
+        Caller.JOIN,
+        options.restore_from,
+        options.backup_to,
+        [signer.public_key for signer in signers],
+        private_keys=[signer.age_key for signer in signers],
+    )

@@ -60,6 +60,7 @@ class Archive:
 
     Args:
         identity: the file with the age private key for reading encrypted backups.
+        private_keys: further age private keys, which come from secrets of ``embed.join``.
         create: create the directory of a ``file://`` archive if it does not exist.
 
     Raises:
@@ -67,12 +68,20 @@ class Archive:
         ArchiveAccessError: the directory does not exist.
     """
 
-    def __init__(self, url: str, *, identity: str = "", create: bool = False) -> None:
+    def __init__(
+        self,
+        url: str,
+        *,
+        identity: str = "",
+        private_keys: Sequence[str] = (),
+        create: bool = False,
+    ) -> None:
         self.url = url
         self.signer: SigningKey | None = None
         self.verified = set[int]()
         """Hashes of the signatures that listings have verified."""
         self.identity = identity
+        self.private_keys = private_keys
         self._unverified: dict[BackupObject, BackupObject] = {}
         """Objects that were written but not yet read back, by the backup that was to be saved."""
         self._timeouts = Counter[Path]()
@@ -244,7 +253,9 @@ class Archive:
         if backup.is_encrypted:
             decrypted = target.with_name(f"{target.name}.plain")
             try:
-                await asyncio.to_thread(decrypt_file, target, decrypted, self.identity)
+                await asyncio.to_thread(
+                    decrypt_file, target, decrypted, self.identity, self.private_keys
+                )
             except ValueError as error:
                 raise CorruptBackupError(backup, str(error)) from None
             decrypted.replace(target)

@@ -15,7 +15,7 @@ from kvorum.backup import forks, lineage
 from kvorum.backup.archive import Archive
 from kvorum.backup.errors import BackupError
 from kvorum.backup.foreign_objects import describe_foreign
-from kvorum.backup.lineage import ArchivedCluster, Lineage, merge_lineages
+from kvorum.backup.lineage import ArchivedCluster, Lineage, Setting, merge_lineages
 from kvorum.backup.listing import (
     KEYS_DIRECTORY,
     LINEAGE_DIRECTORY,
@@ -25,11 +25,18 @@ from kvorum.backup.listing import (
 )
 from kvorum.backup.object_names import BackupObject, format_time, parse_timeline_start
 from kvorum.backup.signing import NO_KEY, SigningKey, encode_digest, is_public_key
-from kvorum.backup.timelines import Timeline, group_into_timelines, sort_timelines
+from kvorum.backup.timelines import (
+    MAX_FUTURE_SKEW_SECONDS,
+    Timeline,
+    group_into_timelines,
+    sort_timelines,
+)
 from kvorum.common.stored_formats import describe_later
 
 _MAX_RECORD_BYTES: Final = 4 << 20
 """Enough for 30,000 restores."""
+_MAX_RIVAL_RECORDS: Final = 16
+"""How many different records of a cluster to read for a rival. Each repeats the earlier ones."""
 MAX_NAMED_IN_ERROR: Final = 10
 """Anyone with write access to an archive can add more keys and clusters."""
 
@@ -216,6 +223,21 @@ async def read_record(archive: Archive, record: ListedRecord) -> Lineage | None:
         if encode_digest(hashlib.sha256(data)) == record.digest:
             return lineage.parse_lineage(json.loads(data))
     return None
+
+
+async def read_rival(archive: Archive, records: Iterable[ListedRecord]) -> Setting:
+    """Return the latest recipient in records that may be forged: see `protection`. Raises
+    ArchiveAccessError."""
+    newest_first = sorted(records, key=lambda record: record.info.time, reverse=True)
+    distinct = {record.digest: record for record in newest_first}
+    rival = Setting()
+    for record in list(distinct.values())[:_MAX_RIVAL_RECORDS]:
+        if content := await read_record(archive, record):
+            # No later choice could outrank a forged number in the future.
+            latest = int(record.info.time + MAX_FUTURE_SKEW_SECONDS) * 1000
+            number, value = content.recipient
+            rival = max(rival, Setting(min(number, latest), value))
+    return rival
 
 
 async def read_directory(

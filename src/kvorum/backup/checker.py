@@ -55,7 +55,7 @@ class BackupChecker:
         if chain.loss:
             self._state.report_unrestorable(chain.loss)
             self._state.requested.add(FULL_BACKUP)  # also after an earlier loss
-        elif self._recorder.is_encrypting:
+        elif self._recorder.is_encrypting and self._writer.is_unreadable:
             self._state.corruption = ""
         chain.needs_changes |= self.last_survey.has_other_lines
         if await self.last_survey.is_outdated(self._archive):

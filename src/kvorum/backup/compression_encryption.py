@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from typing import IO, Any, Final, NamedTuple
@@ -26,6 +26,9 @@ DECOMPRESS_CHUNK_BYTES: Final = 1 << 20
 """Bytes to decompress at a time, whatever their compressed size."""
 _MAX_WINDOW_BYTES: Final = 8 << 20
 """Maximum window size for decompression, in bytes. ``zstd`` needs no more up to level 19."""
+_PRIVATE_KEY_PREFIX: Final = "age-secret-key-"
+_BECH32_DIGITS: Final = "qpzry9x8gf2tvdw0s3jn54khce6mua7l"
+_BECH32_GENERATOR: Final = (0x3B6A57B2, 0x26508E6D, 0x1EA119FA, 0x3D4233DD, 0x2A1462B3)
 
 
 def create_private_file(path: Path) -> IO[bytes]:
@@ -113,15 +116,15 @@ def _encrypt_in_process(source: Path, target: Path, recipient: str) -> None:
         age.encrypt_io(plaintext, ciphertext, [age.x25519.Recipient.from_str(recipient)])
 
 
-def decrypt_file(source: Path, target: Path, identity: str) -> None:
-    """Decrypt a file with the private key in the file ``identity``. Raises BackupError if there is
-    no key, and ValueError if it is the wrong one."""
-    if not identity:
+def decrypt_file(source: Path, target: Path, identity: str, others: Sequence[str] = ()) -> None:
+    """Decrypt a file with the private keys in the file ``identity``, and ``others``. Raises
+    BackupError if there is no key, and ValueError if none is the right one."""
+    if not (keys := _collect_keys(identity, others)):
         raise BackupError(
-            "the backups are encrypted: pass the file with the private key as --identity"
+            "the backups are encrypted: pass the file with the private key as --identity, or the"
+            " secret of embed.join as --secret-file"
         )
     age = _import_pyrage()
-    keys = _load_identities(identity)
     try:
         with source.open("rb") as ciphertext, create_private_file(target) as plaintext:
             age.decrypt_io(ciphertext, plaintext, keys)
@@ -129,9 +132,31 @@ def decrypt_file(source: Path, target: Path, identity: str) -> None:
         raise ValueError(f"it cannot be decrypted: {error}") from None
 
 
-def list_recipients(identity: str) -> list[str]:
-    """Return the public keys for the private keys in a file. Raises BackupError."""
-    return sorted({str(key.to_public()) for key in _load_identities(identity)})
+def list_recipients(identity: str, others: Sequence[str] = ()) -> list[str]:
+    """Return the public keys for the arguments of `decrypt_file`. Raises BackupError."""
+    return sorted({str(key.to_public()) for key in _collect_keys(identity, others)})
+
+
+def _collect_keys(identity: str, others: Sequence[str]) -> list[Any]:
+    keys = [_import_pyrage().x25519.Identity.from_str(key) for key in others]
+    return keys + _load_identities(identity) if identity else keys
+
+
+def encode_private_key(seed: bytes) -> str:
+    """Return 32 random bytes as an age private key. That is Bech32 (BIP 173), which the library can
+    only read."""
+    number = int.from_bytes(seed) << 4  # 52 digits of five bits
+    digits = [number >> shift & 31 for shift in range(255, -1, -5)]
+    prefix = _PRIVATE_KEY_PREFIX.encode()
+    expanded = [*(byte >> 5 for byte in prefix), 0, *(byte & 31 for byte in prefix)]
+    checksum = 1
+    for digit in (*expanded, *digits, *[0] * 6):
+        overflow, checksum = checksum >> 25, (checksum & 0x1FFFFFF) << 5 ^ digit
+        for bit, term in enumerate(_BECH32_GENERATOR):
+            if overflow >> bit & 1:
+                checksum ^= term
+    digits += [(checksum ^ 1) >> shift & 31 for shift in range(25, -1, -5)]
+    return f"{_PRIVATE_KEY_PREFIX}1{''.join(_BECH32_DIGITS[one] for one in digits)}".upper()
 
 
 def _load_identities(identity: str) -> list[Any]:

@@ -40,6 +40,8 @@ class BackupConfig(NamedTuple):
                 archive.signer = SigningKey.load(Path(config.backup_signing_key))
         except BackupError as error:
             raise ConfigError(f"--backup-signing-key: {error}") from None
+        if archive.signer and archive.signer.age_key:
+            archive.private_keys = [archive.signer.age_key]
         return cls(archive, flags)
 
 

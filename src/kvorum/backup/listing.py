@@ -34,7 +34,7 @@ MAX_UNVERIFIED: Final = 1_000_000
 """Maximum number of objects to accept without verification, at about 500 bytes of memory each,
 unless the cluster has no key. Anyone with write access to the archive can add more."""
 MAX_UNTRUSTED: Final = 10_000
-"""Maximum number of timelines, markers and keys to remember without a trusted signature."""
+"""Maximum number of timelines, markers, records and keys to keep without a trusted signature."""
 _MAX_VERIFIED: Final = 200_000
 """Maximum number of verified signatures to remember, at about 70 bytes each."""
 _KEY_PATTERN: Final = re.compile(rf"\w+/{KEYS_DIRECTORY}/([0-9a-f]{{64}})-[0-9a-f]{{8}}", re.ASCII)
@@ -62,6 +62,7 @@ class BackupListing:
         """The trusted backups, once the listing is complete."""
         self.records: list[ListedRecord] = []
         """The trusted lineage records."""
+        self.untrusted_records: list[ListedRecord] = []
         self.public_keys: list[ListedRecord] = []
         self.last_stored_at = 0.0
         """When the store received the newest trusted backup, by the store's clock."""
@@ -115,6 +116,8 @@ class BackupListing:
                 elif match[1]:
                     number = min(int(match[1]), int(info.time * 1000) + 1000)
                     self.untrusted_choice = max(self.untrusted_choice, number)
+                elif len(self.untrusted_records) < MAX_UNTRUSTED:
+                    self.untrusted_records.append(ListedRecord(info, ANY_KEY, match[2]))
             elif (match := _KEY_PATTERN.fullmatch(info.name)) and (
                 len(self.public_keys) < MAX_UNTRUSTED or match[1] in self._keys
             ):

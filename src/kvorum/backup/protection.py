@@ -6,7 +6,11 @@ lost with the machines. So members record them in the archive, and a restore pas
 overrides the record.
 
 Whoever chooses the recipient can read all later backups. It therefore comes only from a flag, from
-the private key that a restore was given, or from a record with a trusted signature.
+a private key that the user has given us, or from a record with a trusted signature.
+
+Each of these records can be outdated, because the recipient may have been changed under another
+signing key, in another cluster or in another archive. The latest setting from those places is the
+*rival*. It may be forged, so it never decides. It can only make the recipient unknown.
 """
 
 from __future__ import annotations
@@ -41,6 +45,13 @@ def update_setting(recorded: Setting, value: str, now: float) -> Setting:
     return Setting(max(recorded.number + 1, int(now * 1000)), value)
 
 
+def check_against_rival(own: Setting, rival: Setting) -> Setting:
+    """Return ``own``, unless somebody may have replaced it since."""
+    if rival.number > own.number and rival.value != (own.value or NOT_ENCRYPTED):
+        return Setting(rival.number, UNKNOWN_RECIPIENT)
+    return own
+
+
 def is_newest_encrypted(backups: Iterable[BackupObject]) -> bool:
     with_data = [backup for backup in backups if backup.has_data]
     newest = max(with_data, key=lambda one: one.sequence or one.time * 1000, default=None)
@@ -59,12 +70,11 @@ def inherit_recipient(
 ) -> Setting:
     """Return the recipient for a restored cluster. ``readable`` has the public keys of the identity
     that the restore was given, and ``is_encrypted`` is whether the ancestor's backups are."""
-    is_key = recorded.value not in ("", NOT_ENCRYPTED, UNKNOWN_RECIPIENT)
     if recorded.number and (is_trusted or recorded.value in readable):
         value = recorded.value
-    elif not is_encrypted:
+    elif not is_encrypted and recorded.value in ("", NOT_ENCRYPTED):
         value = NOT_ENCRYPTED
-    elif len(readable) == 1 and not is_key:
+    elif len(readable) == 1 and not recorded.number:
         value = readable[0]
     else:
         value = UNKNOWN_RECIPIENT  # the identity's key may have been replaced because it has leaked

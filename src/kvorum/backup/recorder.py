@@ -15,14 +15,23 @@ from pathlib import Path
 
 from kvorum.backup import protection
 from kvorum.backup.archive import Archive
-from kvorum.backup.catalog import describe_damage, read_record, store_lineage
+from kvorum.backup.catalog import describe_damage, read_record, read_rival, store_lineage
+from kvorum.backup.compression_encryption import list_recipients
 from kvorum.backup.errors import BackupError
 from kvorum.backup.lineage import Ancestor, Divergence, Lineage, Setting, merge_lineages
-from kvorum.backup.listing import KEYS_DIRECTORY, BackupListing, ListedRecord, list_backups
+from kvorum.backup.listing import (
+    KEYS_DIRECTORY,
+    LINEAGE_DIRECTORY,
+    BackupListing,
+    ListedRecord,
+    list_backups,
+)
 from kvorum.backup.object_names import BackupObject
 from kvorum.backup.origin import FILE_NAME, Origin, load_origin
 from kvorum.backup.protection import NOT_ENCRYPTED, UNKNOWN_RECIPIENT, ProtectionFlags
 from kvorum.backup.retention import DAY_SECONDS
+from kvorum.backup.spool import Spool
+from kvorum.common.thread_pool import run_in_thread_to_completion
 
 
 class LineageRecorder:
@@ -35,6 +44,7 @@ class LineageRecorder:
         cluster: int,
         member_dir: Path | None = None,
         *,
+        spool: Spool | None = None,
         flags: ProtectionFlags = ProtectionFlags(),  # noqa: B008 - a tuple
         unix_time: Callable[[], float] = time.time,
     ) -> None:
@@ -42,12 +52,20 @@ class LineageRecorder:
         self.damage = ""
         """Says which record the last listing could not read, if any."""
         self._archive = archive
+        self._spool = spool
         self._cluster = cluster
         self._member_dir = member_dir
         """Where to look for the cluster's origin, until that was done."""
         self._flags = flags
         self._unix_time = unix_time
-        self._inherited_recipient = ""
+        self._inherited = Setting()
+        """The recipient in the cluster's origin."""
+        self._rival = Setting()
+        """See `protection`."""
+        self._rival_digests = set[str]()
+        self._has_stored = False
+        self._has_encrypting_peer = False
+        self._full_of_peer = self._followed_full = ""
         self._previous_keys: list[str] = []
         self._contents: dict[tuple[str, int], Lineage] = {}
         """The intact records, by digest and size."""
@@ -58,7 +76,7 @@ class LineageRecorder:
     def _recipient(self) -> str:
         return self._flags.recipient or protection.choose_recipient(
             self.lineage.recipient.value,
-            self._inherited_recipient,
+            self._inherited.value,
             is_signed=bool(self._archive.key),
         )
 
@@ -80,14 +98,16 @@ class LineageRecorder:
         """After `store`, raise BackupError unless it is clear how to encrypt the backups."""
         if self._recipient == UNKNOWN_RECIPIENT:
             raise BackupError(
-                f"the backups before this one are encrypted, and {self._archive.url} has no signed"
-                " record of their public key. Pass that key as --backup-recipient (--recipient for"
-                f' `kvorumctl backup run`), or pass "{NOT_ENCRYPTED}" to stop encrypting'
+                f"earlier backups are encrypted, and {self._archive.url} has no current record of"
+                " their public key that this member can trust. Pass that key as --backup-recipient"
+                f' (--recipient for `kvorumctl backup run`), or pass "{NOT_ENCRYPTED}" to stop'
+                " encrypting"
             )
 
     async def upload(self, backup: BackupObject, source: Path) -> BackupObject:
         """Store a backup: see `Archive.upload_and_verify`."""
-        if self._recipient == UNKNOWN_RECIPIENT:
+        may_be_outdated = self._has_encrypting_peer and not self._flags.recipient
+        if self._recipient == UNKNOWN_RECIPIENT or (may_be_outdated and not self.is_encrypting):
             await self.store()
             self.check_recipient()
         recipient = self._recipient if self.is_encrypting else ""
@@ -101,6 +121,12 @@ class LineageRecorder:
         """Note the keys that this cluster has used, in order."""
         self._previous_keys = [key for key in keys if key != self._archive.key]
         self.add(Lineage(keys=tuple(keys)))
+
+    def note_peer(self, *, is_encrypting: bool, full_name: str) -> None:
+        """Note what another member reports. If it encrypts, it can record that at any time, even as
+        it stops, so the regular checks would come too late."""
+        self._has_encrypting_peer |= is_encrypting
+        self._full_of_peer = full_name or self._full_of_peer
 
     def add_divergences(self, timeline: str, others: Iterable[str]) -> None:
         self.add(Lineage(divergences=tuple(Divergence(timeline, other) for other in others)))
@@ -121,7 +147,33 @@ class LineageRecorder:
             self.add(adopted._replace(recipient=Setting()))  # the earlier key may have leaked
             self.add(stored)
             if keys == self.lineage.keys:
+                others = (record for record in listing.records if record.key != self._archive.key)
+                await self._add_rivals(others)
                 return listing
+
+    async def _add_rivals(self, records: Iterable[ListedRecord]) -> None:
+        unread = [record for record in records if record.digest not in self._rival_digests]
+        rival = await read_rival(self._archive, unread)
+        self._rival = max(self._rival, rival)
+        self._rival_digests.update(record.digest for record in unread)
+
+    async def _find_rivals_at_start(self, listing: BackupListing) -> None:
+        """Look at what unknown keys and later clusters have recorded. Doing that all the time would
+        let anyone who can write to the archive stop the backups of a running member."""
+        await self._add_rivals(listing.untrusted_records)
+        earlier = {one.cluster for one in self.lineage.ancestors}.union(
+            self.lineage.choice.clusters
+        )
+        for cluster in set(await self._archive.list_cluster_ids()) - earlier - {self._cluster}:
+            other = await list_backups(self._archive, cluster, (), within=LINEAGE_DIRECTORY)
+            await self._add_rivals(other.untrusted_records)
+        await self._remember_recipient()
+
+    async def _remember_recipient(self) -> None:
+        if self._spool is not None:
+            latest = max(self.lineage.recipient, self._rival)
+            known = await run_in_thread_to_completion(self._spool.remember_recipient, latest)
+            self._rival = max(self._rival, known)
 
     def _find_adopted_keys(self, listing: BackupListing, stored: Lineage) -> set[str]:
         """The records of the last key that has any are adopted once. Others may be forged."""
@@ -147,27 +199,35 @@ class LineageRecorder:
         listing = listing or await self.list(after=directory)
         if self._member_dir is not None:
             await self._add_origin(self._member_dir)
-        await self._add_settings()
+        if not self._has_stored:
+            await self._find_rivals_at_start(listing)
+            await self._add_inherited_recipient()
+        await self._add_recipient()
+        self._add_retention()
         if archive.key and (renew or all(one.key != archive.key for one in listing.public_keys)):
             name = f"{directory}/{archive.key}-{secrets.token_hex(4)}"
             await archive.write_object(name, archive.key.encode())
         if (lineage := self.lineage) != self._stored or renew:
             await store_lineage(archive, self._cluster, lineage, archive.signer)
             self._stored = lineage
-        self._member_dir = None
+        self._member_dir, self._has_stored = None, True
+        await self._remember_recipient()
 
     async def store_as_standby(self) -> None:
         """Store once what the member that takes the backups may lack: the origin, if it has joined
         later, and this member's flags, which it can only follow if they are signed."""
-        if self._member_dir is None:
-            return
         has_signed_flags = self._archive.key and self._flags != ProtectionFlags()
-        if has_signed_flags or (self._member_dir / FILE_NAME).exists():
+        if self._member_dir and (has_signed_flags or (self._member_dir / FILE_NAME).exists()):
             await self.store()
+        # A new recipient starts with a full backup. This member may be the first in a new archive.
+        if self._has_encrypting_peer and (full := self._full_of_peer) != self._followed_full:
+            await self.list(after=f"{self._cluster:016x}/{KEYS_DIRECTORY}")
+            await self._remember_recipient()
+            self._followed_full = full
 
     async def _add_origin(self, member_dir: Path) -> None:
         restored, source, recoveries = origin = await asyncio.to_thread(load_origin, member_dir)
-        self._inherited_recipient = restored.recipient.value
+        self._inherited = restored.recipient
         # What the ancestors store before this cluster's first backup does not show that they run.
         if origin != Origin() and not self._stored.ancestors and not (await self.list()).timelines:
             former = [one for one in restored.ancestors if one.cluster == source]
@@ -175,21 +235,40 @@ class LineageRecorder:
             for ancestor in reversed((*former, *recoveries)):
                 if all(one.cluster != ancestor.cluster for one in self.lineage.ancestors):
                     self.add(await self._read_ancestor(ancestor, ancestor in recoveries))
-        self.add(merge_lineages(restored, Lineage(recoveries)))
+        self.add(merge_lineages(restored._replace(recipient=Setting()), Lineage(recoveries)))
 
-    async def _add_settings(self) -> None:
-        (recipient, retention), now = self._flags, self._unix_time()
-        if recipient:
-            self.add(
-                Lineage(recipient=protection.update_setting(self.lineage.recipient, recipient, now))
+    async def _add_inherited_recipient(self) -> None:
+        """The origin only says how the cluster has begun. Once it has backups, a record must agree,
+        because the records of a later change may be lost."""
+        inherited = self._inherited
+        if inherited.value and not self._stored.recipient.value:
+            listing = await self.list()
+            has_backups = listing.timelines or (
+                listing.untrusted and inherited.value == NOT_ENCRYPTED
             )
-        elif not self.lineage.recipient.value and not await self._follows_encrypted_backups():
-            # With this record, a member that stops does not have to list all backups.
-            self.add(Lineage(recipient=Setting(0, NOT_ENCRYPTED)))
-        if retention is not None:
-            self.add(
-                Lineage(retention=protection.update_setting(self.lineage.retention, retention, now))
-            )
+            if has_backups and inherited.value != self._rival.value:
+                return
+        self.add(Lineage(recipient=inherited))
+
+    async def _add_recipient(self) -> None:
+        if not self._flags.recipient and not self.lineage.recipient.value:
+            # With a record, a member that stops does not have to list all backups.
+            has_doubts = self._rival.value not in ("", NOT_ENCRYPTED) or self._has_encrypting_peer
+            is_plain = not has_doubts and not await self._follows_encrypted_backups()
+            value = NOT_ENCRYPTED if is_plain else UNKNOWN_RECIPIENT
+            self.add(Lineage(recipient=Setting(self._rival.number, value)))
+        setting = protection.check_against_rival(self.lineage.recipient, self._rival)
+        chosen = self._flags.recipient
+        if not chosen and setting.value != NOT_ENCRYPTED:
+            chosen = "".join(list_recipients("", self._archive.private_keys))
+        if chosen:
+            setting = protection.update_setting(setting, chosen, self._unix_time())
+        self.add(Lineage(recipient=setting))
+
+    def _add_retention(self) -> None:
+        if (rules := self._flags.retention) is not None:
+            setting = protection.update_setting(self.lineage.retention, rules, self._unix_time())
+            self.add(Lineage(retention=setting))
         self.add(Lineage(with_known_retention=(self._cluster,)))
 
     async def _follows_encrypted_backups(self) -> bool:
@@ -197,9 +276,10 @@ class LineageRecorder:
         from a snapshot, which has no origin."""
         archive, keys = self._archive, {self._archive.key, *self.lineage.keys}
         listing = await list_backups(archive, self._cluster, keys)
-        if listing.timelines:
-            return protection.is_newest_encrypted(listing.trusted)
         backups = listing.untrusted
+        if listing.timelines:
+            groups = listing.trusted, listing.trusted + backups
+            return any(map(protection.is_newest_encrypted, groups))
         for cluster in set(await archive.list_cluster_ids()) - {self._cluster}:
             backups += (await list_backups(archive, cluster, ())).untrusted
         return protection.is_newest_encrypted(backups)
@@ -215,6 +295,9 @@ class LineageRecorder:
             revision = max([revision, *(one.last for one in backups if one.sequence <= sequence)])
         sequence = max([sequence, *(backup.sequence for backup in backups)])
         inherited = former.lineage if was_recovered else Lineage()
+        # The ancestor may have changed its recipient after the origin was written.
+        await former._add_rivals(listing.untrusted_records)
+        self._rival = max(self._rival, former._rival, former.lineage.recipient)
         return merge_lineages(inherited, Lineage((Ancestor(cluster, revision, sequence),)))
 
     def find_obsolete(self, listing: BackupListing) -> set[str]:

@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from kvorum.backup.advice import Advice, Caller
 from kvorum.backup.archive import Archive
-from kvorum.backup.catalog import Catalog, read_catalog, read_catalog_with_only_key
+from kvorum.backup.catalog import Catalog, read_catalog, read_catalog_with_only_key, read_rival
 from kvorum.backup.compression_encryption import list_recipients
 from kvorum.backup.errors import BackupError, EmptyArchiveError, NoMatchingBackupError
 from kvorum.backup.first_revision import choose_first_revision
@@ -25,7 +25,7 @@ from kvorum.backup.lineage import (
 )
 from kvorum.backup.merged_view import MergedBackupView, ViewScope
 from kvorum.backup.origin import Origin
-from kvorum.backup.protection import inherit_recipient, is_newest_encrypted
+from kvorum.backup.protection import check_against_rival, inherit_recipient, is_newest_encrypted
 from kvorum.backup.signing import ANY_KEY
 from kvorum.backup.timelines import (
     RestoreChain,
@@ -45,6 +45,8 @@ class RestoreRequest(NamedTuple):
     timeline: str = ""
     at: int | datetime | None = None
     pin: Pin | None = None
+    private_keys: Sequence[str] = ()
+    """See `Archive`."""
 
 
 class RestorePoint(NamedTuple):
@@ -60,6 +62,8 @@ class RestorePoint(NamedTuple):
     """A restored cluster must start above this."""
     sequence: int
     """Later backups were not known when this point was chosen."""
+    rival: Setting
+    """The latest recipient under other keys, and in other clusters: see `protection`."""
 
     @property
     def chain(self) -> RestoreChain:
@@ -99,16 +103,18 @@ class RestorePoint(NamedTuple):
 
     def _inherit_recipient(self) -> Setting:
         catalog, chain = self.history.advice.catalog, self.chain
-        listings = catalog.get_listings(self.line.id)
+        backups = [one for listing in catalog.get_listings(self.line.id) for one in listing.trusted]
         is_encrypted = any(one.is_encrypted for one in (chain.full, *chain.changes))
-        is_encrypted |= is_newest_encrypted(one for listing in listings for one in listing.trusted)
-        identity = self.history.advice.archives[0].identity
-        return inherit_recipient(
+        is_encrypted |= is_newest_encrypted(backups)
+        is_encrypted |= is_newest_encrypted(backups + catalog.get_untrusted(self.line.id))
+        archive = self.history.advice.archives[0]
+        inherited = inherit_recipient(
             self.line.lineage.recipient,
-            list_recipients(identity) if identity else (),
+            list_recipients(archive.identity, archive.private_keys),
             is_trusted=catalog.is_authentic,
             is_encrypted=is_encrypted,
         )
+        return check_against_rival(inherited, self.rival)
 
     @contextmanager
     def open_view(
@@ -182,7 +188,18 @@ async def _find_in_catalog(
     sequence, was_newest = request.pin or (max(timeline.last_sequence, line.last_sequence), False)
     if was_newest:
         timeline, is_newest = timeline.cut(revision), True
-    return RestorePoint(timeline, revision, is_newest, history, line, highest, sequence)
+    rival = await _find_rival(catalog, line)
+    return RestorePoint(timeline, revision, is_newest, history, line, highest, sequence, rival)
+
+
+async def _find_rival(catalog: Catalog, line: ArchivedCluster) -> Setting:
+    ancestors, rival = line.family - {line.id}, Setting()
+    for archive, listing, lineage, _ in catalog.directories:
+        if listing.cluster not in ancestors:
+            unsigned = [record for record in listing.records if not record.key]
+            unread = await read_rival(archive, listing.untrusted_records + unsigned)
+            rival = max(rival, lineage.recipient, unread)
+    return rival
 
 
 def _find_line(advice: Advice, named: int) -> ArchivedCluster:

@@ -128,8 +128,8 @@ class BackupScheduler:
             is_old = self.writer.seconds_since(full.time) >= self._full_interval
             return is_requested or is_old or self._is_encryption_outdated()
         if operation == TEST:  # after a failed test, there may be a new backup by now
-            if self.writer.recorder.is_encrypting or self.writer.chain.is_encrypted:
-                return False  # members cannot decrypt it
+            if self.writer.is_unreadable:
+                return False
             is_old = self.writer.seconds_since(self.state.last_verified_at) >= DAY_SECONDS
             return is_requested or is_old or bool(self.state.corruption)
         is_old = self.writer.seconds_since(self._checker.last_survey.time) >= DAY_SECONDS

@@ -36,6 +36,8 @@ _DOMAIN_PREFIX: Final = b"kvorum backup "
 _DIGEST_BYTES: Final = 24
 """Bytes of the SHA-256 to use in names, because some file systems allow only 255 characters."""
 _PUBLIC_KEY_PATTERN: Final = re.compile(r"[0-9a-f]{64}", re.ASCII)
+_AGE_KEY_LABEL: Final = "Decrypts the backups: "
+"""Starts a line after the PEM block of a key file, which other readers ignore."""
 
 
 def is_public_key(text: str) -> bool:
@@ -45,9 +47,14 @@ def is_public_key(text: str) -> bool:
 
 class SigningKey:
     """An Ed25519 key pair. ``public_key`` is the public key in hexadecimal, and ``path`` the file
-    that it was read from, if any."""
+    that it was read from, if any.
 
-    def __init__(self, key: Ed25519PrivateKey, path: str = "") -> None:
+    A key from the secret of ``embed.join`` comes with ``age_key``, an age private key. If what it
+    signs is encrypted, then for that key, so that the secret is enough for a restore.
+    """
+
+    def __init__(self, key: Ed25519PrivateKey, path: str = "", *, age_key: str = "") -> None:
+        self.age_key = age_key
         self._key = key
         self.path = path
         self.public_key = key.public_key().public_bytes_raw().hex()
@@ -57,7 +64,8 @@ class SigningKey:
         """Read a private key file, as written by ``openssl genpkey -algorithm ed25519``. Raises
         BackupError."""
         try:
-            key = load_pem_private_key(read_text(path).encode(), None)
+            pem, _, age_key = read_text(path).partition(_AGE_KEY_LABEL)
+            key = load_pem_private_key(pem.encode(), None)
         except OSError as error:
             raise BackupError(f"cannot read {path}: {error.strerror}") from None
         except (TypeError, ValueError, UnsupportedAlgorithm):
@@ -69,7 +77,7 @@ class SigningKey:
                 f"{path} does not contain an Ed25519 key. Create one: openssl genpkey -algorithm"
                 " ed25519 -out FILE"
             )
-        return cls(key, str(path))
+        return cls(key, str(path), age_key=age_key.strip())
 
     @classmethod
     def from_secret(cls, secret: str) -> SigningKey:
@@ -79,7 +87,8 @@ class SigningKey:
 
     def encode(self) -> bytes:
         """Return the content of a file for `load`."""
-        return self._key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
+        pem = self._key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
+        return pem + f"{_AGE_KEY_LABEL}{self.age_key}\n".encode() if self.age_key else pem
 
     def sign_name(self, name: str) -> str:
         """Add a signature to a name, which must already have a digest."""

@@ -16,6 +16,7 @@ from typing import Final, NamedTuple
 
 from kvorum.backup.disk_space import get_backlog_limit
 from kvorum.backup.increment_codec import ChangeBatch, write_increment
+from kvorum.backup.lineage import Setting
 from kvorum.backup.object_names import BackupObject, parse_object_name
 from kvorum.backup.origin import save_json
 from kvorum.common.fsync import durable_rename
@@ -25,6 +26,7 @@ TIMESTAMP_SLACK_SECONDS: Final = 2.0
 """Maximum seconds between the moment up to which changes are complete and the time in their
 name."""
 _KEYS_FILE: Final = "public-keys.json"
+_RECIPIENT_FILE: Final = "recipient.json"
 
 
 class PendingUpload(NamedTuple):
@@ -52,7 +54,7 @@ class Spool:
         for path in self.directory.iterdir():
             if backup := parse_object_name(path.name.replace("+", "/")):
                 backups.append(backup)
-            elif path.is_file() and path.name != _KEYS_FILE:
+            elif path.is_file() and path.name not in (_KEYS_FILE, _RECIPIENT_FILE):
                 path.unlink()
         backups.sort(key=lambda backup: backup.sequence)
         self.queue = deque(PendingUpload(b, b.time - TIMESTAMP_SLACK_SECONDS) for b in backups)
@@ -68,6 +70,19 @@ class Spool:
             self.directory.mkdir(mode=0o700, exist_ok=True)
             save_json(path, known + added)
         return known + added
+
+    def remember_recipient(self, setting: Setting) -> Setting:
+        """Return the latest recipient that this member has seen, including this one. A new archive
+        does not show that the backups in the previous one were encrypted. This blocks."""
+        path, known = self.directory / _RECIPIENT_FILE, Setting()
+        with suppress(FileNotFoundError, TypeError, ValueError):
+            number, value = json.loads(path.read_bytes())
+            known = Setting(int(number), str(value))
+        if setting.number <= known.number:
+            return known
+        self.directory.mkdir(mode=0o700, exist_ok=True)
+        save_json(path, setting)
+        return setting
 
     def is_full(self) -> bool:
         return self.size > get_backlog_limit(self.directory)

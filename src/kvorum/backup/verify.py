@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import shutil
+from collections.abc import Sequence
 from math import ceil
 from pathlib import Path
 from typing import Final
@@ -60,7 +61,13 @@ async def verify_in_subprocess(
     worker = Worker(raises=(BackupError,), niceness=NICENESS, stall_timeout=STALL_TIMEOUT_SECONDS)
     try:
         actual = await worker.call_and_close(
-            _hash_backup, archive.url, archive.key, timeline, expected, directory
+            _hash_backup,
+            archive.url,
+            archive.key,
+            archive.private_keys,
+            timeline,
+            expected,
+            directory,
         )
     except WorkerStalledError as error:
         raise ArchiveAccessError(str(error)) from None
@@ -72,10 +79,15 @@ async def verify_in_subprocess(
 
 
 def _hash_backup(
-    url: str, key: str, timeline: Timeline, expected: KeyValueHash, directory: Path
+    url: str,
+    key: str,
+    private_keys: Sequence[str],
+    timeline: Timeline,
+    expected: KeyValueHash,
+    directory: Path,
 ) -> int:
     """Return the hash of a backup at the revision of ``expected``. Raises BackupError."""
-    archive = Archive(url)
+    archive = Archive(url, private_keys=private_keys)
     # The caller's list could be out of date, and backups must be found as a restore finds them.
     listing = asyncio.run(list_backups(archive, timeline.cluster, {key}))
     [listed] = [t for t in listing.timelines if t.name == timeline.name]

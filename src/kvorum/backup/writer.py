@@ -68,7 +68,7 @@ class BackupWriter:
         self.chain = Chain()
         self.spool = Spool(directory)
         self.recorder = LineageRecorder(
-            archive, source.cluster, member_dir, flags=flags, unix_time=unix_time
+            archive, source.cluster, member_dir, spool=self.spool, flags=flags, unix_time=unix_time
         )
         self.diverged = set[str]()
         """The timelines that belong to another history of this cluster."""
@@ -95,6 +95,12 @@ class BackupWriter:
             not (self.state.corruption or self.chain.has_foreign_writes),
         )
         return full.name if full and self.is_active and is_usable else ""
+
+    @property
+    def is_unreadable(self) -> bool:
+        """Whether the backups are encrypted for a key that only the operator has."""
+        is_encrypted = self.recorder.is_encrypting or self.chain.is_encrypted
+        return is_encrypted and not self.archive.private_keys
 
     def seconds_since(self, time: float) -> float:
         """Return the seconds since a time. A time in the future was set by a wrong clock, and
@@ -272,6 +278,8 @@ class BackupWriter:
         (backup, complete_until), chain = self.spool.queue[0], self.chain
         is_current = backup.timeline == chain.timeline and chain.has_full
         if is_current or await self._has_full_backup(backup.cluster, backup.timeline):
+            if not (is_current and self.is_active):
+                await self.recorder.store()  # the recipient may have changed since the last check
             stored = await self.recorder.upload(backup, self.spool.get_path(backup))
             if is_current:
                 chain.add_uploaded(stored)

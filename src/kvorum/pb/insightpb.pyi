@@ -815,6 +815,7 @@ class BackupReport(_message.Message):
     SIGNING_KEY_FIELD_NUMBER: _builtins.int
     ARCHIVED_FIELD_NUMBER: _builtins.int
     FULL_NAME_FIELD_NUMBER: _builtins.int
+    CAN_DECRYPT_FIELD_NUMBER: _builtins.int
     member: _builtins.int
     name: _builtins.str
     archive: _builtins.str
@@ -830,7 +831,7 @@ class BackupReport(_message.Message):
     waiting: _builtins.int
     """bytes that have not been uploaded yet"""
     encrypted: _builtins.bool
-    """members cannot read or test encrypted backups"""
+    """members cannot read or test encrypted backups, unless can_decrypt is set"""
     damage: _builtins.str
     """why the newest backup cannot be restored"""
     signing_key: _builtins.str
@@ -839,6 +840,8 @@ class BackupReport(_message.Message):
     """it needs the history after this revision; absent if another member takes the backups"""
     full_name: _builtins.str
     """the object with the full backup that its changes continue; empty if there is no usable one"""
+    can_decrypt: _builtins.bool
+    """the member has the private key, which comes from the secret of embed.join"""
     @_builtins.property
     def errors(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     def __init__(
@@ -859,10 +862,11 @@ class BackupReport(_message.Message):
         signing_key: _builtins.str = ...,
         archived: _builtins.int | None = ...,
         full_name: _builtins.str = ...,
+        can_decrypt: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_archived", b"_archived", "_full", b"_full", "_newest", b"_newest", "_tested", b"_tested", "archived", b"archived", "full", b"full", "newest", b"newest", "tested", b"tested"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_archived", b"_archived", "_full", b"_full", "_newest", b"_newest", "_tested", b"_tested", "archive", b"archive", "archived", b"archived", "damage", b"damage", "encrypted", b"encrypted", "errors", b"errors", "full", b"full", "full_name", b"full_name", "member", b"member", "name", b"name", "newest", b"newest", "rank", b"rank", "signing_key", b"signing_key", "taking", b"taking", "tested", b"tested", "waiting", b"waiting"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_archived", b"_archived", "_full", b"_full", "_newest", b"_newest", "_tested", b"_tested", "archive", b"archive", "archived", b"archived", "can_decrypt", b"can_decrypt", "damage", b"damage", "encrypted", b"encrypted", "errors", b"errors", "full", b"full", "full_name", b"full_name", "member", b"member", "name", b"name", "newest", b"newest", "rank", b"rank", "signing_key", b"signing_key", "taking", b"taking", "tested", b"tested", "waiting", b"waiting"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__archived: _TypeAlias = _typing.Literal["archived"]  # noqa: Y015
     _WhichOneofArgType__archived: _TypeAlias = _typing.Literal["_archived", b"_archived"]  # noqa: Y015

@@ -14,8 +14,9 @@ import secrets
 import shutil
 import tempfile
 import time
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from functools import partial
 from math import ceil
 from pathlib import Path
 from typing import Any, Final, NamedTuple
@@ -98,12 +99,14 @@ class RestoreSource(NamedTuple):
     backup_to: str
     keys: Collection[str]
     identity: str = ""
+    private_keys: Sequence[str] = ()
 
     def find(self, directory: Path, **point: Any) -> RestorePoint:
         """Raises BackupError."""
-        archives = [Archive(self.restore_from, identity=self.identity)]
+        open_archive = partial(Archive, identity=self.identity, private_keys=self.private_keys)
+        archives = [open_archive(self.restore_from)]
         if self.backup_to not in ("", self.restore_from):
-            archives.append(Archive(self.backup_to, identity=self.identity, create=True))
+            archives.append(open_archive(self.backup_to, create=True))
         request = RestoreRequest(self.caller, self.keys, **point)
         return asyncio.run(find_restore_point(archives, request, directory))
 
@@ -220,7 +223,12 @@ async def store_first_backup(config: ServerConfig) -> None:
         cluster = _read_cluster_id(config)
         os.makedirs(spool, mode=0o700, exist_ok=True)
         recorder = LineageRecorder(
-            archive, cluster, Path(config.member_dir), flags=flags, unix_time=time.time
+            archive,
+            cluster,
+            Path(config.member_dir),
+            spool=Spool(spool),
+            flags=flags,
+            unix_time=time.time,
         )
         recorder.add_keys(Spool(spool).remember_keys([archive.key]))
         # First, so that the archive never has this cluster's backups without its ancestors.

@@ -85,9 +85,11 @@ def stage_backup_config(member_dir: MemberDir, config: BackupSetup) -> None:
     configuration file."""
     if config.url:
         save_credentials(member_dir, config.variables)
-        write_private_file(
-            member_dir.staged_backup_file, json.dumps(config.settings, ensure_ascii=False)
-        )
+        # The member follows the archive's record. As a flag that nobody has passed here, the
+        # recipient would return after it was replaced, and "off" would end a later encryption.
+        settings = dict(config.settings)
+        settings.pop("backup-recipient", None)
+        write_private_file(member_dir.staged_backup_file, json.dumps(settings, ensure_ascii=False))
 
 
 def add_signing_key(member_dir: MemberDir, config: ServerConfig) -> ServerConfig:
@@ -153,18 +155,13 @@ def _validate_backup_config(config: BackupSetup, *, connect: bool) -> None:
         ) from None
 
 
-def inherit_protection(member_dir: MemberDir, config: BackupSetup) -> BackupSetup:
-    """Add the settings of a restored member's ancestor, unless flags have replaced them. The member
-    would use them anyway, but in its file, they also reach the machines that join."""
+def inherit_retention(member_dir: MemberDir, config: BackupSetup) -> BackupSetup:
+    """Add the retention of a restored member's ancestor, unless a flag has replaced it. The
+    recipient stays out of the file, from which it would return after it was replaced."""
     from kvorum.backup.origin import load_origin
-    from kvorum.backup.protection import NOT_ENCRYPTED, UNKNOWN_RECIPIENT
 
     restored = load_origin(Path(member_dir.data_dir, "member")).restored
-    inherited = {}
-    if restored.recipient.value not in ("", NOT_ENCRYPTED, UNKNOWN_RECIPIENT):
-        inherited["backup-recipient"] = restored.recipient.value
-    if restored.retention.number:
-        inherited["backup-keep"] = restored.retention.value
+    inherited = {"backup-keep": restored.retention.value} if restored.retention.number else {}
     return config._replace(settings=inherited | config.settings) if config.url else config
 
 

@@ -93,6 +93,15 @@ def test_chart_applies_custom_values() -> None:
     assert (flags["--backup-to"], flags["--restore-from"]) == ("s3://b/new", "s3://b/old")
 
 
+@pytest.mark.parametrize(
+    ("value", "expected"),
+    [("true", ["--encrypt-backups"]), ("false", ["--no-encrypt-backups"]), ("null", [])],
+)
+def test_only_an_explicit_choice_changes_encryption(value: str, expected: list[str]) -> None:
+    flags = get_flags(render(f"{OWN_SECRETS},backup.to=s3://b,backup.encrypt={value}"))
+    assert [flag for flag in flags if "encrypt" in flag] == expected
+
+
 def test_pods_have_full_dns_names() -> None:
     flags = get_flags(render("replicaCount=5,members=3,clusterDomain=corp"))
     suffix = "kvorum-headless.$(POD_NAMESPACE).svc.corp:2479"
@@ -151,6 +160,7 @@ def test_large_number_in_values_file_stays_whole() -> None:
         ("tls.plainHttp=true", "tls.plainHttp, not both"),
         ("config.client-transport-security.cert-file=a", "use tls.existingSecret"),
         ("backup.existingSecret=a", "without backup.to"),
+        ("backup.encrypt=true", "backup.encrypt has no effect"),
         ("backup.to=file:///data/backups", "must be a bucket"),
         ("backup.to=s3://b", "require clusterSecret.existingSecret"),
         (f"{OWN_SECRETS},backup.restoreFrom=s3://b,create=false", "no effect with create=false"),

@@ -154,6 +154,7 @@ def test_choice_of_authentication_is_kept(
             },
             "would send their passwords unencrypted",
         ),
+        (["--instances=a", "--encrypt-backups"], {}, "no effect without --backup-to"),
         (["--instances="], {}, "instances is empty"),
         (["--instances=a", "--secret-file=x"], {}, "in either KVORUM_SECRET or --secret-file"),
         (["--instances=a"], {"quota": 1}, "unknown setting quota"),

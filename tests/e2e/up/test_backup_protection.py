@@ -10,7 +10,8 @@ import pyrage
 import pytest
 
 from kvorum import InvalidRequest, embed
-from kvorum.provisioning.backup_setup import load_backup_config
+from kvorum.provisioning.backup_setup import BackupSetup, load_backup_config, stage_backup_config
+from kvorum.provisioning.member_dir import MemberDir
 from tests.e2e.up.bad_year import back_up_now
 from tests.e2e.up.test_repeated_restores import put, run, wait_for_backup
 from tests.e2e.up.writer_processes import CLUSTER_SECRET, allocate_addresses
@@ -49,12 +50,20 @@ def test_restored_cluster_of_up_is_protected_like_its_ancestor(
     assert f"add --restore-from {url}" in refusal
     flags = f"--restore-from={url}", f"--backup-to={url}", f"--identity={identity}"
     second.up("--join", first.up(*flags))
-    expected = {"backup-to": url, "backup-recipient": recipient, "backup-keep": "90d"}
+    # From a file, the recipient would return after another member has replaced it.
+    expected = {"backup-to": url, "backup-keep": "90d"}
     for host in (second, first):
         assert load_backup_config(host.member_dir).settings == expected
         host.stop()
     assert len(list(archive.iterdir())) == 2
     assert not list_plain_backups(archive)
+
+
+@pytest.mark.parametrize("recipient", ["off", "age1replaced"])
+def test_machine_that_joins_gets_no_recipient_as_a_flag(tmp_path: Path, recipient: str) -> None:
+    member_dir, settings = MemberDir(str(tmp_path)), {"backup-to": "s3://bucket"}
+    stage_backup_config(member_dir, BackupSetup(settings | {"backup-recipient": recipient}, {}))
+    assert load_backup_config(member_dir).settings == settings
 
 
 @pytest.mark.slow

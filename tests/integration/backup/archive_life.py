@@ -4,6 +4,7 @@
 - One line of history needs no choice. Two always do, and a running cluster reports them.
 - Members delete nothing that the rules promise to keep, and eventually everything else.
 - Encryption and retention stay as the operator has last chosen them, with or without the flags.
+  `protection_life` has more of the steps that could change them.
 - A restore can be corrected for two days, however long after the loss it has come.
 - Whatever ``backup list`` offers can be restored. Soon after the faults stop, so can everything.
 
@@ -47,9 +48,11 @@ from tests.integration.backup.model_cluster import (
     URL,
     Database,
     ModelCluster,
+    ModelMember,
     write_full_backup,
 )
 from tests.integration.backup.model_operator import (
+    JOIN_PREFIX,
     Operator,
     Restored,
     Trust,
@@ -159,9 +162,13 @@ class Life:
         return cluster
 
     def _set_secret(self, cluster: ModelCluster, secret: str = "") -> None:
-        self.secrets[cluster].append(secret := secret or self.rng.randbytes(4).hex())
-        cluster.key_file = self.directory / f"key-{secret}"
-        cluster.key_file.write_bytes(derive_key(secret).encode())
+        is_join = cluster.age_key or (not self.secrets[cluster] and self.rng.random() < 0.4)
+        secret = secret or (JOIN_PREFIX if is_join else "") + self.rng.randbytes(4).hex()
+        self.secrets[cluster].append(secret)
+        cluster.key_file, key = self.directory / f"key-{secret}", derive_key(secret)
+        cluster.key_file.write_bytes(key.encode())
+        cluster.age_key = key.age_key
+        self.protector.follow_secret(cluster)
 
     def _get_secret(self) -> str:
         return "".join(self.secrets[self.cluster][-1:])
@@ -219,11 +226,15 @@ class Life:
             self._maybe_lose_flags(self.cluster)
         else:
             self.protector.choose(self.cluster)
+        if self.rng.random() < 0.3:
+            self._set_secret(self.cluster)
         self.cluster.start()
         await self.settle()
         full = self._find_newest_full()
         if not self.loses_objects:
-            self.protector.check_upload(self.cluster, full, self.store.objects[full.name].data)
+            self.protector.check_upload(
+                self.cluster.members[0], full, self.store.objects[full.name].data
+            )
 
     def _maybe_lose_flags(self, cluster: ModelCluster) -> None:
         # If the records vanish, too, nothing is left that could protect the backups.
@@ -300,8 +311,13 @@ class Life:
         survivor = self.rng.choice(old.members)
         if list(survivor.directory.glob("backup/*+*")):  # these files are from its own data
             kept = old.database
+        await self.start_recovered(survivor, kept)
+
+    async def start_recovered(self, survivor: ModelMember, kept: Database) -> None:
+        old = self.cluster
         database = Database(kept.rev + REVISION_BUMP, kept.state, kept.auth_revision)
         new = self.create_cluster(self.rng.getrandbits(60), database, self._get_secret())
+        self._maybe_lose_flags(new)
         new.ancestors, new.members = old.ancestors | {old.id}, new.members[:1]
         shutil.copytree(survivor.directory, new.members[0].directory)
         member_dir = new.members[0].configure().member_dir
@@ -642,7 +658,7 @@ class Life:
     def _check_upload(self, name: str, data: bytes) -> None:
         backup = parse_object_name(name)
         if backup and backup.has_data and backup.timeline != self.forged_timeline:
-            self.protector.check_upload(RUNNING_MEMBER.get().config.model, backup, data)
+            self.protector.check_upload(RUNNING_MEMBER.get(), backup, data)
 
     def _list_backups(self, cluster: int = 0) -> list[BackupObject]:
         backups = filter(None, map(parse_object_name, self.store.objects))

@@ -152,6 +152,7 @@ class ModelMember:
             explicit=() if retention is None else ("backup-keep",),
             backup_signing_key=str(cluster.key_file or ""),
             model=cluster,
+            chosen_recipient=cluster.recipient,
         )
         self.config.member_dir.mkdir(parents=True, exist_ok=True)
         return self.config
@@ -263,6 +264,8 @@ class ModelCluster:
         self.full_interval = FULL_INTERVAL_SECONDS
         self.database = Database()
         self.key_file: Path | None = None
+        self.age_key = ""
+        """The private key from the secret, if this is a cluster of ``embed.join``."""
         self.ancestors = set[int]()
         self.replaced_at: dict[int, float] = {}
         """When each ancestor got its successor."""

@@ -5,6 +5,7 @@ Only the last step of a restore is replaced: it returns the data instead of writ
 
 from __future__ import annotations
 
+import hashlib
 import io
 import re
 import shlex
@@ -20,6 +21,7 @@ import pytest
 
 from kvorum.autocluster import derived_credentials
 from kvorum.backup.advice import Caller
+from kvorum.backup.compression_encryption import encode_private_key
 from kvorum.backup.origin import Origin
 from kvorum.backup.signing import ANY_KEY, NO_KEY, SigningKey
 from kvorum.cli.ctl import command_definitions
@@ -37,6 +39,7 @@ from kvorum.provisioning.restore import RestoreTarget
 from kvorum.provisioning.source_database import SourceDatabase
 from tests.integration.backup.model_cluster import URL
 
+JOIN_PREFIX: Final = "join-"
 _TOOLS: Final = {"kvorumctl": command_definitions.ROOT_COMMAND, "kvorumutl": utl_main.ROOT_COMMAND}
 _THREE_MEMBERS: Final = ",".join(f"n{number}=http://10.0.0.{number}:2380" for number in (1, 2, 3))
 T = TypeVar("T")
@@ -49,7 +52,17 @@ def run_in_thread(function: Callable[..., T], *arguments: Any) -> T:
 
 
 def derive_key(secret: str) -> SigningKey:
-    return SigningKey.from_secret(secret.encode().hex())
+    """Only the secrets of ``embed.join`` also give a key for encryption."""
+    key = SigningKey.from_secret(secret.encode().hex())
+    if secret.startswith(JOIN_PREFIX):
+        key.age_key = encode_private_key(hashlib.sha256(secret.encode()).digest())
+    return key
+
+
+def _derive_credentials(hexadecimal: str) -> SimpleNamespace:
+    key = derive_key(bytes.fromhex(hexadecimal).decode())
+    key.age_key = key.age_key or encode_private_key(bytes(32))
+    return SimpleNamespace(signing_key=key)
 
 
 class Restored(NamedTuple):
@@ -84,11 +97,7 @@ class Operator:
         patch.setattr(
             archive_restore, "create_successor", lambda s, _, t, **__: self._capture(s, t)
         )
-        patch.setattr(
-            derived_credentials,
-            "DerivedCredentials",
-            lambda secret: SimpleNamespace(signing_key=SigningKey.from_secret(secret)),
-        )
+        patch.setattr(derived_credentials, "DerivedCredentials", _derive_credentials)
 
     def _capture(self, source: SourceDatabase, target: RestoreTarget) -> None:
         target.data_dir.mkdir()

@@ -10,7 +10,7 @@ import pyrage
 
 from kvorum.backup.object_names import BackupObject
 from kvorum.backup.protection import DEFAULT_RETENTION, NOT_ENCRYPTED, ProtectionFlags
-from tests.integration.backup.model_cluster import ModelCluster
+from tests.integration.backup.model_cluster import ModelCluster, ModelMember
 from tests.integration.backup.model_operator import Operator
 
 RETENTIONS: Final = (
@@ -32,12 +32,22 @@ class Protector:
         """Give a cluster new settings, as flags."""
         cluster.retention, cluster.recipient = self._rng.choice(RETENTIONS), NOT_ENCRYPTED
         if self._rng.random() < 0.5:
-            key = pyrage.x25519.Identity.generate()
-            cluster.recipient = str(key.to_public())
-            self._keys[cluster.recipient] = key
-            self._file.write_text("".join(f"{one}\n" for one in self._keys.values()))
-            self._operator.identity = str(self._file)
+            self._use_key(cluster, cluster.age_key or str(pyrage.x25519.Identity.generate()))
         self.set_flags(cluster)
+
+    def follow_secret(self, cluster: ModelCluster) -> None:
+        """With ``embed.join``, a new secret replaces the recipient."""
+        if cluster.age_key and cluster.recipient != NOT_ENCRYPTED:
+            self._use_key(cluster, cluster.age_key)
+            if cluster.flags.recipient:
+                self.set_flags(cluster)
+
+    def _use_key(self, cluster: ModelCluster, private_key: str) -> None:
+        key = pyrage.x25519.Identity.from_str(private_key)
+        cluster.recipient = str(key.to_public())
+        self._keys[cluster.recipient] = key
+        self._file.write_text("".join(f"{one}\n" for one in self._keys.values()))
+        self._operator.identity = str(self._file)
 
     def set_flags(self, cluster: ModelCluster) -> None:
         cluster.flags = ProtectionFlags(cluster.recipient, cluster.retention)
@@ -45,14 +55,17 @@ class Protector:
     def lose_flags(self, cluster: ModelCluster) -> None:
         cluster.flags = ProtectionFlags()
 
-    def check_upload(self, cluster: ModelCluster, backup: BackupObject, data: bytes) -> None:
-        name = backup.display_name
-        if cluster.recipient == NOT_ENCRYPTED:
-            # Without a flag or a signed record, a member may still encrypt, which is safe.
-            assert not (backup.is_encrypted and cluster.flags.recipient), f"{name} is encrypted"
+    def check_upload(self, member: ModelMember, backup: BackupObject, data: bytes) -> None:
+        name, recipient = backup.display_name, member.config.chosen_recipient
+        if recipient == NOT_ENCRYPTED:
+            # In doubt, an instance of ``embed.join`` encrypts for its secret, which is safe.
+            may_encrypt = member.config.model.age_key and not member.config.backup_recipient
+            assert may_encrypt or not backup.is_encrypted, f"{name} is encrypted"
+            if backup.is_encrypted:
+                self._use_key(member.config.model, member.config.model.age_key)
             return
         assert backup.is_encrypted, f"{name} is not encrypted"
         try:
-            pyrage.decrypt(data, [self._keys[cluster.recipient]])
+            pyrage.decrypt(data, [self._keys[recipient]])
         except pyrage.DecryptError:
             raise AssertionError(f"{name} is encrypted for another key") from None

@@ -41,6 +41,7 @@ from tests.integration.backup.archive_life import DAY_SECONDS, Life
 from tests.integration.backup.hostile_store import HostileStore, VirtualTimeLoop
 from tests.integration.backup.model_cluster import write_full_backup
 from tests.integration.backup.model_operator import Trust, run_in_thread
+from tests.integration.backup.protection_life import change_protection_often
 
 T = TypeVar("T")
 
@@ -101,6 +102,19 @@ def test_archive(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int, cou
         run_seed(1000 * seed + number, tmp_path / str(number), monkeypatch)
 
 
+@pytest.mark.timeout(7200)
+@pytest.mark.parametrize(
+    "count",
+    [1, pytest.param(8, marks=pytest.mark.slow), pytest.param(300, marks=pytest.mark.long)],
+)
+def test_only_off_ends_encryption(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int, count: int
+) -> None:
+    for number in range(count):
+        print(f"seed {1000 * seed + number}")
+        run_seed(1000 * seed + number, tmp_path / str(number), monkeypatch, change_protection_often)
+
+
 async def _do_nothing(*_: object, **__: object) -> None:
     pass
 
@@ -132,6 +146,7 @@ PLANTED_BUGS: Final = {
     "a late restore cannot be corrected": (survey, "MAX_CORRECTION_SECONDS", 0),
     "a restore drops encryption": (RestorePoint, "_inherit_recipient", lambda _: Setting(1, "off")),
     "a lost flag drops encryption": (protection, "choose_recipient", lambda *_, **__: "off"),
+    "an outdated recipient returns": (protection, "check_against_rival", lambda own, _: own),
     "a lost flag resets the retention": (LineageRecorder, "retention", _FLAG_OR_DEFAULT),
     "abandoned timelines are deleted": (ArchiveSurvey, "_is_abandoned", lambda *_: False),
     "an idle original stays silent": (Chain, "needs_changes", _NEVER),
@@ -149,6 +164,7 @@ def test_planted_bug_is_found(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, b
     def run_seeds() -> None:
         for seed in range(300):
             run_seed(seed, tmp_path / str(seed), monkeypatch)
+            run_seed(seed, tmp_path / str(seed), monkeypatch, change_protection_often)
 
     monkeypatch.setattr(*PLANTED_BUGS[bug], raising=False)
     with pytest.raises(AssertionError) as raised:

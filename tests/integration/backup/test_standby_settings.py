@@ -8,6 +8,9 @@ import pyrage
 import pytest
 
 from kvorum.backup.archive import Archive
+from kvorum.backup.catalog import store_lineage
+from kvorum.backup.lineage import Lineage, Setting
+from kvorum.backup.object_names import BackupObject, BackupObjectKind, generate_timeline_name
 from kvorum.backup.protection import DEFAULT_RETENTION, ProtectionFlags
 from kvorum.backup.recorder import LineageRecorder
 from tests.harness.embedded_member import async_test
@@ -35,3 +38,32 @@ async def test_active_member_follows_the_signed_flags_of_a_standby(
     active.check_recipient()
     assert active.is_encrypting == is_followed
     assert active.retention == ("90d" if is_followed else DEFAULT_RETENTION)
+
+
+@async_test
+async def test_next_upload_follows_a_member_that_encrypts(tmp_path: Path) -> None:
+    archive = Archive((tmp_path / "archive").as_uri(), create=True)
+    archive.signer = generate_key()
+    active = LineageRecorder(archive, 1, tmp_path)
+    await active.store()
+    active.note_peer(is_encrypting=True, full_name="")
+    await LineageRecorder(archive, 1, tmp_path, flags=FLAGS).store_as_standby()
+
+    (file := tmp_path / "full").write_bytes(b"data")
+    backup = BackupObject(1, generate_timeline_name(0), BackupObjectKind.FULL, 1, 0)
+    assert (await active.upload(backup, file)).is_encrypted
+
+
+@async_test
+async def test_stranger_cannot_stop_a_running_member(tmp_path: Path) -> None:
+    archive = Archive((tmp_path / "archive").as_uri(), create=True)
+    archive.signer = generate_key()
+    active = LineageRecorder(archive, 1, tmp_path)
+    await active.store()
+
+    forged = Lineage(recipient=Setting(1 << 50, FLAGS.recipient))
+    await store_lineage(archive, 1, forged, generate_key())
+    await active.store()
+
+    active.check_recipient()
+    assert not active.is_encrypting

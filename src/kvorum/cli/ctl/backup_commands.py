@@ -194,7 +194,7 @@ def run_backup_test(invocation: Invocation) -> int:
     if invocation.args:
         return _test_archive_locally(invocation)
     report = _fetch_active_backup_report(Connection(invocation))
-    if report.encrypted:
+    if report.encrypted and not report.can_decrypt:
         command = format_command("kvorumctl", "backup", "test", report.archive)
         raise CommandError(
             "members cannot test encrypted backups. On a machine that has the key, run:"

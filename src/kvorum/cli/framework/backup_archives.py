@@ -29,8 +29,10 @@ from kvorum.common.stdio import escape_for_terminal
 
 def parse_request(invocation: Invocation, at: str = "") -> RestoreRequest:
     """Parse `ARCHIVE_FLAGS`, and the value of ``--at``. Raises BackupError and `CommandError`."""
-    keys = parse_keys(invocation) + [key.public_key for key in load_secrets(invocation)]
+    signers = load_secrets(invocation)
+    keys = parse_keys(invocation) + [signer.public_key for signer in signers]
     request = RestoreRequest(Caller.TOOL, set(keys), *parse_line(invocation["cluster-id"]))
+    request = request._replace(private_keys=[signer.age_key for signer in signers])
     if match := re.fullmatch(r"(\d+)\.(\d+)(\.newest)?", at, re.ASCII):  # see `format_point`
         at, request = match[1], request._replace(pin=Pin(int(match[2]), bool(match[3])))
     return request._replace(at=parse_revision_or_time(at, datetime.now(UTC)) if at else None)
@@ -46,7 +48,8 @@ async def find_point(
     url: str, identity: str, request: RestoreRequest, directory: Path
 ) -> RestorePoint:
     """Like `find_restore_point`, but say what the user should know. Raises BackupError."""
-    point = await find_restore_point([Archive(url, identity=identity)], request, directory)
+    archive = Archive(url, identity=identity, private_keys=request.private_keys)
+    point = await find_restore_point([archive], request, directory)
     keys = point.history.advice.catalog.keys
     erase_progress()
     if NO_KEY in keys:

@@ -142,7 +142,7 @@ KEY_FLAGS = (
     Flag(
         "secret-file",
         STRING,
-        "trust the secrets of embed.join in these files, separated by commas",
+        "verify and decrypt with the secrets of embed.join in these files, separated by commas",
     ),
     Flag(
         "signed-by",

@@ -157,6 +157,13 @@ def _add_instance_arguments(parser: argparse.ArgumentParser) -> None:
         ("--no-auth", "let all clients in without a password"),
     ):
         add(flag, action="store_true", default=False, help=f"with --instances: {text}")
+    add(
+        "--encrypt-backups",
+        action=argparse.BooleanOptionalAction,
+        default=None,
+        help="with --instances: encrypt backups with a key from the secret, or stop encrypting them"
+        " (default: the choice that the archive has recorded)",
+    )
 
 
 def get_protection_flags(args: argparse.Namespace) -> dict[str, str]:
@@ -174,6 +181,10 @@ def parse_arguments(argv: list[str]) -> argparse.Namespace:
             parser.error(
                 f"--{flag} cannot be used with{'' if has_instances else 'out'} --instances"
             )
+    if args.encrypt_backups is not None and not has_instances:
+        parser.error("--encrypt-backups cannot be used without --instances: use --backup-recipient")
+    if args.encrypt_backups and not args.backup_to:
+        parser.error("--encrypt-backups has no effect without --backup-to")
     if args.backup_recipient == "":  # probably from a variable that is not set
         parser.error('--backup-recipient must be a public key, or "off"')
     if not has_instances:

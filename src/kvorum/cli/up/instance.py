@@ -1,7 +1,7 @@
 """``kvorum up --instances``, which runs an instance of ``embed.join`` without an application.
 
-``--members``, ``--advertise``, ``--no-create``, ``--backup-to`` and ``--restore-from`` correspond
-to the arguments of ``embed.join``. The backups cannot be encrypted. An instance that is missing
+``--members``, ``--advertise``, ``--no-create``, ``--backup-to``, ``--restore-from`` and
+``--encrypt-backups`` correspond to the arguments of ``embed.join``. An instance that is missing
 from its own list never becomes a member, unless the list is one DNS name for all instances.
 
 - ``KVORUM_ROOT_PASSWORD`` enables authentication and sets the password of ``root`` at each start.
@@ -142,6 +142,7 @@ def _build_options(member_dir: MemberDir, args: argparse.Namespace) -> JoinOptio
         fallback_secrets=api.encode_fallback_secrets(fallbacks),
         backup_to=api.check_archive("--backup-to", args.backup_to),
         restore_from=api.check_archive("--restore-from", args.restore_from),
+        encrypt_backups=args.encrypt_backups,
         overrides=read_overrides(args.config_file) if args.config_file else {},
         is_command=True,
     )

@@ -166,7 +166,7 @@ def _create_cluster(member_dir: MemberDir, args: argparse.Namespace) -> None:
         create_data or partial(create_empty_data, print_line=print_line),
     )
     if create_data:
-        backup_config = backup_setup.inherit_protection(member_dir, backup_config)
+        backup_config = backup_setup.inherit_retention(member_dir, backup_config)
     backup_setup.save_backup_config(member_dir, backup_config, print_line)
 
 

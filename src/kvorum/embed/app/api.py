@@ -176,6 +176,7 @@ def join(
     fallback_secrets: Iterable[str | bytes] = (),
     backup_to: str | None = None,
     restore_from: str | None = None,
+    encrypt_backups: bool | None = None,
     quota_backend_bytes: int | str | None = None,
     auto_compaction_retention: str | None = None,
     log_level: str | None = None,
@@ -200,8 +201,8 @@ def join(
     `data_dir` is a directory that only this instance uses. At the first start, it must be empty,
     missing, or from `local`. Processes that pass the same directory, such as the workers of a web
     server, are one instance: they share its member, which runs until the last of them has left.
-    They must pass the same secrets, `backup_to` and `address`. For the other arguments, the newest
-    process's values apply.
+    They must pass the same secrets, `backup_to`, `encrypt_backups` and `address`. For the other
+    arguments, the newest process's values apply.
 
     `members` (1, 3 or 5) instances store the data and vote, and the others are only clients. The
     cluster is created once, when all instances in the list are running with empty directories. With
@@ -219,6 +220,11 @@ def join(
     an error, and so is a ``file://`` directory that does not exist. A restored cluster serves only
     once its own first backup is in `backup_to`. If all directories are deleted under a running
     application, restart it to restore the backups.
+
+    With ``encrypt_backups=True``, backups are encrypted with a key from `secret`, so **nobody can
+    restore them without the secret**. The archive records that choice, and only
+    ``encrypt_backups=False`` ends it. A new secret gives a new key and a full backup, and older
+    backups then need the old secret in `fallback_secrets`.
 
     If instances lose their directories one after another, they restore once every listed instance
     and every member that they know of responds, and none has a database or a log, even a damaged
@@ -264,6 +270,7 @@ def join(
         fallback_secrets=encode_fallback_secrets(fallback_secrets),
         backup_to=check_archive("backup_to", backup_to),
         restore_from=check_archive("restore_from", restore_from),
+        encrypt_backups=_check_encryption(encrypt_backups, backup_to),
         settings=_check_settings(quota_backend_bytes, auto_compaction_retention, log_level),
     )
     client = run_instance(options, wait=wait, timeout=_check_timeout(timeout, wait=wait))
@@ -312,6 +319,7 @@ def join_async(
     fallback_secrets: Iterable[str | bytes] = (),
     backup_to: str | None = None,
     restore_from: str | None = None,
+    encrypt_backups: bool | None = None,
     quota_backend_bytes: int | str | None = None,
     auto_compaction_retention: str | None = None,
     log_level: str | None = None,
@@ -333,6 +341,7 @@ def join_async(
         fallback_secrets=encode_fallback_secrets(fallback_secrets),
         backup_to=check_archive("backup_to", backup_to),
         restore_from=check_archive("restore_from", restore_from),
+        encrypt_backups=_check_encryption(encrypt_backups, backup_to),
         settings=_check_settings(quota_backend_bytes, auto_compaction_retention, log_level),
     )
     return _run_instance_async(options, wait=wait, timeout=_check_timeout(timeout, wait=wait))
@@ -378,6 +387,15 @@ def check_archive(name: str, url: str | None) -> str:
     if url is not None and not check_str(name, url):
         raise ValueError(f"{name} must be a URL, such as s3://bucket/app, or None")
     return url or ""
+
+
+def _check_encryption(encrypt: bool | None, backup_to: str | None) -> bool | None:
+    # Text from an environment variable must not decide this, least of all if it is empty.
+    if not isinstance(encrypt, bool | None):
+        raise TypeError(f"encrypt_backups must be True, False or None, not {encrypt!r}")
+    if encrypt and not backup_to:
+        raise ValueError("encrypt_backups has no effect without backup_to")
+    return encrypt
 
 
 def _check_settings(*values: int | str | None) -> dict[str, str]:

@@ -81,6 +81,8 @@ class JoinOptions(Options):
     fallback_secrets: Sequence[str] = ()
     backup_to: str = ""
     restore_from: str = ""
+    encrypt_backups: bool | None = None
+    """None continues with the choice that the archive has recorded."""
     settings: dict[str, str] = field(default_factory=dict)
     """The initial values of a new cluster's settings, by name."""
     overrides: dict[str, Any] = field(default_factory=dict)
@@ -90,6 +92,8 @@ class JoinOptions(Options):
         """Return what keeps ``other`` from sharing a member with these options, or nothing."""
         if not compare_digest(" ".join(self.secrets), " ".join(other.secrets)):
             return "a different secret or fallback_secrets"
+        if self.encrypt_backups != other.encrypt_backups:
+            return "a different encrypt_backups"
         return "" if self.backup_to == other.backup_to else "a different backup_to"
 
     @property

@@ -200,6 +200,10 @@ class MemberBackupService:
             # If the member that takes the backups is lost, its replacement must know that the
             # newest backup is corrupt.
             self._scheduler.state.corruption = self._active_member_report.damage
+        for report in reports[1:]:
+            self._writer.recorder.note_peer(
+                is_encrypting=report.encrypted, full_name=report.full_name
+            )
         keys = {report.signing_key for report in reports if report.archive}
         await self._writer.remember_keys(keys)
         return reports
@@ -252,6 +256,7 @@ class MemberBackupService:
                 f"{operation}: {reason}" for operation, reason in self._collect_errors().items()
             ],
             encrypted=self._writer.recorder.is_encrypting or self._writer.chain.is_encrypted,
+            can_decrypt=bool(self._archive.private_keys),
             damage=state.corruption,
             signing_key=self._archive.key,
         )
