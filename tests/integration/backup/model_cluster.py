@@ -175,6 +175,7 @@ class ModelMember:
         for result in await asyncio.gather(*self._tasks, return_exceptions=True):
             assert isinstance(result, asyncio.CancelledError), result
         self.service = service
+        RUNNING_MEMBER.set(self)
         with suppress(TimeoutError):
             async with asyncio.timeout(7):
                 if is_planned:

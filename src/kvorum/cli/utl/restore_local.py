@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Final
 
 from kvorum.backup.first_revision import choose_first_revision
+from kvorum.backup.origin import Origin
 from kvorum.cli.framework.argparser import Invocation
 from kvorum.cli.framework.backup_archives import (
     find_point,
@@ -120,19 +121,27 @@ def _restore_archive(invocation: Invocation, url: str, directory: MemberDir) -> 
         first = point.choose_first_revision(invocation["bump-revision"])
         with show_progress("Restoring the backups"), point.open_view() as (view, path):
             source = SourceDatabase(path, True, path.stat().st_size, view, point.revision)
-            _create_store(source, directory, first - point.revision, lambda: None)
+            # If the store grows into a cluster, its backups need the same protection.
+            origin = point.make_copy_origin()
+            _create_store(source, directory, first - point.revision, lambda: None, origin)
     return point.revision, first
 
 
 def _create_store(
-    source: SourceDatabase, directory: MemberDir, bump: int, verify: Callable[[], None]
+    source: SourceDatabase,
+    directory: MemberDir,
+    bump: int,
+    verify: Callable[[], None],
+    origin: Origin | None = None,
 ) -> None:
     store_id, staging = secrets.token_hex(16), Path(directory.bootstrap_data_dir)
     # The name lets `check_not_plain_restore` recognize the data. The member changes it.
     name = f"local-{store_id}"
     cluster = build_initial_cluster(f"{name}=http://localhost:2380", name, store_id)
     shutil.rmtree(staging, ignore_errors=True)
-    target = RestoreTarget(staging, None, cluster, False, bump, wal_segment_bytes=WAL_SEGMENT_BYTES)
+    target = RestoreTarget(
+        staging, None, cluster, False, bump, origin, wal_segment_bytes=WAL_SEGMENT_BYTES
+    )
     create_local_copy(source, target, verify)
     _check_unused(directory)  # an application may have been faster
     durable_rename(staging, directory.data_dir)

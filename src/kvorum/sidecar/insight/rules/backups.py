@@ -129,7 +129,7 @@ def summarize_backups(cluster: ClusterState) -> pb.Fact | None:
         detail = f"{qualifier}tested {format_age(tested)} ago"
         if tested > MAX_UNTESTED_SECONDS:
             severity = max(severity, pb.WARNING)
-    elif report.encrypted:
+    elif report.encrypted and not report.can_decrypt:
         detail = "encrypted: test it with your key"
     keys = {one.signing_key for one in reports if one.archive}
     if keys == {""} or len(keys) > 1:
