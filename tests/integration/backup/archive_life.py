@@ -4,7 +4,7 @@
 - One line of history needs no choice. Two always do, and a running cluster reports them.
 - Members delete nothing that the rules promise to keep, and eventually everything else.
 - Encryption and retention stay as the operator has last chosen them, with or without the flags.
-  `protection_life` has more of the steps that could change them.
+  `protection_life` has more of the steps that could change them, and checks the tokens of locks.
 - A restore can be corrected for two days, however long after the loss it has come.
 - Whatever ``backup list`` offers can be restored. Soon after the faults stop, so can everything.
 
@@ -29,6 +29,7 @@ import pytest
 from kvorum.backup.advice import Caller
 from kvorum.backup.archive import Archive
 from kvorum.backup.catalog import store_lineage
+from kvorum.backup.first_revision import choose_first_revision
 from kvorum.backup.lineage import REVISION_BUMP, Ancestor, Choice, Lineage, Setting
 from kvorum.backup.object_names import (
     BackupObject,
@@ -315,7 +316,8 @@ class Life:
 
     async def start_recovered(self, survivor: ModelMember, kept: Database) -> None:
         old = self.cluster
-        database = Database(kept.rev + REVISION_BUMP, kept.state, kept.auth_revision)
+        first = choose_first_revision(kept.rev, self.loop.unix_time())
+        database = Database(first, kept.state, kept.auth_revision)
         new = self.create_cluster(self.rng.getrandbits(60), database, self._get_secret())
         self._maybe_lose_flags(new)
         new.ancestors, new.members = old.ancestors | {old.id}, new.members[:1]

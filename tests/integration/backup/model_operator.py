@@ -29,7 +29,7 @@ from kvorum.cli.framework.argparser import parse_command_line
 from kvorum.cli.framework.errors import CommandError
 from kvorum.cli.framework.runner import run_command
 from kvorum.cli.utl import main as utl_main
-from kvorum.cli.utl import restore_archive
+from kvorum.cli.utl import restore_archive, restore_local
 from kvorum.member.backend import Bucket
 from kvorum.member.bootstrap.initial_cluster import build_initial_cluster
 from kvorum.member.mvcc.offline_reader import read_live_records
@@ -97,6 +97,7 @@ class Operator:
         patch.setattr(
             archive_restore, "create_successor", lambda s, _, t, **__: self._capture(s, t)
         )
+        patch.setattr(restore_local, "create_local_copy", lambda s, t, _: self._capture(s, t))
         patch.setattr(derived_credentials, "DerivedCredentials", _derive_credentials)
 
     def _capture(self, source: SourceDatabase, target: RestoreTarget) -> None:
@@ -121,9 +122,7 @@ class Operator:
         if trust.caller is not Caller.TOOL:
             assert not flags
             return self._restore_with_plan(trust)
-        words = ["kvorumutl", "restore", URL, "--yes", f"--data-dir={self._directory}/restored"]
-        words += *flags, f"--signed-by={','.join(trust.keys)}", f"--unsigned={trust.unsigned}"
-        words += [f"--secret-file={self._write_secrets(trust)}", f"--identity={self.identity}"]
+        words = ["kvorumutl", "restore", URL, "--yes", *flags, *self._list_flags(trust)]
         if members == 3:
             words += "--name=n1", f"--initial-cluster={_THREE_MEMBERS}"
             words += ["--initial-advertise-peer-urls=http://10.0.0.1:2380"]
@@ -133,6 +132,19 @@ class Operator:
             if not (error := max(errors)):
                 assert self._restored[-3:] == self._restored[-1:] * 3, "the members differ"
         return error or self._restored[-1]
+
+    def restore_local(self, trust: Trust, *flags: str) -> Restored | str:
+        _, error = self.run(["kvorumutl", "restore-local", URL, *flags, *self._list_flags(trust)])
+        return error or self._restored[-1]
+
+    def _list_flags(self, trust: Trust) -> list[str]:
+        return [
+            f"--data-dir={self._directory}/restored",
+            f"--signed-by={','.join(trust.keys)}",
+            f"--unsigned={trust.unsigned}",
+            f"--secret-file={self._write_secrets(trust)}",
+            f"--identity={self.identity}",
+        ]
 
     def _restore_with_plan(self, trust: Trust) -> Restored | str:
         keys = [*trust.keys, *(derive_key(secret).public_key for secret in trust.secrets)]

@@ -1,7 +1,8 @@
 """The life of an archive whose keys, secrets and recipients change all the time.
 
 After each choice, the operator drops the flags, and only passes them again if a member asks. `Life`
-checks that every upload is protected as the operator has last chosen.
+checks that every upload is protected as the operator has last chosen. All restores and
+recoveries have their default flags, so no token of a lock may fall, or have more than 14 digits.
 """
 
 from __future__ import annotations
@@ -12,6 +13,7 @@ from typing import Final
 from kvorum.backup.advice import Caller
 from kvorum.backup.protection import NOT_ENCRYPTED
 from tests.integration.backup.archive_life import Life
+from tests.integration.backup.model_cluster import Database
 from tests.integration.backup.model_operator import JOIN_PREFIX, Trust
 
 ROUNDS: Final = 4
@@ -22,6 +24,7 @@ _BACKUP_SECONDS: Final = 25
 async def change_protection_often(life: Life) -> None:
     life.loses_objects = life.store.has_locks = False
     steps = _change_key, _return_to_key, _restore, _restore_early_state, _move_archive, _recover
+    steps += (_restore_local,)
     try:
         await _start(life)
         for _ in range(ROUNDS):
@@ -34,7 +37,11 @@ async def change_protection_often(life: Life) -> None:
                 print(f"{life.loop.time():7.1f} {step.__name__}: {life.cluster.recipient}")
                 await life.cluster.stop(is_planned=True)
                 life.protector.lose_flags(life.cluster)
+                known = len(life.histories)
+                highest = max(history.rev for history in life.histories)
                 await step(life)
+                for history in life.histories[known:]:
+                    assert highest < history.rev < 10**14, f"{history.rev} follows {highest}"
                 await _start(life)
     finally:
         for cluster in life.clusters:
@@ -85,12 +92,27 @@ async def _restore(life: Life) -> None:
 
 
 async def _restore_early_state(life: Life) -> None:
+    await _start_successor(life, *_pick_early_state(life))
+
+
+async def _restore_local(life: Life) -> None:
+    """The store has no archive, so nothing shows later restores how far it has got."""
+    trust, *flags = _pick_early_state(life)
+    restored = life.operator.restore_local(trust, *flags)
+    assert not isinstance(restored, str) or "lines of history" in restored, restored
+    if not isinstance(restored, str):
+        database = Database(restored.first_revision, restored.records, restored.auth_revision)
+        life.histories.append(database)
+        database.write(b"lock", b"")
+
+
+def _pick_early_state(life: Life) -> tuple[Trust, str, str]:
     """Name any full backup of any cluster, and trust only the key that it has."""
     full = life.rng.choice([one for one in life._list_backups() if "/full/" in one.name])
     keys = {name.split("/")[2][:64] for name in life.store.objects if "/keys/" in name}
     trusted = tuple(key for key in keys if full.signer and key.startswith(full.signer))
     flags = f"--cluster-id={full.cluster:x}/{full.timeline}", f"--at={full.last}"
-    await _start_successor(life, Trust(keys=trusted, unsigned=not trusted), *flags)
+    return Trust(keys=trusted, unsigned=not trusted), *flags
 
 
 async def _start_successor(life: Life, trust: Trust, *flags: str) -> None:

@@ -20,6 +20,7 @@ from kvorum.backup import (
     lineage,
     origin,
     protection,
+    restore_point,
     scheduler,
     status,
     survey,
@@ -131,6 +132,10 @@ def _adopt_all_records(self: LineageRecorder, *_: object) -> set[str]:
     return set(self.lineage.keys)
 
 
+def _add_billion(highest: int, saved_at: float) -> int:
+    return max(highest + lineage.REVISION_BUMP, first_revision.choose_first_revision(1, saved_at))
+
+
 _complete_target = restore_archive._complete_target
 _FLAG_OR_DEFAULT: Final = property(
     lambda self: protection.DEFAULT_RETENTION if (flag := self._flags.retention) is None else flag
@@ -145,6 +150,7 @@ PLANTED_BUGS: Final = {
     "young ancestors are deleted": (survey, "CORRECTION_SECONDS", 0),
     "a late restore cannot be corrected": (survey, "MAX_CORRECTION_SECONDS", 0),
     "a restore drops encryption": (RestorePoint, "_inherit_recipient", lambda _: Setting(1, "off")),
+    "restores overtake the clock": (restore_point, "choose_first_revision", _add_billion),
     "a lost flag drops encryption": (protection, "choose_recipient", lambda *_, **__: "off"),
     "an outdated recipient returns": (protection, "check_against_rival", lambda own, _: own),
     "a lost flag resets the retention": (LineageRecorder, "retention", _FLAG_OR_DEFAULT),
