@@ -674,10 +674,11 @@ def test_initial_member_without_data_dir_does_not_remain_separate_cluster(
     first.kill()
     shutil.rmtree(first.data_dir)
     first.spawn()
+    wait_for_leader(cluster[1:])
     replace_as_advised(first, wait_for_fatal_error(first))
     first.start()
     assert_same_data(cluster)
-    assert "belongs to its cluster, and has a quorum" in first.log_text()
+    assert "belongs to its cluster" in first.log_text()
 
 
 def test_initial_member_detects_rollback_after_removing_peer(
@@ -709,7 +710,8 @@ def test_initial_member_detects_rollback_after_removing_peer(
     assert "lost or rolled back" in wait_for_fatal_error(first)
     assert first.log_text().count("ready to serve client requests") == starts
     second.kill()
-    # The verdict only lasts as long as the others have a quorum.
+    third.kill()
+    first.flags.append("--force-new-cluster")
     assert_same_data([first.start()])
 
 

@@ -20,7 +20,13 @@ from tests.harness.operator_advice import (
     wait_for_lost_log,
 )
 from tests.harness.polling import wait_for
-from tests.harness.process_cluster import call_member, move_leader, pause_members, sort_leader_first
+from tests.harness.process_cluster import (
+    call_member,
+    move_leader,
+    pause_members,
+    sort_leader_first,
+    wait_for_leader,
+)
 from tests.harness.server_binaries import EtcdBinaries
 from tests.interop.procedures.deployment import Deployment, list_files
 
@@ -114,6 +120,7 @@ def test_first_member_loses_its_directory(site: Deployment) -> None:
     for member in others:
         member.resume()
     if site.is_kvorum:
+        wait_for_leader(others)
         replace_as_advised(first, wait_for_fatal_error(first))
         site.check(cluster)
 
@@ -123,7 +130,7 @@ def test_migrated_leader_that_loses_its_directory_is_not_absorbed(
     members: MemberFactory, etcd37: EtcdBinaries, others_run: str
 ) -> None:
     """Data from etcd has no known history, so the handshake does not keep the two clusters apart.
-    The others need an election before they can show a quorum, and send entries right after it."""
+    The others send entries right after their next election."""
     site = Deployment(etcd37.etcd, etcd37, members)
     first, *others = cluster = site.grow()
     for member in cluster if others_run == "kvorum" else [first]:
@@ -134,6 +141,7 @@ def test_migrated_leader_that_loses_its_directory_is_not_absorbed(
     with pause_members(*others):
         site.wipe(first)
         call_member(first.start(), PUT, key=b"acknowledged")
+    wait_for_leader(others)
     replace_as_advised(first, wait_for_fatal_error(first))
     site.check(cluster)
 

@@ -139,6 +139,7 @@ async def restart_from_data_dir(
             storage = _build_raft_storage(config, files, cluster, applied, is_forced=is_forced)
         if is_forced:
             DataHealth(manifest).handle(HealthEvent.LOG_LOSS_ACCEPTED)
+            manifest.update(is_forced=True, former_peer="")
         if files.was_converted:
             manifest.update(log_is_complete=files.snapshot == INITIAL_SNAPSHOT)
         manifest.update(member_id=cluster.local, cluster_id=cluster.id)

@@ -30,7 +30,8 @@ These rules decide whom to believe if members disagree:
   it may restart and forget. To withdraw the verdict safely, all members would have to agree that
   they were rolled back too, before any of them votes.
 - One member cannot stop a serving one. Only a quorum can, and only a fork or a tie that was seen
-  twice makes a member reject requests.
+  twice makes a member reject requests. The exception is a member that has created its cluster a
+  second time, for which one witness is proof enough (`former_members`).
 - A member that has received a database does not count against others until a scrub has shown that
   all voters have the same data, so a copy cannot outvote anybody.
 

@@ -39,6 +39,8 @@ class ManifestData(NamedTuple):
     starts at entry 1 looks the same whether or not the database was empty at that point."""
     is_copy: bool = False
     """Set when the data was copied from one member, until all voters have confirmed it."""
+    is_forced: bool = False
+    """Whether ``--force-new-cluster`` has ever taken effect."""
     former_peer: str = ""
     """The URL of a member that has shown that this one, which runs alone, has forgotten the rest of
     its cluster."""

@@ -5,7 +5,8 @@ do no harm, and only cause a warning.
 
 The same happens to the first member of a cluster if it starts without its directory. Its flags list
 no peers, so it creates the cluster a second time, and only learns of the others when they connect.
-It stops once they show that they have a quorum.
+One such witness stops it, until an operator has decided which data to keep. If the member may have
+been restored or forced, it may be meant to replace the others, so only a quorum of them stops it.
 """
 
 from __future__ import annotations
@@ -85,41 +86,57 @@ class FormerMemberDetector:
         member has forgotten its cluster."""
         with suppress(errors.EtcdError, RequestFailedError):
             view = await self._fetch_view(url)
-            is_outvoted = view is not None and self._is_alone() and await self._is_outvoted_by(view)
+            is_refuted = view is not None and self._is_alone() and await self._is_refuted_by(view)
             await wait_for_read_index(self.reads)  # the sender may just have been added
-            if view is not None and sender not in (*self.cluster.members, *self.cluster.removed):
-                self.record(url)
-                if is_outvoted and self._is_alone():
+            if view is not None and not self._knows(sender):
+                if is_refuted and self._is_alone():
                     with suppress(OSError):  # the member must stop in any case
                         self.manifest.update(former_peer=url)
                     raise self._make_error(view)
+                self.record(url)
         await asyncio.sleep(CHECK_INTERVAL_SECONDS)
         self._checking.remove(sender)
 
     async def check_before_start(self) -> None:
-        """Repeat the error of `check_sender` for as long as it holds. Otherwise, each restart by a
-        supervisor would serve old data until the other member connects again."""
+        """Repeat the error of `check_sender` until the member has other data, or is forced. That
+        the witness is down by now does not bring the data back."""
         if url := self.manifest.data.former_peer:
             # Do not ask `_is_alone` again: the member list is outdated until the log is applied.
-            view = await self._fetch_view(url)
-            if view is not None and await self._is_outvoted_by(view):
+            view = await self._fetch_view(url) or ClusterView(url, self.cluster.id, [])
+            knows_url = any(url in member.peer_urls for member in self.cluster.remote_members())
+            if not (knows_url or self._is_restored() or self._knows_any(view)):
                 raise self._make_error(view)
             self.manifest.update(former_peer="")
+
+    def would_stop_for(self, member: MemberID) -> bool:
+        """Whether this member stops if that one connects, even without a quorum."""
+        return self._is_alone() and self._has_started_empty() and not self._knows(member)
 
     async def _fetch_view(self, url: str) -> ClusterView | None:
         await self.peers.http.wait_for_dns([url])
         view = await fetch_cluster_view(self.peers.http, url)
         return view if view is not None and view.cluster_id == self.cluster.id else None
 
-    async def _is_outvoted_by(self, view: ClusterView) -> bool:
-        """Whether this member has forgotten the members in ``view``, which have a quorum."""
-        is_restored = self.lineage.get_history_id().first_revision > 1
-        is_forced = any(member.id in self.cluster.removed for member in view.members)
-        peer_ids = self.cluster.members.keys() - {self.cluster.local}
-        knows_peer = any(member.id in peer_ids for member in view.members)
-        if is_restored or is_forced or knows_peer:
+    async def _is_refuted_by(self, view: ClusterView) -> bool:
+        """Whether the members in ``view`` show that this one has forgotten them."""
+        if self._is_restored() or self._knows_any(view):
             return False
-        return await self.peers.is_up_to_date([view.url])
+        return self._has_started_empty() or await self.peers.is_up_to_date([view.url])
+
+    def _has_started_empty(self) -> bool:
+        """Whether it is certain that no operator has chosen this member's data. `_is_restored`
+        misses a backup without keys, and a restore from before the migration from etcd."""
+        data = self.manifest.data
+        return data.log_is_complete and not (data.is_forced or self._is_restored())
+
+    def _is_restored(self) -> bool:
+        return self.lineage.get_history_id().first_revision > 1
+
+    def _knows_any(self, view: ClusterView) -> bool:
+        return any(self._knows(one.id) for one in view.members if one.id != self.cluster.local)
+
+    def _knows(self, member: MemberID) -> bool:
+        return member in self.cluster.members or member in self.cluster.removed
 
     def _is_alone(self) -> bool:
         return list(self.cluster.members) == [self.cluster.local]
@@ -127,14 +144,10 @@ class FormerMemberDetector:
     def _make_error(self, view: ClusterView) -> BadDataDirectoryError:
         """It is not a LogLossError, which would let a program replace the member: it may have
         acknowledged writes by now, and only an operator can discard them."""
-        from kvorum.member.server.repair.startup.operator_advice import (
-            MOUNT_ADVICE,
-            advise_replacement,
-        )
+        from kvorum.member.server.repair.startup.operator_advice import advise_forgotten_cluster
 
         return BadDataDirectoryError(
-            f"this member knows no other members, but the one at {view.url} belongs to its cluster,"
-            f" and has a quorum: the data directory was lost or rolled back. {MOUNT_ADVICE} If this"
-            " should be a new cluster, stop the former members. To give up what was written here,"
-            f" and join them again, {advise_replacement(self.config, view, self.cluster.local)}"
+            f"this member knows no other members, but the one at {view.url} belongs to its cluster:"
+            " the data directory was lost or rolled back."
+            f" {advise_forgotten_cluster(self.config, view, self.cluster.local)}"
         )

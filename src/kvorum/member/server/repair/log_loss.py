@@ -66,7 +66,8 @@ class PeerAckReport(NamedTuple):
     """A peer's report about this member: the votes and acknowledgements that the peer has received
     from it, the last entry on the peer's disk, the peer's last committed entry, and whether this
     member is the only voter. ``ack_entry_term`` is the term of the acknowledged entry, or 0 if it
-    is unknown. The last two fields are the peer's `ClusterLineageID`."""
+    is unknown. ``origin`` and ``first_revision`` are the peer's `ClusterLineageID`. With
+    ``would_stop``, the peer has forgotten its cluster, and stops once this member connects."""
 
     member: int
     vote_term: int
@@ -80,6 +81,7 @@ class PeerAckReport(NamedTuple):
     is_only_voter: int
     origin: int
     first_revision: int
+    would_stop: int = 0
 
     @property
     def history(self) -> ClusterLineageID:
@@ -90,7 +92,7 @@ def parse_ack_report(response: HttpClientResponse | None) -> PeerAckReport | Non
     """Return the content of a response to `ACKNOWLEDGEMENTS_PATH`, or None if there is no valid
     one."""
     try:
-        fields: Any = parse_json_response(response)
+        fields: Any = PeerAckReport._field_defaults | parse_json_response(response)
         return PeerAckReport._make([int(fields[name]) for name in PeerAckReport._fields])
     except (ValueError, TypeError, KeyError, OverflowError):
         return None
@@ -141,6 +143,7 @@ class LogLossDetector:
     peers: PeerClient
     acks: AckTracker
     get_history_id: Callable[[], ClusterLineageID]
+    would_stop_for: Callable[[MemberID], bool]
     ignored: frozenset[MemberID]
     known_urls: Sequence[str]
 
@@ -177,6 +180,7 @@ class LogLossDetector:
             is_only_voter=int(self.cluster.voters() == [member]),
             origin=self.get_history_id().origin,
             first_revision=self.get_history_id().first_revision,
+            would_stop=int(self.would_stop_for(member)),
         )
         return make_json_response(report._asdict())
 
@@ -280,7 +284,8 @@ class LogLossDetector:
         if history != _EMPTY_HISTORY and len(agreeing.intersection(voters)) > len(voters) // 2:
             return
         for report in conflicting:
-            if report.history != _EMPTY_HISTORY:
+            # A first member that has lost its directory serves an empty store until we connect.
+            if report.history != _EMPTY_HISTORY and not report.would_stop:
                 raise BadDataDirectoryError(
                     f"the cluster was restored or created again, and either this member or member"
                     f" {report.member:x} has files from before that. If it is the other member,"

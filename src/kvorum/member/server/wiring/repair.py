@@ -93,6 +93,7 @@ def make_repair_service(
             peers=peers,
             acks=consensus.acks,
             get_history_id=consensus.lineage.get_history_id,
+            would_stop_for=former_members.would_stop_for,
             ignored=deps.boot_state.removed_by_log,
             known_urls=manifest.get_peer_urls(config.other_peer_urls),
         ),

@@ -108,6 +108,7 @@ class FakeMember:
             peers=network,
             acks=AckTracker(cluster),
             get_history_id=lineage.get_history_id,
+            would_stop_for=lambda _: False,
             ignored=frozenset(),
             known_urls=(),
         )

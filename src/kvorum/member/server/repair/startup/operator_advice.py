@@ -22,6 +22,7 @@ from kvorum.member.server.errors import (
     LogDatabaseMismatchError,
     UnusableDatabaseError,
 )
+from kvorum.member.server.repair.datadir_manifest import FILE_NAME as MANIFEST_FILE_NAME
 from kvorum.member.server.repair.health import DataHealth, HealthState
 from kvorum.member.server.repair.peer_client import ClusterView
 from kvorum.member.server.repair.startup.force_new_cluster_guard import should_force_new_cluster
@@ -228,6 +229,27 @@ class FailedStart:
                 command = salvage if keeps_log else f"{salvage} && {restore}"
                 loss += "" if keeps_log else ". Writes that were only in the log are lost, too"
         return f"{loss}. To accept that, run `{command}`. Otherwise, {backup}"
+
+
+def advise_forgotten_cluster(config: ServerConfig, view: ClusterView, member_id: MemberID) -> str:
+    """Return the choices for a member that runs alone, although its cluster has other members.
+    ``view`` is from one of them, and has no members if that one is down."""
+    mode = find_directory_mode(Path(config.data_dir).parent)
+    keep = {
+        None: "start it once with --force-new-cluster",
+        DirectoryMode.UP: "start it once with force-new-cluster: true in kvorum.yaml",
+    }.get(mode, f"delete {Path(config.member_dir, MANIFEST_FILE_NAME)}")
+    rebuild = "run `kvorumctl recover`" if mode else "use --force-new-cluster"
+    rejoin = (
+        advise_replacement(config, view, member_id)
+        if mode or view.members
+        else "start this member again, which then prints the commands"
+    )
+    return (
+        f"{MOUNT_ADVICE} Only if this member's data should replace that of the others, stop them,"
+        f" and {keep}. To give up what was written here, and join them again, start all of them. If"
+        f" too few are left for a quorum, {rebuild} on one of them. Then {rejoin}"
+    )
 
 
 def advise_replacement(config: ServerConfig, view: ClusterView, member_id: MemberID) -> str:
