@@ -37,6 +37,7 @@ class _Recovery(RecoveryFiles):
 
 class Directory(NodeDirectory):
     lock = check_empty = check_own_data = save_access = update_access = _ignore
+    save_secret_problem = _ignore
     is_deleted = _deny
 
     def __init__(self, world: World, checker: Checker) -> None:

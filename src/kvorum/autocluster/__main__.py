@@ -40,6 +40,9 @@ def run_node(node: LocalNode) -> int:
     """Return the process's exit code."""
     node.io.start_thread("data-dir-monitor", partial(monitors.watch_directory, node))
     node.io.start_thread("address-monitor", partial(monitors.watch_addresses, node))
+    node.member_dir.save_secret_problem(problem := node.options.secret_problem)
+    if problem:
+        node.apps.report(reports.Warn(f"{problem}, so it may be public. A new cluster refuses it"))
     try:
         with closing(Standby(node)) as standby:
             initial_cluster = _become_member(node, standby)

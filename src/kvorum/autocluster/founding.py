@@ -11,12 +11,16 @@ from kvorum.autocluster.bootstrap_protocol import (
     get_directory_id,
 )
 from kvorum.autocluster.local_node import LocalNode, build_proposed_cluster
+from kvorum.daemon.attached_app_processes import DataLostError
 from kvorum.embed.app import reports
+from kvorum.embed.app.public_secrets import describe_refusal
 from kvorum.member.bootstrap.initial_cluster import InitialCluster
 from kvorum.member.server.errors import AlreadyBootstrappedError, MemberRemovedError
 from kvorum.provisioning.errors import SetupError
 
 STORING_FIRST_BACKUP: Final = "this instance is storing the cluster's first backup in backup_to"
+_REFUSAL_DELAY_SECONDS: Final = 1.0
+"""The other nodes must see this one to come to the same conclusion, or they keep waiting for it."""
 
 
 def choose_backup(node: LocalNode) -> str:
@@ -26,6 +30,14 @@ def choose_backup(node: LocalNode) -> str:
         return ""
     plan = node.io.plan_restore(node.member_dir, node.options, node.known.id)
     return "" if plan is None else json.dumps(plan)
+
+
+def refuse_public_secret(node: LocalNode) -> None:
+    """Call this before the node agrees to a cluster that is not restored. Raises `DataLostError`,
+    which also fails an application that does not wait, because no retry can help."""
+    if problem := node.options.secret_problem:
+        node.io.sleep(_REFUSAL_DELAY_SECONDS)
+        raise DataLostError(describe_refusal(problem))
 
 
 def complete_proposal(node: LocalNode, state: PersistentNodeState) -> PersistentNodeState:

@@ -141,6 +141,13 @@ class NodeDirectory(MemberDir):
         install_ca(self, self.credentials, is_bound=is_bound)
         return self.credentials[0].password
 
+    def save_secret_problem(self, problem: str) -> None:
+        with suppress(OSError):  # a full disk must not keep the node from working
+            if problem:
+                write_private_file(self.secret_problem_file, problem)
+            else:
+                os.unlink(self.secret_problem_file)
+
     def save_access(self, access: AdminConnectionSettings) -> None:
         others = (self.load_access() or access).members
         write_private_file(self.access_file, access._replace(members=others).format_env_file())

@@ -24,7 +24,7 @@ from kvorum.autocluster.diagnosis import (
     explain_degraded_cluster,
     find_adoption_blocker,
 )
-from kvorum.autocluster.founding import choose_backup, complete_proposal
+from kvorum.autocluster.founding import choose_backup, complete_proposal, refuse_public_secret
 from kvorum.autocluster.local_node import FAST_POLL_SECONDS, POLL_SECONDS, LocalNode
 from kvorum.autocluster.membership_policy import find_new_learner
 from kvorum.client.errors import Error
@@ -61,6 +61,8 @@ class Standby:
     def wait_until_no_conflict(self) -> None:
         """Return once the node may start its member."""
         node = self._node
+        if node.local_id:  # a local store has no secret, so this creates a cluster
+            refuse_public_secret(node)
         while conflict := self._find_start_blocker(node.poll_peers()):
             node.set_start_problem(conflict)
             node.apps.report_waiting(conflict)
@@ -139,6 +141,8 @@ class Standby:
         blocker = find_blocker(node.build_status(), others)
         # An archive that is down must not keep a node from joining.
         self._list_backups(is_needed=not blocker)
+        if node.state.stage is NodeLifecycleStage.EMPTY and not (blocker or node.runtime.backup):
+            refuse_public_secret(node)
         state, reason = advance_bootstrap(node.build_status(), others, node.io.make_token(16))
         if state.stage is NodeLifecycleStage.PREPARED:
             node.check_split_brain_risk()

@@ -23,6 +23,7 @@ from typing import Any, Final, NamedTuple
 
 from kvorum.backup.advice import Caller
 from kvorum.backup.archive import Archive
+from kvorum.backup.archive_url import is_same_archive
 from kvorum.backup.catalog import describe_cluster
 from kvorum.backup.config import SPOOL_DIRECTORY, BackupConfig
 from kvorum.backup.errors import (
@@ -105,14 +106,14 @@ class RestoreSource(NamedTuple):
         """Raises BackupError."""
         open_archive = partial(Archive, identity=self.identity, private_keys=self.private_keys)
         archives = [open_archive(self.restore_from)]
-        if self.backup_to not in ("", self.restore_from):
+        if self.backup_to and not is_same_archive(self.backup_to, self.restore_from):
             archives.append(open_archive(self.backup_to, create=True))
         request = RestoreRequest(self.caller, self.keys, **point)
         return asyncio.run(find_restore_point(archives, request, directory))
 
 
 def plan_restore(source: RestoreSource, parent: str, *, remembered: int = 0) -> RestorePlan | None:
-    """Return how to restore the current cluster, or None if the archives have no backups at all.
+    """Return how to restore the current cluster, or None at the first start with an archive.
     With ``remembered``, there must be backups of the cluster with this ID or of a successor.
     Temporary files go below the directory ``parent``. Raises SetupError and OSError."""
     with _translate_errors(), tempfile.TemporaryDirectory(prefix=".plan-", dir=parent) as directory:
@@ -120,6 +121,7 @@ def plan_restore(source: RestoreSource, parent: str, *, remembered: int = 0) -> 
             point = source.find(Path(directory))
         except EmptyArchiveError:
             if not remembered:
+                _require_first_start(source)
                 return None
             raise BackupError(
                 f"there are no backups of cluster {remembered:x}: check the archive's URL"
@@ -146,6 +148,17 @@ def plan_restore(source: RestoreSource, parent: str, *, remembered: int = 0) -> 
             point.choose_first_revision(),
             _digest_chain(point.chain),
             point.is_newest,
+        )
+
+
+def _require_first_start(source: RestoreSource) -> None:
+    """An archive may only be empty if it is waiting for this cluster's first backup. Otherwise, its
+    URL is wrong, or its volume is not mounted."""
+    if not is_same_archive(source.restore_from, source.backup_to):
+        raise BackupError(
+            f"{source.restore_from} has no backups, so no cluster was created. Check that URL, and"
+            " that its volume is mounted. To start empty, leave out restore_from (--restore-from),"
+            " or pass the same archive as backup_to (--backup-to)"
         )
 
 

@@ -71,6 +71,8 @@ class MemberDir:
         self.local_id_file = self._join_path(LOCAL_ID_FILE)
         self.recovery_lock_file = self._join_path("recovery.lock")
         self.wait_reason_file = self._join_path("waiting")
+        self.secret_problem_file = self._join_path(RUN_DIR, "secret-problem")
+        """Why a secret of this instance may be public, for ``doctor``."""
         self.replaced_member_file = self._join_path("replaced")
         """The member that this machine replaces, as the user typed it. After an interruption, that
         member may already be removed from the cluster."""

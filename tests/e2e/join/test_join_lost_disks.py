@@ -20,7 +20,7 @@ from tests.e2e.up.writer_processes import (
 )
 from tests.harness.named_machines import Lan
 
-NEW_SECRET = "another secret, just as guessable"
+NEW_SECRET = "another-secret-just-as-guessable"
 RESTORED = "restored the state"
 
 

@@ -32,7 +32,7 @@ from tests.harness.polling import wait_for
 from tests.harness.simulated_hosts import BASE_ENV
 from tests.harness.user_project import ROOT
 
-OTHER_SECRET = "another secret, just as guessable"
+OTHER_SECRET = "another-secret-just-as-guessable"
 
 
 def wait_for_reason(db: embed.InstanceClient, text: str) -> None:

@@ -16,7 +16,7 @@ from tests.e2e.up.writer_processes import CLUSTER_SECRET, TIMEOUT_SECONDS, alloc
 from tests.harness.polling import wait_for
 from tests.harness.simulated_hosts import SimulatedHostFactory
 
-NEW_SECRET = "another secret, just as guessable"
+NEW_SECRET = "another-secret-just-as-guessable"
 
 
 def find_commands(text: str) -> list[str]:

@@ -29,7 +29,7 @@ from tests.harness.polling import wait_for
 from tests.harness.random_seeds import get_session_seed
 from tests.harness.simulated_hosts import BASE_ENV, SimulatedHostFactory
 
-NEW_SECRET = "another secret, just as guessable"
+NEW_SECRET = "another-secret-just-as-guessable"
 
 
 def kill_recoveries(member_dir: MemberDir, rng: random.Random, count: int) -> None:

@@ -28,7 +28,7 @@ from tests.harness.polling import wait_for
 from tests.harness.random_seeds import get_session_seed
 from tests.harness.simulated_hosts import SimulatedHostFactory
 
-OTHER_SECRET = "another secret, just as guessable"
+OTHER_SECRET = "another-secret-just-as-guessable"
 
 
 def test_only_readable_and_authentic_archive_is_restored(tmp_path: Path) -> None:

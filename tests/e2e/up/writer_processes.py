@@ -27,7 +27,7 @@ from tests.harness.simulated_hosts import BASE_ENV
 
 T = TypeVar("T")
 
-CLUSTER_SECRET = "not random, but long enough"
+CLUSTER_SECRET = "not-random-but-long-enough"
 TIMEOUT_SECONDS = 90.0
 
 

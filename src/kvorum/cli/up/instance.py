@@ -40,6 +40,7 @@ from kvorum.common.supervision import exit_process, start_thread
 from kvorum.daemon.process_setup import STOP_SIGNALS
 from kvorum.embed.app import api
 from kvorum.embed.app.ipc import JoinOptions
+from kvorum.embed.app.public_secrets import find_password_problem
 from kvorum.embed.app.secret_text import read_secret_lines
 from kvorum.embed.app.supervisor import log
 from kvorum.provisioning.errors import SetupError
@@ -68,7 +69,7 @@ class Instance:
         self._is_stopping = False
         try:
             refuse_setting_variables()
-            self._options = _build_options(member_dir, args)
+            self._options = _build_options(member_dir, args, self._root_password or "")
             _check_application_listener(self._options, has_auth=not args.no_auth)
             if args.listen_probes:
                 _serve_probes(args.listen_probes, lambda: self._reason)
@@ -119,7 +120,9 @@ class Instance:
         return ""
 
 
-def _build_options(member_dir: MemberDir, args: argparse.Namespace) -> JoinOptions:
+def _build_options(
+    member_dir: MemberDir, args: argparse.Namespace, root_password: str
+) -> JoinOptions:
     text = os.environ.pop(SECRET_VARIABLE, "")  # child processes must not inherit it
     if bool(text) == bool(args.secret_file):
         raise SetupError(
@@ -127,7 +130,8 @@ def _build_options(member_dir: MemberDir, args: argparse.Namespace) -> JoinOptio
         )
     content = os.fsencode(text) or Path(args.secret_file).read_bytes()
     source = args.secret_file or SECRET_VARIABLE
-    secret, *fallbacks = read_secret_lines(content, source, is_file=not text) or [b""]
+    lines = read_secret_lines(content, source, is_file=not text) or [b""]
+    secret, *fallbacks = map(os.fsdecode, lines)  # bytes would not be checked for placeholders
     options = api.build_join_options(
         args.instances,
         secret,
@@ -137,9 +141,11 @@ def _build_options(member_dir: MemberDir, args: argparse.Namespace) -> JoinOptio
         replace_after=60,
         create=not args.no_create,
     )
+    options = api.add_fallback_secrets(options, fallbacks)
+    password_problem = find_password_problem(ROOT_PASSWORD_VARIABLE, root_password)
     return replace(
         options,
-        fallback_secrets=api.encode_fallback_secrets(fallbacks),
+        secret_problem=options.secret_problem or password_problem,
         backup_to=api.check_archive("--backup-to", args.backup_to),
         restore_from=api.check_archive("--restore-from", args.restore_from),
         encrypt_backups=args.encrypt_backups,

@@ -28,6 +28,7 @@ from kvorum.client.validation import check_seconds, check_str
 from kvorum.common import exit_hooks
 from kvorum.common.interpreter import can_spawn_python
 from kvorum.embed.app.ipc import HANDOVER_SECONDS, JoinOptions, LocalOptions, Options
+from kvorum.embed.app.public_secrets import find_secret_problem
 from kvorum.embed.app.secret_text import encode_secret
 from kvorum.embed.app.supervisor import MemberSupervisor
 
@@ -193,7 +194,8 @@ def join(
 
     `secret` is the same random text of at least 20 characters for all instances, and gives full
     access to the cluster. Repetitions and sequences such as ``abc`` can make it too weak to be
-    accepted. It is never sent, stored, logged or put on a command line.
+    accepted. A new, empty cluster also refuses text with whitespace, ``$`` or braces, and the path
+    of a file. The secret is never sent, stored, logged or put on a command line.
     `fallback_secrets` are accepted, too, so that the secret can be changed in rolling deployments.
     The application logs in as the user ``kvorum``, so members refuse to delete that user, to take
     away its role, or to change its password.
@@ -216,8 +218,9 @@ def join(
     cluster starts with the newest backups in `restore_from`, if there are any. Otherwise, it starts
     empty, with `quota_backend_bytes`, `auto_compaction_retention` and `log_level`, which
     ``kvorumctl config`` can change later. Without `restore_from`, it is only created if `backup_to`
-    has no backups yet. An empty `restore_from` means a first start, but one that cannot be read is
-    an error, and so is a ``file://`` directory that does not exist. A restored cluster serves only
+    has no backups yet. A `restore_from` without backups only means a first start if it is also
+    `backup_to`. Otherwise, it is an error unless `backup_to` has backups. So is an archive that
+    cannot be read, or a ``file://`` directory that does not exist. A restored cluster serves only
     once its own first backup is in `backup_to`. If all directories are deleted under a running
     application, restart it to restore the backups.
 
@@ -266,8 +269,7 @@ def join(
         create=create,
     )
     options = replace(
-        options,
-        fallback_secrets=encode_fallback_secrets(fallback_secrets),
+        add_fallback_secrets(options, fallback_secrets),
         backup_to=check_archive("backup_to", backup_to),
         restore_from=check_archive("restore_from", restore_from),
         encrypt_backups=_check_encryption(encrypt_backups, backup_to),
@@ -337,8 +339,7 @@ def join_async(
         create=create,
     )
     options = replace(
-        options,
-        fallback_secrets=encode_fallback_secrets(fallback_secrets),
+        add_fallback_secrets(options, fallback_secrets),
         backup_to=check_archive("backup_to", backup_to),
         restore_from=check_archive("restore_from", restore_from),
         encrypt_backups=_check_encryption(encrypt_backups, backup_to),
@@ -376,10 +377,14 @@ async def _run_instance_async(
             supervisor.kill_if_overdue()
 
 
-def encode_fallback_secrets(secrets: Iterable[str | bytes]) -> list[str]:
+def add_fallback_secrets(options: JoinOptions, secrets: Iterable[str | bytes]) -> JoinOptions:
     if isinstance(secrets, str | bytes) or not isinstance(secrets, Iterable):
         raise TypeError("fallback_secrets must be a list of secrets")
-    return [encode_secret("each of fallback_secrets", secret) for secret in secrets]
+    encoded, problem = [], options.secret_problem
+    for secret in secrets:
+        encoded.append(encode_secret("each of fallback_secrets", secret))
+        problem = problem or find_secret_problem("a fallback secret", secret)
+    return replace(options, fallback_secrets=encoded, secret_problem=problem)
 
 
 def check_archive(name: str, url: str | None) -> str:
@@ -438,6 +443,7 @@ def build_join_options(
         started=time.time(),
         instances=_parse_instance_addresses(instances),
         secret=encoded_secret,
+        secret_problem=find_secret_problem("the secret", secret),
         address="" if address is None else check_str("address", address),
         members=members,
         replace_after=replace_after,

@@ -79,6 +79,8 @@ class JoinOptions(Options):
     replace_after: float
     create: bool
     fallback_secrets: Sequence[str] = ()
+    secret_problem: str = ""
+    """Why one of the secrets may be public: see `public_secrets`."""
     backup_to: str = ""
     restore_from: str = ""
     encrypt_backups: bool | None = None

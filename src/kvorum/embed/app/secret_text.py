@@ -3,7 +3,7 @@
 All keys of a cluster are derived from the secret's exact bytes, and a new instance cannot know
 which bytes the cluster was created with. So a comment or a byte order mark is never dropped, which
 could change the secret, and never accepted, which could make it public. It is an error, unless
-`EXACT_PREFIX` says that it is meant.
+`EXACT_PREFIX` says that it is meant. `public_secrets` has a stricter rule for new clusters.
 """
 
 from __future__ import annotations
@@ -24,6 +24,7 @@ MIN_SECRET_BITS: Final = 40
 """The estimate for 20 random hex digits is about 60."""
 EXACT_PREFIX: Final = "kvorum-exact:"
 """What follows this prefix is the secret, whatever it looks like."""
+GENERATE_COMMAND: Final = "python -c 'import secrets; print(secrets.token_urlsafe())'"
 _MAX_LINES: Final = 8
 """A file with more lines is one long secret. Deriving a key from each would take too long."""
 
@@ -74,7 +75,7 @@ def encode_secret(name: str, secret: str | bytes) -> str:
     if not _is_strong(raw := _remove_prefix(raw)):
         raise ValueError(
             f"{name} must have at least {MIN_SECRET_BYTES} random characters; generate one with:"
-            " python -c 'import secrets; print(secrets.token_urlsafe())'"
+            f" {GENERATE_COMMAND}"
         )
     return raw.hex()
 

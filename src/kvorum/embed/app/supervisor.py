@@ -41,6 +41,7 @@ from kvorum.embed.app.ipc import (
     read_lines,
 )
 from kvorum.embed.app.process import spawn_member_process
+from kvorum.embed.app.public_secrets import REFUSAL_PREFIX
 from kvorum.embed.app.restart_policy import (
     Attempt,
     Counters,
@@ -206,7 +207,9 @@ class MemberSupervisor:
         return self._options.handover + STOP_TIMEOUT_SECONDS
 
     def check_ready(self) -> None:
-        """Raise InvalidRequest or Unavailable unless the application can continue."""
+        """Raise ValueError, InvalidRequest or Unavailable unless the application can continue."""
+        if (self._session.fatal_reason or "").startswith(REFUSAL_PREFIX):
+            raise ValueError(self._session.fatal_reason)
         if self._session.fatal_reason:
             raise InvalidRequest(self._session.fatal_reason)
         if not self.ready.done():

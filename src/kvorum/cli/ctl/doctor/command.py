@@ -16,6 +16,7 @@ from kvorum.cli.ctl.connection import require_args
 from kvorum.cli.ctl.doctor.command_target import add_target_to_commands
 from kvorum.cli.ctl.doctor.diagnosis_collector import EXIT_UNKNOWN, collect_diagnosis
 from kvorum.cli.ctl.doctor.local_member_files import add_local_exit_reports, add_wait_reason
+from kvorum.cli.ctl.doctor.public_secret import add_secret_problem
 from kvorum.cli.ctl.insight_client import format_short_time, message_to_dict
 from kvorum.cli.ctl.local_member_defaults import OTHER_MEMBERS_KEY
 from kvorum.cli.ctl.printer import check_output_format, print_json, write_stdout
@@ -59,6 +60,8 @@ def run_doctor(invocation: Invocation) -> int:
         raise
     add_local_exit_reports(response, os.environ)
     add_wait_reason(response, wait_reason)
+    if is_local:
+        add_secret_problem(response, find_local_member_dir(os.environ))
     add_target_to_commands(response, invocation, os.environ)
     if output_format == "json":
         print_json(message_to_dict(response))
