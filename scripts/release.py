@@ -37,7 +37,7 @@ PURE_WHEEL: Final = DIST_DIR / f"kvorum-{VERSION}-py3-none-any.whl"
 SDIST: Final = DIST_DIR / f"kvorum-{VERSION}.tar.gz"
 ETCD3_WHEEL: Final = DIST_DIR / f"kvorum_etcd3-{VERSION}-py3-none-any.whl"
 
-FALLBACK_UPGRADE_COMMIT: Final = "e0af096e"
+FALLBACK_UPGRADE_COMMIT: Final = "94551601"
 """The previous release, until one has been tagged."""
 MAX_CLIENT_DEPENDENCIES: Final = 3
 

@@ -55,9 +55,8 @@ class InstalledRelease(NamedTuple):
 def install_release(wheels: Path, directory: Path) -> InstalledRelease:
     [pure] = wheels.glob("kvorum-*-any.whl")
     release = InstalledRelease(pure.name.split("-")[1], directory / "packages", directory / "venv")
-    server = wheels.glob("kvorum_server-*-any.whl")  # e0af096e has a wheel for the server
     download = (sys.executable, "-m", "pip", "download", f"--dest={release.package_dir}")
-    run_command(*download, f"{pure}[{_EXTRAS}]", *server)
+    run_command(*download, f"{pure}[{_EXTRAS}]")
     for compiled in wheels.glob("kvorum*linux*.whl"):
         shutil.copy(compiled, release.package_dir)
     run_command(sys.executable, "-m", "venv", "--without-pip", release.venv)
