@@ -61,12 +61,13 @@ class SpaceUsageScan:
         self.revision, self.compacted = store.rev, store.compact_rev
         self._store = store
         self._large_key_bytes = used // LARGE_KEY_DIVISOR
-        self._position: bytes | None = None
+        self._position = b""
+        """The last key that was counted. The empty one is no key, but the record of a restore."""
         self.steps = self._scan_keys()
 
     def on_key_changed(self, key: bytes, revision: RevKey, delta: PrefixStorageUsage) -> None:
         """Add a change, if its key has already been counted."""
-        if self._position is not None and key <= self._position:
+        if key <= self._position:
             self.sizes.add(truncate_key(key), delta)
             self.sample.add(revision, delta.size)
 

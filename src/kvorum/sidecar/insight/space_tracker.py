@@ -162,7 +162,7 @@ class SpaceUsageTracker:
         revisions = chain.from_iterable(_list_revisions(store, start))
         for revision in islice(revisions, 0, None, stride):
             record = store.reader.get_revision(revision)
-            if record is not None:
+            if record:  # a restore's record is empty
                 self._add_record(store, RevKey(revision), record, stride)
 
     def _add_record(self, store: StoreReader, revision: RevKey, record: bytes, weight: int) -> None:

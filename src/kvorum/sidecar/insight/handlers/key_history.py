@@ -60,7 +60,8 @@ def _find_revisions(
 ) -> CooperativeTask[list[RevKey]]:
     """Return the requested revisions of a key, the newest first, including deletions."""
     skipped = _get_current_version(request.key, store) - request.version if request.version else 0
-    if skipped < 0 or request.version < 0:
+    # Under the empty key, the index has the record of a restore.
+    if skipped < 0 or request.version < 0 or not request.key:
         return []
     found: list[RevKey] = []
     revisions = store.index.iter_key_revisions(request.key, store.compact_rev)

@@ -77,7 +77,7 @@ def detect_key_separator(index: LayeredIndex, prefix: bytes) -> bytes:
 def _sample_keys(index: LayeredIndex, prefix: bytes) -> list[bytes]:
     """Return some keys for each byte that can follow ``prefix``."""
     keys: list[bytes] = []
-    start = prefix
+    start, _ = prefix_range(prefix)
     while batch := index.next_live_keys(start, _SAMPLE_SIZE):
         keys += [key for key, _ in batch if key.startswith(prefix)]
         last = batch[-1][0]
@@ -94,7 +94,8 @@ def iter_prefix_children(
 ) -> Iterator[KeyTreeEntry | None]:
     """Yield the names of the next level in order, starting after ``after``. None marks a point
     where other requests can be handled."""
-    start: bytes | None = prefix
+    # The index also has the record without a key, with which a restore raises the revision.
+    start: bytes | None = prefix_range(prefix)[0]
     if after:
         # After a key, continue with the next key. After a directory, skip all keys in it.
         is_key = _find_segment_end(after, prefix, separator) != len(after)
