@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import re
+import socket
 from http.client import HTTPConnection, HTTPException, HTTPSConnection
 from typing import Final
 
 from kvorum.cli.ctl.connection import TlsFlags
 from kvorum.cli.framework.argparser import Invocation
 from kvorum.client.errors import Unavailable
+from kvorum.net.unix_sockets import shorten_socket_path
 from kvorum.net.urls import URL
 
 _TIMEOUT_SECONDS: Final = 5.0
@@ -63,12 +65,26 @@ def compute_histogram_quantile(
     return lower
 
 
+class _UnixConnection(HTTPConnection):
+    def __init__(self, path: str) -> None:
+        super().__init__("localhost")
+        self._path = path
+
+    def connect(self) -> None:
+        self.sock = socket.socket(socket.AF_UNIX)
+        self.sock.settimeout(_TIMEOUT_SECONDS)
+        with shorten_socket_path(self._path) as path:
+            self.sock.connect(path)
+
+
 def scrape_metrics(invocation: Invocation, url: URL) -> ScrapedMetrics:
     """Fetch the metrics of the member at ``url``. Blocks. Raises Unavailable."""
-    if url.is_unix:
-        raise Unavailable("cannot read metrics from a unix socket")
+    if url.is_unix and url.is_tls:
+        raise Unavailable("cannot read metrics from a unix socket with TLS")
     connection: HTTPConnection
-    if url.is_tls:
+    if url.is_unix:
+        connection = _UnixConnection(url.socket_path)
+    elif url.is_tls:
         context = TlsFlags.from_invocation(invocation).load_credentials().context
         # The context offers HTTP/2, which http.client does not support.
         context.set_alpn_protocols(["http/1.1"])

@@ -31,6 +31,7 @@ from kvorum.client.plan import Endpoint
 from kvorum.client.rpc_methods import MEMBER_LIST, STATUS
 from kvorum.common.gocompat.text_format import format_byte_size
 from kvorum.common.stdio import escape_for_terminal
+from kvorum.net.urls import URL
 from kvorum.pb import etcdserverpb as pb
 from kvorum.pb import insightpb
 from kvorum.sidecar.insight.rules.cluster_state import compute_lag
@@ -139,7 +140,7 @@ class MemberMetricsSampler:
         )
         self.members = list(response.members)
         self._names = {
-            member.clientURLs[0]: member.name for member in response.members if member.clientURLs
+            self.get_address(member): member.name for member in self.members if member.clientURLs
         }
         self.previous = {
             url: sample for url, sample in self.latest.items() if not isinstance(sample, Error)
@@ -148,6 +149,13 @@ class MemberMetricsSampler:
             asyncio.gather(*map(self._sample_member, self._names)), self._fetch_clock_offsets()
         )
         self.latest = dict(zip(self._names, samples, strict=True))
+
+    def get_address(self, member: pb.Member) -> str:
+        """Return where to query a member, or an empty string if it has never started."""
+        return next(iter(member.clientURLs), "")
+
+    async def _fetch_metrics(self, url: URL) -> ScrapedMetrics:
+        return await asyncio.to_thread(scrape_metrics, self._invocation, url)
 
     async def _fetch_clock_offsets(self) -> None:
         """Read the clock offsets, which only Kvorum members know."""
@@ -170,7 +178,7 @@ class MemberMetricsSampler:
         try:
             operation = session.call(STATUS, pb.StatusRequest(), timeout, at=endpoint)
             status = await self._connections.transport.run(operation)
-            metrics = await asyncio.to_thread(scrape_metrics, self._invocation, url)
+            metrics = await self._fetch_metrics(url)
         except Error as error:
             return error
         return MemberMetricsSample(monotonic(), status, metrics)

@@ -23,6 +23,7 @@ from kvorum.cli.ctl.doctor.endpoint_diagnosis import diagnose_endpoints
 from kvorum.cli.ctl.doctor.local_member_files import (
     identify_members_from_files,
 )
+from kvorum.cli.ctl.doctor.skipped_checks import ALL_SIDECARS_LATE, note_late_sidecars
 from kvorum.cli.ctl.error_messages import to_command_error
 from kvorum.cli.ctl.insight_client import (
     DIAGNOSE,
@@ -35,7 +36,6 @@ from kvorum.cli.ctl.local_member_defaults import OTHER_MEMBERS_KEY
 from kvorum.cli.framework.argparser import Invocation
 from kvorum.client.errors import AccessDenied, Error
 from kvorum.pb import insightpb as pb
-from kvorum.sidecar.insight.rules import commands
 from kvorum.sidecar.insight.rules.cluster_state import (
     ClusterState,
     WriteAvailability,
@@ -62,13 +62,7 @@ MIN_CLOCK_SKEW_SECONDS: Final = 30.0
 """The smallest clock skew that the timestamps of two diagnoses can show reliably."""
 _EXTERNAL_VIEW: Final = ""
 """The placeholder endpoint of a diagnosis that is made from outside the cluster."""
-_INCOMPLETE_FINDING: Final = pb.Finding(
-    rule="incomplete",
-    severity=pb.WARNING,
-    fault="Some checks were skipped, because no member's sidecar process responded in time.",
-    figures="This does not affect clients. The machines may be very busy.",
-    command=commands.PATIENT_DOCTOR,
-)
+_SERVER_ERROR_PREFIX: Final = "etcdserver: "
 _WRITABILITY_RANKS: Final = {
     WriteAvailability.UNKNOWN: 0,
     WriteAvailability.REFUSED: 1,
@@ -201,17 +195,15 @@ class DiagnosisCollector:
 
     def _on_error(self, name: str, error: Error) -> None:
         self.errors[name] = error
-        is_needed = error.code == UNKNOWN_METHOD or (
-            _is_sidecar_timeout(error) and not self.diagnoses
-        )
+        is_etcd = error.code == UNKNOWN_METHOD
+        is_needed = is_etcd or (_is_sidecar_timeout(error) and not self.diagnoses)
         if is_needed and _EXTERNAL_VIEW not in self._queried:
             from kvorum.cli.ctl.doctor.etcd_member_probe import probe_cluster_state
 
             self._queried.add(_EXTERNAL_VIEW)
             invocation = self._derive_invocation(endpoints=[name])
-            self._start_query(
-                _EXTERNAL_VIEW, lambda: diagnose_with_evidence(probe_cluster_state(invocation))
-            )
+            probe = partial(probe_cluster_state, invocation, is_etcd=is_etcd)
+            self._start_query(_EXTERNAL_VIEW, lambda: diagnose_with_evidence(probe()))
 
     def _on_diagnosis(self, diagnosis: MemberDiagnosis) -> None:
         self.diagnoses.append(diagnosis)
@@ -277,17 +269,34 @@ def collect_diagnosis(invocation: Invocation) -> pb.DiagnoseResponse:
         if not has_etcd and all(
             diagnosis.endpoint == _EXTERNAL_VIEW for diagnosis in collector.diagnoses
         ):
-            response.findings.append(_INCOMPLETE_FINDING)
+            response.findings.append(ALL_SIDECARS_LATE)
+        else:
+            note_late_sidecars(response)
         return response
     for name, error in errors.items():
         if isinstance(error, AccessDenied) or (name == _EXTERNAL_VIEW and has_etcd):
             raise to_command_error(error, invocation, code=EXIT_UNKNOWN)
-    state = build_state_from_errors({name: errors[name] for name in collector.endpoints})
+    return _diagnose_from_errors(invocation, collector)
+
+
+def _diagnose_from_errors(
+    invocation: Invocation, collector: DiagnosisCollector
+) -> pb.DiagnoseResponse:
+    errors = {name: collector.errors[name] for name in collector.endpoints}
+    late: list[str] = []
+    # Without a majority, the login for the external view fails, but shows that a server runs.
+    refusal = collector.errors.get(_EXTERNAL_VIEW)
+    if refusal is not None and refusal.message.startswith(_SERVER_ERROR_PREFIX):
+        late = [name for name, error in errors.items() if _is_sidecar_timeout(error)]
+        errors |= dict.fromkeys(late, refusal)
+    state = build_state_from_errors(errors)
     identify_members_from_files(state.members, os.environ)
     # Only a member's file lists all members. Endpoints may be any of them.
-    if {"endpoints", OTHER_MEMBERS_KEY} <= invocation.explicit_flags.keys():
-        return diagnose_cluster(state)
-    return diagnose_endpoints(state)
+    knows_members = {"endpoints", OTHER_MEMBERS_KEY} <= invocation.explicit_flags.keys()
+    response = diagnose_cluster(state) if knows_members else diagnose_endpoints(state)
+    if late:
+        response.findings.append(ALL_SIDECARS_LATE)
+    return response
 
 
 def _drop_other_clusters(
@@ -340,7 +349,7 @@ def build_state_from_errors(errors: dict[str, Error]) -> ClusterState:
     members = []
     for number, (endpoint, error) in enumerate(errors.items(), 1):
         report = pb.MemberReport(id=number, name=endpoint)
-        if error.message.startswith("etcdserver: "):
+        if error.message.startswith(_SERVER_ERROR_PREFIX):
             # It responds, but cannot handle a login. On its own, that may only mean it is cut off.
             report.state = pb.MemberReport.CANDIDATE
             report.secondhand = len(errors) == 1 or "no leader" not in error.message

@@ -1,5 +1,5 @@
-"""Creates the reports for ``doctor`` from the status and metrics of members that run etcd, which
-cannot report on themselves."""
+"""Creates the reports for ``doctor`` from the status and metrics of members that cannot report on
+themselves, because they run etcd, or because their sidecar is not responding."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from typing import Final
 from kvorum.cli.ctl.async_helpers import ClusterConnections, run_with_connections
 from kvorum.cli.ctl.connection import TlsFlags, parse_endpoint_url
 from kvorum.cli.ctl.insight_client import mark_unreachable
-from kvorum.cli.ctl.metrics_scraper import compute_histogram_quantile
+from kvorum.cli.ctl.metrics_scraper import ScrapedMetrics, compute_histogram_quantile
 from kvorum.cli.ctl.top import (
     ALARM_PATTERN,
     FSYNC_METRIC,
@@ -21,6 +21,7 @@ from kvorum.cli.framework.argparser import Invocation
 from kvorum.client.errors import Error
 from kvorum.client.plan import Endpoint
 from kvorum.client.rpc_methods import MEMBER_LIST, RANGE
+from kvorum.net.urls import URL
 from kvorum.pb import etcdserverpb as etcdpb
 from kvorum.pb import insightpb as pb
 from kvorum.sidecar.insight.rules.cluster_state import (
@@ -31,24 +32,51 @@ from kvorum.sidecar.insight.rules.cluster_state import (
 from kvorum.sidecar.insight.rules.remediation import mark_never_started
 
 SAMPLE_INTERVAL_SECONDS: Final = 1.0
-"""The time between two samples, from which rates and latencies are computed. It is also the
-timeout for each member."""
+"""The time between two samples, from which rates and latencies are computed. With etcd, it is also
+the timeout for each member."""
 
 
-def probe_cluster_state(invocation: Invocation) -> ClusterState:
-    """Return reports on all members, based on two samples. Raises the client's errors if no server
-    lists the members."""
+class _ServerSampler(MemberMetricsSampler):
+    """Asks only the server processes. A member that reports its status is up, whatever else fails.
+    ``contact`` is the ID of the member at the invocation's only endpoint."""
+
+    def __init__(
+        self, invocation: Invocation, connections: ClusterConnections, contact: int
+    ) -> None:
+        super().__init__(invocation, connections)
+        self._contact = contact
+
+    def get_address(self, member: etcdpb.Member) -> str:
+        # The advertised address may be valid only in the member's container, or on its network.
+        if self._contact == member.ID:
+            return str(self._invocation["endpoints"][0])
+        return super().get_address(member)
+
+    async def _fetch_metrics(self, url: URL) -> ScrapedMetrics:
+        try:
+            return await super()._fetch_metrics(url)
+        except Error:
+            return ScrapedMetrics("")
+
+    async def _fetch_clock_offsets(self) -> None:
+        """Skip them, because they would come from a sidecar."""
+
+
+def probe_cluster_state(invocation: Invocation, *, is_etcd: bool) -> ClusterState:
+    """Return reports on all members, based on two samples. ``is_etcd`` describes the member at the
+    invocation's only endpoint. Raises the client's errors if it does not list the members."""
 
     async def sample_members(
         connections: ClusterConnections,
     ) -> tuple[MemberMetricsSampler, set[str]]:
         # This includes the login, which may take longer than the requests below.
-        await connections.transport.run(
+        listing = await connections.transport.run(
             connections.view.call(MEMBER_LIST, etcdpb.MemberListRequest())
         )
-        if "command-timeout" not in invocation.explicit_flags:
+        # A sidecar is usually late because its machine is busy, so the server needs more time, too.
+        if is_etcd and "command-timeout" not in invocation.explicit_flags:
             connections.view.timeout = SAMPLE_INTERVAL_SECONDS
-        sampler = MemberMetricsSampler(invocation, connections)
+        sampler = _ServerSampler(invocation, connections, listing.header.member_id)
         await asyncio.gather(sampler.sample_all(), asyncio.sleep(SAMPLE_INTERVAL_SECONDS))
         urls = list(sampler.latest)
         reads = asyncio.gather(
@@ -63,13 +91,13 @@ def probe_cluster_state(invocation: Invocation) -> ClusterState:
     samples = [
         sample for sample in sampler.latest.values() if isinstance(sample, MemberMetricsSample)
     ]
-    reports = [_build_member_report(member, sampler) for member in sampler.members]
+    reports = [_build_member_report(member, sampler, is_etcd) for member in sampler.members]
     committed = max((report.committed for report in reports), default=0)
-    for report in reports:
+    for member, report in zip(sampler.members, reports, strict=True):
         if not report.silence:
             is_leader = report.state == pb.MemberReport.LEADER
             report.behind = compute_lag(committed, report.applied, is_leader=is_leader)
-            report.confirmed = report.client_urls[0] in confirmed
+            report.confirmed = sampler.get_address(member) in confirmed
     revision = max((sample.status.header.revision for sample in samples), default=0)
     return ClusterState(reconcile_member_reports(reports), round(time.time() * 1000), revision)
 
@@ -92,14 +120,16 @@ async def _can_read_linearizably(
     return True
 
 
-def _build_member_report(member: etcdpb.Member, sampler: MemberMetricsSampler) -> pb.MemberReport:
-    url = member.clientURLs[0] if member.clientURLs else ""
+def _build_member_report(
+    member: etcdpb.Member, sampler: MemberMetricsSampler, is_etcd: bool
+) -> pb.MemberReport:
+    url = sampler.get_address(member)
     report = pb.MemberReport(
         id=member.ID,
         name=member.name or f"{member.ID:x}",
         client_urls=member.clientURLs,
         learner=member.isLearner,
-        release="etcd",
+        release="etcd" if is_etcd else "",
     )
     sample = sampler.latest.get(url)
     if sample is None:
@@ -133,7 +163,8 @@ def _fill_status_fields(report: pb.MemberReport, sample: MemberMetricsSample) ->
         report.quota = quota
     report.compacted = max(0, int(metrics.sum_samples("etcd_debugging_mvcc_compact_revision")))
     report.memory = int(metrics.sum_samples("process_resident_memory_bytes"))
-    report.started = round(metrics.sum_samples("process_start_time_seconds") * 1000)
+    if started := metrics.sum_samples("process_start_time_seconds"):
+        report.started = round(started * 1000)
     report.log_term, report.log_index = status.raftTerm, status.raftIndex
     for member, alarm in ALARM_PATTERN.findall("\n".join(status.errors)):
         report.cluster_alarms.add(member=int(member), name=alarm)
@@ -144,7 +175,7 @@ def _fill_rates_and_latencies(
 ) -> None:
     handled = "grpc_server_handled_total"
     calls = sample.metrics.sum_samples(handled) - before.metrics.sum_samples(handled)
-    report.calls = calls / (sample.time - before.time)
+    report.calls = max(0.0, calls) / (sample.time - before.time)
     # The CPU usage is omitted: etcd uses all cores, so 100% of one core is not a limit.
     for name, fraction in (("sync_p50", 0.5), ("sync_p99", 0.99)):
         latency = compute_histogram_quantile(before.metrics, sample.metrics, FSYNC_METRIC, fraction)
