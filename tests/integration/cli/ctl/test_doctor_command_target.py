@@ -13,7 +13,7 @@ from kvorum import embed
 from kvorum.cli.ctl.doctor.command_target import add_target_to_commands
 from kvorum.cli.ctl.local_member_defaults import OTHER_MEMBERS_KEY
 from kvorum.pb import insightpb as pb
-from kvorum.testing import Cluster, Factory
+from kvorum.testing import Factory
 from tests.e2e.ui.user_shell import AWKWARD, UserShell
 from tests.harness.polling import wait_for
 
@@ -43,14 +43,14 @@ def test_command_repeats_directory(tmp_path: Path) -> None:
         shell.run(wait_for_command(shell, f"{program} doctor", "resume"))
 
 
-def test_recover_gets_no_endpoints(kvorum_cluster: Cluster, tmp_path: Path) -> None:
-    """It works on the survivor's files, and refuses them."""
-    shell, (survivor, *others) = UserShell(tmp_path), kvorum_cluster.members
-    for member in others:
-        member.kill()
-    doctor = f"kvorumctl --endpoints {survivor.url} doctor || true"
-    advice = wait_for(lambda: re.search("`([^`]*recover)`", shell.run(doctor)), "the last resort")
-    assert advice[1] == "kvorumctl recover"
+def test_command_repeats_variable_that_only_doctor_had(
+    kvorum_factory: Factory, tmp_path: Path
+) -> None:
+    shell = UserShell(tmp_path)
+    with kvorum_factory.member(autopilot=True) as member:
+        program = f"ETCDCTL_ENDPOINTS={member.url} kvorumctl"
+        shell.run(f"{program} autopilot pause")
+        shell.run(wait_for_command(shell, f"{program} doctor", "resume"))
 
 
 def test_advice_to_start_names_directory() -> None:
@@ -60,10 +60,33 @@ def test_advice_to_start_names_directory() -> None:
     assert "`KVORUM_DIR='/srv/my data' kvorum up`" in diagnosis.findings[0].figures
 
 
-def test_command_for_another_machine_gets_no_directory():
-    text = "Run `kvorumctl doctor`, then `kvorumctl recover` on 10.0.0.2."
-    diagnosis = pb.DiagnoseResponse(findings=[pb.Finding(figures=text)])
-    invocation = Mock(explicit_flags={OTHER_MEMBERS_KEY: []})
-    add_target_to_commands(diagnosis, invocation, {"KVORUM_DIR": "/srv"})
-    expected = "Run `KVORUM_DIR=/srv kvorumctl doctor`, then `kvorumctl recover` on 10.0.0.2."
-    assert diagnosis.findings[0].figures == expected
+MANAGED = pb.MemberReport(name="n2", release="kvorum", managed=True, data_dir="/srv/n2/data")
+WITH_FLAGS = pb.MemberReport(name="n2", release="kvorum", client_urls=["http://10.0.0.2:2379"])
+SILENT = pb.MemberReport(name="n2", client_urls=["http://10.0.0.2:2379"])
+
+
+@pytest.mark.parametrize(
+    ("member", "command", "start"),
+    [
+        (MANAGED, "member token", "KVORUM_DIR=/srv/n2"),
+        (MANAGED, "recover", "KVORUM_DIR=/srv/n2"),
+        (WITH_FLAGS, "move-leader 1", "ETCDCTL_ENDPOINTS=http://10.0.0.2:2379"),
+        (WITH_FLAGS, "recover", "KVORUM_DIR=DIRECTORY"),  # it refuses endpoints
+        (SILENT, "doctor", "KVORUM_DIR=DIRECTORY"),
+    ],
+)
+@pytest.mark.parametrize("flags", [{OTHER_MEMBERS_KEY: []}, {"endpoints": ["10.0.0.1:2379"]}])
+def test_command_for_another_machine_names_that_member(
+    member: pb.MemberReport, command: str, start: str, flags: dict[str, object]
+) -> None:
+    command = f"kvorumctl {command}"
+    findings = [
+        pb.Finding(command=command, on="n2"),
+        pb.Finding(figures=f"Run `{command}` there.", on="n2"),
+        pb.Finding(figures=f"Run `{command}` on n2."),
+    ]
+    members = [pb.MemberReport(name="n1", managed=True), member]
+    diagnosis = pb.DiagnoseResponse(findings=findings, members=members)
+    add_target_to_commands(diagnosis, Mock(explicit_flags=flags), {"KVORUM_DIR": "/srv/n1"})
+    for finding in diagnosis.findings:
+        assert f"{start} {command}" in finding.command + finding.figures

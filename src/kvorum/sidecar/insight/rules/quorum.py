@@ -76,12 +76,16 @@ def _make_force_new_cluster_finding(
     reason = ", which has the most recent log" if len(survivors) > 1 else ""
     subject = "that machine is" if len(lost) == 1 else "those machines are"
     steps = f"run `{commands.RECOVER}` on {best.name}, which shows what may be lost."
-    if not best.has_tokens:
+    if not (best.managed or best.has_tokens):
         steps = (
-            f"stop all members, start {best.name} once with --force-new-cluster, and add new"
-            f" members. The latest writes may be lost. With embed.join, run `{commands.RECOVER}`"
-            " there instead."
+            f"stop all members, start {best.name} once with --force-new-cluster, and add the others"
+            " again with empty data directories. The latest writes may be lost."
         )
+        if not best.release:  # seen from outside, where it is unknown what manages the member
+            steps = (
+                f"run `{commands.RECOVER}` on {best.name}, unless you start the members with etcd's"
+                f" flags. In that case, {steps}"
+            )
     return pb.Finding(
         severity=pb.WARNING,
         fault=f"Only if {join_names(lost)} {is_or_are(len(lost))} permanently lost, rebuild the"
