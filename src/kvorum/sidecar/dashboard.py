@@ -94,6 +94,7 @@ class Dashboard:
             "cluster": "Kvorum" if DEFAULT_TOKEN_PATTERN.fullmatch(token) else token,
             "member": config.name,
             "mode": config.ui,
+            "endpoints": " ".join(map(str, config.advertise_client_urls)),
             "directory": "",
             "manager": manager.name.lower() if manager else "",
         }

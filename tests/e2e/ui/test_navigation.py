@@ -3,6 +3,7 @@ polling."""
 
 from __future__ import annotations
 
+import re
 from collections import Counter
 from collections.abc import Callable
 from datetime import timedelta
@@ -81,7 +82,8 @@ def test_shortcut_copies_full_command(open_tab: TabFactory) -> None:
     expect(page.get_by_role("button", name="kvorumctl member replace n2").first).to_be_visible()
     page.keyboard.press("c")
     expect(page.get_by_role("button", name="Copied")).to_be_visible()
-    assert page.evaluate("navigator.clipboard.readText()") == "kvorumctl member replace n2"
+    copied = page.evaluate("navigator.clipboard.readText()")
+    assert re.fullmatch(r"ETCDCTL_ENDPOINTS=\S+ kvorumctl member replace n2", copied)
 
 
 def test_overview_stays_current_with_one_request_per_second(open_tab: TabFactory) -> None:

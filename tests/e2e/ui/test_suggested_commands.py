@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ast
 import re
+import shlex
 import shutil
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -14,12 +15,15 @@ from typing import TYPE_CHECKING, Any
 from urllib.parse import quote
 
 import pytest
+from playwright.sync_api import expect
 
 from kvorum import Client, embed
 from kvorum.cli.ctl import doctor
 from kvorum.pb import insightpb as pb
 from kvorum.sidecar.dashboard import UI_DIRECTORY
 from kvorum.sidecar.insight.rules import commands as finding_commands
+from kvorum.testing import Factory
+from tests.e2e.ui.fake_responses import make_cluster_responses
 from tests.e2e.ui.test_ui_command import run_ui
 from tests.e2e.ui.user_shell import AWKWARD, UserShell
 from tests.harness.free_ports import free_port
@@ -37,6 +41,8 @@ KEYS = {
     "-'\\n\\x0a\\xff\\x5cx41": b"-'\\n\n\xff\\x41",
 }
 """Keys as the page writes them, and their bytes."""
+RESTORE_STEPS = {"restoreMember", "moveAway", "startMember", "joinAgain"}
+"""`test_restore_steps` runs these commands."""
 
 
 class Suggestions:
@@ -60,7 +66,7 @@ class Suggestions:
     def of_finding(self, name: str, *args: object) -> str:
         self.unused.discard(name)
         kind = getattr(finding_commands, name)
-        return str(self._evaluate("module.addDirectory(...args)", kind(*args) if args else kind))
+        return str(self._evaluate("module.addTarget(...args)", kind(*args) if args else kind))
 
 
 def _is_finding_command(name: str, value: object) -> bool:
@@ -82,7 +88,8 @@ def test_every_kind_of_command_works(
 ) -> None:
     shell, suggest = UserShell(tmp_path), Suggestions(open_tab().open("#/events"))
     archive = f"file://{tmp_path}/backups \\x41 {AWKWARD}"
-    start_member(host, shell, suggest.of_page("startWithBackups", archive))
+    directory = shlex.quote(host.member_dir.path)
+    start_member(host, shell, suggest.of_page("startWithBackups", archive, directory))
     with run_ui(KVORUM_DIR=host.member_dir.path) as link, closing(host.make_client()) as db:
         suggest.page = open_tab(link).open("#/events")
         suggest.page.get_by_text("KVORUM_DIR=").first.wait_for()
@@ -93,11 +100,12 @@ def test_every_kind_of_command_works(
         run_member_commands(shell, suggest, db)
         run_user_commands(shell, suggest, host)
     run_machine_commands(shell, suggest, host)
-    assert not suggest.unused, "run these commands in this test"
+    assert suggest.unused == RESTORE_STEPS, "run the other commands in this test"
 
 
 def start_member(host: SimulatedHost, shell: UserShell, command: str) -> None:
-    _, *args = shell.split(command)
+    words = shell.split(command)
+    args = words[words.index("kvorum") + 1 :]
     host.spawn_kvorum(*args, *host.flags)
     host.wait_for_line("is ready")
 
@@ -133,12 +141,13 @@ def run_backup_commands(shell: UserShell, suggest: Suggestions, archive: str) ->
     source = {"archive": archive, "signingKeys": re.findall("[0-9a-f]{64}", listing)}
     member = {"name": f"-{AWKWARD}", "peer_urls": ["http://127.0.0.1:2380"]}
     for command in (
-        suggest.of_page("restoreSnapshot"),
-        suggest.of_page("restoreLocal", source),
         suggest.of_page("restoreCluster", source, member, [member]),
+        suggest.of_page("restoreSnapshot", "new"),
+        suggest.of_page("restoreLocal", source, "new"),
     ):
         assert "Restored revision" in shell.run(command)
-        shutil.rmtree(shell.directory / "new")
+        for old in shell.directory.glob("new.old-*"):
+            shutil.rmtree(old)
 
 
 def run_space_commands(shell: UserShell, suggest: Suggestions, db: Client) -> None:
@@ -238,6 +247,55 @@ def test_advice_to_take_backups_names_the_directory(
     with run_ui(KVORUM_DIR=host.member_dir.path) as link:
         command = open_tab(link).open("#/backups").locator(".command code").inner_text()
     assert shell.split(command)[:3] == [f"KVORUM_DIR={host.member_dir.path}", "kvorum", "up"]
+
+
+def test_commands_reach_member_with_etcd_flags_and_not_the_default_cluster(
+    open_tab: Callable[..., DashboardTab], kvorum_factory: Factory, tmp_path: Path
+) -> None:
+    shell = UserShell(tmp_path)
+    with kvorum_factory.member() as member, kvorum_factory.member() as default:
+        shell.env["ETCDCTL_ENDPOINTS"] = default.url
+        with Client(member.url) as db, Client(default.url) as other:
+            first, last = (db.put("a", "this cluster") for _ in range(2))
+            for _ in range(2):
+                other.put("a", "another cluster")
+            suggest = Suggestions(open_tab(member.url).open("#/events"))
+            expect(suggest.page.locator(".command")).to_contain_text(f"on {member.name}")
+            assert "this cluster" in shell.run(suggest.of_page("getKey", "a"))
+            shell.run(suggest.of_finding("compact", last))
+            shell.run(f"kvorumctl get a --rev {first}")
+            assert "compacted" in shell.run(suggest.of_page("getKey", "a", str(first)), code=1)
+
+
+@pytest.mark.parametrize(
+    ("manager", "report", "expected"),
+    [
+        ("", {}, "ETCDCTL_ENDPOINTS=https://10.0.0.2:2379"),
+        ("up", {"managed": True, "data_dir": "/var/lib/kvorum/data"}, "KVORUM_DIR=/var/lib/kvorum"),
+        ("up", {"managed": True}, "KVORUM_DIR=DIRECTORY"),
+    ],
+)
+def test_command_for_another_machine_names_that_member(
+    open_tab: Callable[..., DashboardTab], manager: str, report: dict[str, object], expected: str
+) -> None:
+    tab, responses = open_tab(), make_cluster_responses(degraded=False)
+    finding = {"severity": "WARNING", "link": "#/space", "member": "n2", "on": "n2"}
+    findings = [
+        finding | {"rule": "a", "command": "kvorumctl top"},
+        finding | {"rule": "b", "figures": "Run `kvorumctl top` there."},
+        finding | {"rule": "c", "figures": "Run `kvorumctl top` on n2.", "on": ""},
+    ]
+    member = {"name": "n2", "client_urls": ["https://10.0.0.2:2379"], **report}
+    tab.mock_responses(
+        responses | {"insight/diagnose": {"findings": findings, "members": [member]}}
+    )
+    tab.context.add_init_script(
+        "addEventListener('readystatechange', () => {"
+        f" document.documentElement.dataset.manager = '{manager}'; }}, true)"
+    )
+    for fragment in ("#/", "#/space", "#/members/n2"):
+        shown = tab.open(fragment).locator("code", has_text="kvorumctl top")
+        expect(shown).to_have_text([f"{expected} kvorumctl top"] * 3)
 
 
 def test_pages_take_their_commands_from_one_module() -> None:

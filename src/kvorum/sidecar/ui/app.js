@@ -123,7 +123,7 @@ function ProxyGoneNotice({ error, dataAgeText }) {
       <header><h2>What to do</h2></header>
       <ul class="steps">
         <li>
-          <span><b>Run kvorumctl ui again,</b> with the same flags. It opens a new link.</span>
+          <span><b>Run kvorumctl ui again,</b> with the same login. It opens a new link.</span>
           <${Command} text=${commands.openDashboard()} />
         </li>
       </ul>
@@ -139,7 +139,7 @@ function LazyPage({ page }) {
       ({ Page }) => {
         loadedPages.value = { ...loadedPages.peek(), [page.path]: Page };
         // Everything has loaded, so reset the counter of `reload_on_error.js`.
-        if (history.state?.tried) history.replaceState(null, "");
+        if (history.state?.tried) history.replaceState({ ...history.state, tried: 0 }, "");
       },
       () => {
         setIsLate(true);

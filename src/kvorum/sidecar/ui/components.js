@@ -6,8 +6,8 @@ import { h } from "preact";
 import { useLayoutEffect, useRef } from "preact/hooks";
 
 import { clock } from "./queries.js";
-import { addDirectory } from "./commands.js";
-import { isLocalStore } from "./gateway.js";
+import { addTarget, isForOneMachine } from "./commands.js";
+import { isLocalStore, serverInfo } from "./gateway.js";
 import { hasZeroByte } from "./shell.js";
 import { decodeKey, formatShortTime, formatTimestamp, revealSpaces } from "./format.js";
 
@@ -151,11 +151,12 @@ const MAX_UNSCROLLED_CHARS = 40;
  */
 export function Command({ text: command, on: machine }) {
   if (hasZeroByte(command)) return html`<span class="command"><code class="quiet">No command can take a name with a zero byte.</code></span>`;
-  const text = addDirectory(command, machine);
-  const on = !isLocalStore && machine;
+  const text = addTarget(command, machine);
+  const on = !isLocalStore && (machine || (isForOneMachine(text) && serverInfo.member));
   const isCopied = copiedText.value === text;
   return html`<span class="command">
-    <code tabIndex=${text.length > MAX_UNSCROLLED_CHARS ? 0 : undefined}>${on && html`<span class="quiet">on ${on}</span>${"  "}`}${text}</code>
+    ${on && html`<span class="quiet machine">on ${on}</span>`}
+    <code tabIndex=${text.length > MAX_UNSCROLLED_CHARS ? 0 : undefined}>${text}</code>
     <button type="button" data-copy onClick=${() => copyToClipboard(text)}>
       ${isCopied ? "Copied" : "Copy"}<span class="unseen"> ${text}</span>
     </button>
@@ -164,10 +165,31 @@ export function Command({ text: command, on: machine }) {
 
 /**
  * Advice from a member, in which backticks enclose commands and file names.
- * @param {{ text?: string, on?: string }} props `on` is the machine on which to run the commands
+ * @param {{ text?: string, on?: string }} props `on` is the machine on which to run the commands, unless the text names one
  */
 export function AdviceText({ text = "", on }) {
-  return text.split(/`([^`]+)`/).map((part, index) => (index % 2 ? html`<code class="inline">${addDirectory(part, on)}</code>` : part));
+  return text.split(/`([^`]+)`/).map((part, index, parts) => {
+    if (index % 2 === 0) return part;
+    const machine = /^ on ([^ ,]*[^ ,.])/.exec(parts[index + 1] ?? "")?.[1] ?? on;
+    const command = addTarget(part, machine);
+    const needsMachine = !isLocalStore && !machine && isForOneMachine(command);
+    return html`<code class="inline">${command}</code>${needsMachine && ` on ${serverInfo.member}`}`;
+  });
+}
+
+/** @typedef {{ text: string, commands?: { text: string, on?: string }[] }} Step */
+
+/** Steps that must be followed in this order. @param {{ label: string, steps: Step[] }} props */
+export function Procedure({ label, steps }) {
+  return html`<ol class="procedure" aria-label=${label}>
+    ${steps.map(
+      ({ text, commands = [] }) =>
+        html`<li>
+          <p><${AdviceText} text=${text} /></p>
+          ${commands.map((command) => html`<p><${Command} ...${command} /></p>`)}
+        </li>`,
+    )}
+  </ol>`;
 }
 
 // ---- Inline charts ----

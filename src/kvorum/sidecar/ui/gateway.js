@@ -8,8 +8,8 @@ const REQUEST_TIMEOUT_SECONDS = 10;
 /** Timeout of a normal login in seconds. Without a quorum, a normal login never finishes. */
 const LOGIN_TIMEOUT_SECONDS = 4;
 
-/** The cluster and the member that serve this page, whether it may write, and what runs it. `directory` is quoted for a shell. */
-export const serverInfo = /** @type {{ cluster: string, member: string, mode: "read" | "write", directory: string, manager: "" | "up" | "join" | "local" }} */ (
+/** The cluster and the member that serve this page, whether it may write, and what runs it. `directory` is quoted for a shell, and spaces separate the `endpoints`. */
+export const serverInfo = /** @type {{ cluster: string, member: string, mode: "read" | "write", endpoints: string, directory: string, manager: "" | "up" | "join" | "local" }} */ (
   /** @type {unknown} */ (document.documentElement.dataset)
 );
 /** Whether this is a store of `embed.local`, which has no peers, certificates, users or archive. */
@@ -129,7 +129,7 @@ export async function callRpc(method, request = {}, { timeoutSeconds = REQUEST_T
     throw new RpcError(StatusCode.unavailable, "You can see this once the cluster has a majority again.");
   }
   // This may be the response to a request from before the login.
-  if (rpcError.isLoginRequired && sentToken === token && !isLoginRequired.peek()) logOut();
+  if (rpcError.isLoginRequired && sentToken === token && !isLoginRequired.peek()) dropLogin();
   throw rpcError;
 }
 
@@ -221,7 +221,8 @@ export async function logIn(name, password) {
   switchSession(body.token ?? "", { name, isGuest });
 }
 
-export function logOut() {
+/** Ask for a login again. The same user can then continue: see session.js. */
+export function dropLogin() {
   switchSession("", undefined);
 }
 

@@ -1,13 +1,15 @@
 // What "Find or run" finds. To add something, add a function to RESULT_PROVIDERS.
 
 import { getCachedResponse } from "./queries.js";
-import { RpcError, callRpc, isLocalStore, logOut, serverInfo, user } from "./gateway.js";
+import { RpcError, callRpc, isLocalStore, serverInfo, user } from "./gateway.js";
 import { hasLetterShortcuts, showShortcutHelp, toggleLetterShortcuts } from "./help.js";
 import { applyTheme, saveSetting } from "./theme.js";
-import { commands } from "./commands.js";
+import { commands, isForOneMachine } from "./commands.js";
 import { hasZeroByte } from "./shell.js";
 import { PAGES } from "./pages.js";
 import { buildUrl } from "./route.js";
+import { logOut } from "./session.js";
+import { buildRangeUrl, listReadableRanges } from "./pages/keys/range.js";
 import { decodeKey, encodeKey, formatCount, formatKeyCount, formatSize, revealSpaces } from "./format.js";
 
 /**
@@ -23,10 +25,10 @@ import { decodeKey, encodeKey, formatCount, formatKeyCount, formatSize, revealSp
 
 /** @typedef {(text: string) => PaletteResult[] | Promise<PaletteResult[]>} ResultProvider gets what was typed */
 
-/** @param {string} text @param {PaletteResult[]} all */
+/** Notes do not count, because they contain names that the user may be searching for as keys. @param {string} text @param {PaletteResult[]} all */
 function filterResults(text, all) {
   const searchText = text.toLowerCase();
-  return all.filter((item) => `${item.text} ${item.note ?? ""}`.toLowerCase().includes(searchText));
+  return all.filter((item) => item.text.toLowerCase().includes(searchText));
 }
 
 /** @type {ResultProvider} */
@@ -63,7 +65,24 @@ async function searchKeys(text, searchId) {
     return [...nodes.map(describeNode), ...(more ? [{ ...allKeys, note: `all ${formatCount(keys)} keys with this prefix` }] : [])];
   } catch (error) {
     if (!(error instanceof RpcError)) throw error;
-    return error.isDenied ? [] : [{ ...allKeys, note: "the search has failed: try it on the page Keys", isLastResort: true }];
+    if (error.isDenied) return searchOwnRanges(text);
+    return [{ ...allKeys, note: "the search has failed: try it on the page Keys", isLastResort: true }];
+  }
+}
+
+/** A user who may read only `shop/` cannot list the keys that start with `shop`. @param {string} text @returns {Promise<PaletteResult[]>} */
+async function searchOwnRanges(text) {
+  const how = { timeoutSeconds: SEARCH_TIMEOUT_SECONDS };
+  try {
+    const { roles = [] } = await callRpc("auth/user/get", { name: user.peek()?.name ?? "" }, how);
+    const ranges = listReadableRanges(await Promise.all(roles.map((role) => callRpc("auth/role/get", { role }, how))));
+    return ranges
+      .filter(({ key }) => decodeKey(key).startsWith(text))
+      .slice(0, MAX_KEY_RESULTS)
+      .map((range) => ({ group: "Keys", text: revealSpaces(decodeKey(range.key)), to: buildRangeUrl(range) }));
+  } catch (error) {
+    if (!(error instanceof RpcError)) throw error;
+    return [];
   }
 }
 
@@ -83,7 +102,8 @@ function findPermissionLinks(text) {
 /** @type {ResultProvider} */
 function findCommands(text) {
   if (!text.startsWith("/") || hasZeroByte(text)) return [];
-  const group = "Copy a command";
+  const needsMachine = !isLocalStore && isForOneMachine(commands.getPrefix(text));
+  const group = needsMachine ? `Copy a command to run on ${serverInfo.member}` : "Copy a command";
   return [
     { group, text: commands.getPrefix(text), note: "all keys with this prefix" },
     { group, text: commands.watchPrefix(text), note: "show changes as they happen" },
@@ -101,8 +121,8 @@ function findActions(text) {
   };
   return filterResults(text, [
     { group, text: "Show keyboard shortcuts", note: "?", run: showShortcutHelp },
-    { group, text: "Dark", note: "theme", run: makeThemeSetter("dark") },
-    { group, text: "Light", note: "theme", run: makeThemeSetter("light") },
+    { group, text: "Dark theme", run: makeThemeSetter("dark") },
+    { group, text: "Light theme", run: makeThemeSetter("light") },
     { group, text: "Use the system's theme", note: "light or dark", run: makeThemeSetter("") },
     { group, text: `Turn single-letter shortcuts ${hasLetterShortcuts() ? "off" : "on"}`, note: "", run: toggleLetterShortcuts },
     ...(user.value && !user.value.isProxied ? [{ group, text: "Log out", note: `${user.value.name} on ${serverInfo.cluster}`, run: logOut }] : []),

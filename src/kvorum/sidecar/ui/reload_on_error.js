@@ -25,7 +25,7 @@
       showProgress(`Part of this page failed to load. It reloads as soon as ${document.documentElement.dataset["member"]} responds.`);
       await new Promise((resolve) => setTimeout(resolve, 1000));
     } while (!(await isServed()));
-    history.replaceState({ tried: reloadCount + 1 }, "");
+    history.replaceState({ ...history.state, tried: reloadCount + 1 }, "");
     location.reload();
   };
 

@@ -64,7 +64,7 @@ export function buildUrlWithParams(overrides) {
  */
 export function navigate(to, { replace = false } = {}) {
   if (replace) {
-    history.replaceState(null, "", to);
+    history.replaceState(history.state, "", to);
     route.value = parseRoute();
   } else {
     location.hash = to;

@@ -4,13 +4,14 @@ import { useEffect } from "preact/hooks";
 
 import { clock, refetchQuery, useQuery } from "../queries.js";
 import { useDiagnosis } from "../findings.js";
-import { commands } from "../commands.js";
-import { AdviceText, Command, Notice, Section, SeverityIcon, Time, html } from "../components.js";
+import { commands, findDirectory } from "../commands.js";
+import { AdviceText, Command, Notice, Procedure, Section, SeverityIcon, Time, html } from "../components.js";
 import { DataState, Unknown } from "../data_state.js";
 import { serverInfo } from "../gateway.js";
 import { Table } from "../table.js";
 import { formatAge, formatSize, formatTimestamp, toNumber } from "../format.js";
 import { RestoreForm } from "./backups/restore_form.js";
+import { planSnapshotRestore } from "./backups/restore_steps.js";
 
 const POLL_INTERVAL_SECONDS = 30;
 const REQUEST = { contents: true };
@@ -75,22 +76,28 @@ function ArchiveContents({ response, hasFull }) {
 function Advice({ isPartial }) {
   const { manager } = serverInfo;
   const archive = "s3://bucket/prefix";
-  const [explanation, ...steps] = {
-    local: [
-      "Take snapshots regularly, for example with cron. To restore one, stop the store, and turn the snapshot into a new directory.",
-      commands.saveSnapshot(),
-      commands.restoreSnapshot(),
-    ],
+  if (manager === "local") return html`<${SnapshotAdvice} />`;
+  const directory = findDirectory(serverInfo.member);
+  const [explanation, command] = {
     join: [
       "If all instances pass these arguments to embed.join, one of them writes every change to an archive. With kvorum up --instances, they are --backup-to and --restore-from.",
       `backup_to="${archive}", restore_from="${archive}"`,
     ],
-    up: ["If you start all members with --backup-to, one of them writes every change to an archive.", commands.startWithBackups(archive)],
+    up: [
+      "Restart the members with --backup-to, one at a time. One of them then writes every change to an archive.",
+      directory ? commands.startWithBackups(archive, directory) : `--backup-to ${archive}`,
+    ],
     "": ["If you add this flag to all members, one of them writes every change to an archive.", `--backup-to ${archive}`],
   }[manager];
-  const title = manager === "local" ? "This store takes no backups by itself" : `No member ${isPartial ? "that responds " : ""}takes backups`;
-  return html`<${Notice} severity="UNKNOWN" title=${title} explanation=${explanation}>
-    ${steps.map((text) => html`<p><${Command} text=${text} /></p>`)}
+  return html`<${Notice} severity="UNKNOWN" title=${`No member ${isPartial ? "that responds " : ""}takes backups`} explanation=${explanation}>
+    <p><${Command} text=${command} /></p>
+  <//>`;
+}
+
+function SnapshotAdvice() {
+  return html`<${Notice} severity="UNKNOWN" title="This store takes no backups by itself" explanation="Take snapshots regularly, for example with cron.">
+    <p><${Command} text=${commands.saveSnapshot()} /></p>
+    <${Section} title="To restore a snapshot"><${Procedure} label="Steps to restore" steps=${planSnapshotRestore()} /><//>
   <//>`;
 }
 

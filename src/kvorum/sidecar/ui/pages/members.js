@@ -102,7 +102,7 @@ function MemberComparison({ members, chosen, findings, now }) {
 /** @param {{ finding: pb.Finding }} props */
 function Advice({ finding: { severity, fault, figures, command, on } }) {
   return html`<li>
-    <span><${SeverityIcon} severity=${severity ?? "SOUND"} /> <b>${fault}</b> <${AdviceText} text=${figures} /></span>
+    <span><${SeverityIcon} severity=${severity ?? "SOUND"} /> <b>${fault}</b> <${AdviceText} text=${figures} on=${command ? undefined : on} /></span>
     ${command && html`<${Command} text=${command} on=${on} />`}
   </li>`;
 }

@@ -38,7 +38,7 @@ function SpaceFindings() {
     <ul class="steps">
       ${findings.map(
         ({ severity, fault, figures, command, on }) => html`<li>
-          <span><${SeverityIcon} severity=${severity} /> <b>${fault}</b> <${AdviceText} text=${figures} /></span>
+          <span><${SeverityIcon} severity=${severity} /> <b>${fault}</b> <${AdviceText} text=${figures} on=${command ? undefined : on} /></span>
           ${command && html`<${Command} text=${command} on=${on} />`}
         </li>`,
       )}

@@ -1,12 +1,11 @@
-// The times that can be restored, and the command to do it.
+// The times that can be restored, and the steps to do it.
 
 import { clock } from "../../queries.js";
-import { commands } from "../../commands.js";
-import { AdviceText, Command, SeverityIcon, html } from "../../components.js";
+import { Procedure, SeverityIcon, html } from "../../components.js";
 import { Unknown } from "../../data_state.js";
-import { serverInfo } from "../../gateway.js";
 import { buildUrlWithParams, navigate, route } from "../../route.js";
-import { formatList, formatTimestamp, toNumber } from "../../format.js";
+import { formatTimestamp, toNumber } from "../../format.js";
+import { planRestore } from "./restore_steps.js";
 
 /** @typedef {{ from: number, to: number }} Period */
 
@@ -40,7 +39,7 @@ export function RestoreForm({ reports, timelines, members }) {
     </div>
     <div role="status">${error && html`<p class="step"><${SeverityIcon} severity="WARNING" /> ${error}</p>`}</div>
     ${!text && !isCurrent && html`<p class="step"><${SeverityIcon} severity="WARNING" /> Writes after ${formatTimestamp(to)} cannot be restored.</p>`}
-    ${!error && html`<${RestoreCommand} source=${source} members=${members} />`}`;
+    ${!error && html`<${RestoreSteps} source=${source} members=${members} />`}`;
 }
 
 /** Of older times, only the full backups are left. @param {pb.BackupTimeline} timeline @returns {Period[]} */
@@ -82,35 +81,9 @@ function describeArchive(reports, timelines) {
 }
 
 /** @param {{ source: import("../../commands.js").RestoreSource, members: pb.MemberReport[] }} props */
-function RestoreCommand({ source, members }) {
-  const voters = members.filter(({ learner }) => !learner);
-  const own = voters.find(({ name }) => name === serverInfo.member) ?? voters[0];
-  if (!own) return html`<${Unknown}>The command needs the list of members, which has not arrived yet.<//>`;
-  const [command, explanation] = planRestore(source, own, voters);
-  return html`<p class="step"><${Command} text=${command} /></p>
-    <p class="quiet">
-      <${AdviceText} text=${explanation} /> ${source.isEncrypted && "The backups are encrypted: backup.key is the file with your private key. "}
-      ${source.archive.includes("<hidden>") && "Replace <hidden> with the secret part of the archive's URL."}
-    </p>`;
-}
-
-/**
- * Return the command, and what it creates. Both depend on what runs the members.
- * @param {import("../../commands.js").RestoreSource} source @param {pb.MemberReport} own @param {pb.MemberReport[]} voters
- */
-function planRestore(source, own, voters) {
-  // embed.join cannot use the result of a plain restore, but it can grow from a local store.
-  if (serverInfo.manager === "join") {
-    return [commands.restoreLocal(source), "This creates a store with one member in the directory `new`. embed.local opens it, and embed.join can grow it into a cluster. "];
-  }
-  if (serverInfo.manager === "up") {
-    const steps = `Stop all members, replace ${own.name}'s directory \`data\` with it, start ${own.name}, and let any others join again. `;
-    return [commands.restoreCluster(source, own, [own]), `This creates the directory \`new\`, for a cluster of only ${own.name}. ${steps}`];
-  }
-  const names = formatList(voters.map(({ name = "" }) => name));
-  const result =
-    voters.length > 1
-      ? `This restores nothing yet, but prints one command each for ${names}, so that all get the same data. Each creates the directory \`new\` on its machine.`
-      : `This creates the directory \`new\` for ${names}.`;
-  return [commands.restoreCluster(source, own, voters), `${result} Stop the old cluster before you start a member with it. `];
+function RestoreSteps({ source, members }) {
+  const steps = planRestore(source, members);
+  if (!steps) return html`<${Unknown}>The steps need the list of members, which has not arrived yet.<//>`;
+  return html`<p class="step quiet">Copy all steps first, because this page is unavailable while the members are stopped.</p>
+    <${Procedure} label="Steps to restore" steps=${steps} />`;
 }

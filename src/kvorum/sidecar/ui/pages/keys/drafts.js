@@ -3,8 +3,6 @@
 
 import { signal } from "@preact/signals";
 
-import { user } from "../../gateway.js";
-
 /**
  * @typedef {object} Draft
  * @property {pb.KeyVersion} [base] the version that saving would replace, unless there is no such key
@@ -33,15 +31,6 @@ export function updateDraft(name, changes) {
 export function discardDraft(name) {
   drafts.value = new Map([...drafts.peek()].filter(([key]) => key !== name));
 }
-
-/** Who has written the drafts, unless authentication was disabled. @type {string | undefined} */
-let owner;
-
-user.subscribe((current) => {
-  if (!current) return;
-  if (owner !== undefined && owner !== current.name) drafts.value = new Map();
-  owner = current.name;
-});
 
 addEventListener("beforeunload", (event) => {
   if (drafts.peek().size) event.preventDefault();

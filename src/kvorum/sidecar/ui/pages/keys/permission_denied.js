@@ -6,9 +6,8 @@ import { user } from "../../gateway.js";
 import { commands } from "../../commands.js";
 import { Command, Notice, SeverityIcon, html } from "../../components.js";
 import { DataState } from "../../data_state.js";
-import { buildUrl } from "../../route.js";
 import { decodeKey, formatList, revealSpaces } from "../../format.js";
-import { KeyRangeText, classifyRange, overlapsPrefix } from "./range.js";
+import { KeyRangeText, buildRangeUrl, classifyRange, listReadableRanges, overlapsPrefix } from "./range.js";
 import { KeyTree } from "./tree.js";
 
 /** @typedef {import("./range.js").KeyRange} KeyRange */
@@ -41,9 +40,7 @@ function useOwnPermissions() {
   const states = useQueries("auth/role/get", roles.map((role) => ({ role })), POLL_INTERVAL_SECONDS);
   const missing = [account, ...states].find(({ response }) => !response);
   if (missing) return { rpcError: missing.rpcError };
-  const permissions = states.flatMap(({ response }) => response?.perm ?? []).filter(({ permType: kind }) => kind !== "WRITE");
-  const distinct = new Map(permissions.map(({ key, range_end: end }) => [`${key} ${end}`, { key, range_end: end }]));
-  return { response: { roles, readable: [...distinct.values()] } };
+  return { response: { roles, readable: listReadableRanges(states.map(({ response = {} }) => response)) } };
 }
 
 /** @param {{ prefix: string, roles: string[], readable: KeyRange[] }} props */
@@ -70,9 +67,3 @@ function explainDenial(name, roles, prefix) {
   return `User ${name} has the roles ${formatList(roles)}. ${roles.length === 2 ? "Neither" : "None"} of them includes ${what}.`;
 }
 
-/** @param {KeyRange} range */
-function buildRangeUrl(range) {
-  const kind = classifyRange(range);
-  const name = decodeKey(range.key);
-  return buildUrl("keys", { k: kind === "key" ? name : undefined, below: kind === "prefix" ? name : undefined });
-}

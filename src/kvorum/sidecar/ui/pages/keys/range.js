@@ -2,6 +2,7 @@
 
 import { html } from "../../components.js";
 import { decodeKey, encodeKey, revealSpaces } from "../../format.js";
+import { buildUrl } from "../../route.js";
 
 /** @typedef {{ key?: string, range_end?: string }} KeyRange in base64, as in a request */
 
@@ -25,6 +26,20 @@ export function classifyRange({ key = "", range_end: end }) {
 export function overlapsPrefix({ key = "", range_end: end = "" }, prefixText) {
   const [start, stop, prefix] = [atob(key), atob(end), atob(encodeKey(prefixText))];
   return start.startsWith(prefix) || (start < prefix && (stop === OPEN_END || prefix < stop));
+}
+
+/** Return the ranges that some roles allow reading. @param {pb.Calls["auth/role/get"][1][]} roles @returns {KeyRange[]} */
+export function listReadableRanges(roles) {
+  const permissions = roles.flatMap(({ perm = [] }) => perm).filter(({ permType: kind }) => kind !== "WRITE");
+  const distinct = new Map(permissions.map(({ key, range_end: end }) => [`${key} ${end}`, { key, range_end: end }]));
+  return [...distinct.values()];
+}
+
+/** @param {KeyRange} range */
+export function buildRangeUrl(range) {
+  const kind = classifyRange(range);
+  const name = decodeKey(range.key);
+  return buildUrl("keys", { k: kind === "key" ? name : undefined, below: kind === "prefix" ? name : undefined });
 }
 
 /** @param {{ range: KeyRange }} props */
