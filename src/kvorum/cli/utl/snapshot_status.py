@@ -47,6 +47,7 @@ def _compute_snapshot_status(source: SourceDatabase) -> list[OutputField]:
             crc = extend_crc(crc, chunk)
             if bucket is Bucket.KEY:
                 keys.add_records(chunk)
+    keys.live.discard(b"")  # the record with which a restore raises the revision
     version = (source.view.get(Bucket.META, b"storageVersion") or b"").decode()
     return [
         OutputField("Hash", "hash", "hash", crc, f"{crc:x}"),

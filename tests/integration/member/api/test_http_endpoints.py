@@ -22,6 +22,7 @@ from kvorum.config import ServerConfig, make_config, parse_urls
 from kvorum.http2.server.http_messages import HttpRequest, HttpResponse
 from kvorum.http2.server.path_normalization import decode_path_for_routing
 from kvorum.member.api.http.service import HttpService, parse_host_header
+from kvorum.member.mvcc.index.layered_index import LayeredIndex
 from kvorum.member.mvcc.store import OperationCounters
 from kvorum.member.server.server import Server
 from kvorum.pb import etcdserverpb as pb
@@ -70,7 +71,7 @@ class FakeHealthCheckedServer:
         self.insight = SimpleNamespace(serve_dashboard_file=None)
         self.store = SimpleNamespace(
             get=self.get_key,
-            index={"a": 1},
+            index=LayeredIndex(),
             rev=5,
             compact_rev=-1,
             compactions=[],

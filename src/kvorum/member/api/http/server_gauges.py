@@ -84,7 +84,8 @@ def _sample_alarms(server: Server, seen: Samples) -> Samples:
 
 def _bind_store_metrics(telemetry: MemberMetricGroups, server: Server) -> None:
     metrics, store, backend = telemetry.mvcc, server.state.store, server.state.backend
-    metrics.keys.set_function(lambda: len(store.index))
+    # The index also has the record without a key, with which a restore raises the revision.
+    metrics.keys.set_function(lambda: len(store.index) - store.index.count(b"", b""))
     metrics.revision.set_function(lambda: store.rev)
     metrics.puts.set_function(lambda: store.operations.puts)
     metrics.put_bytes.set_function(lambda: store.operations.put_bytes)
