@@ -84,14 +84,16 @@ function restoreInPlace(path, restore) {
  * @property {string} archive
  * @property {string} [at] a time or a revision. Without it, the command restores the newest state
  * @property {boolean} [isEncrypted]
+ * @property {boolean} [hasKeyFromSecret] whether the secret of embed.join decrypts the backups
  * @property {string[]} [signingKeys]
  */
 
 /** @param {RestoreSource} source @param {string} dataDir quoted */
-function listRestoreFlags({ at, isEncrypted, signingKeys = [] }, dataDir) {
+function listRestoreFlags({ at, isEncrypted, hasKeyFromSecret, signingKeys = [] }, dataDir) {
+  const key = hasKeyFromSecret ? ["--secret-file", "cluster.secret"] : ["--identity", "backup.key"];
   return [
     ...(at ? ["--at", quote(at)] : []),
-    ...(isEncrypted ? ["--identity", "backup.key"] : []),
+    ...(isEncrypted ? key : []),
     ...(signingKeys.length ? ["--signed-by", quote(signingKeys.join(","))] : []),
     ...["--data-dir", dataDir],
   ];

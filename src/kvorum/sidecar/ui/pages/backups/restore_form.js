@@ -77,7 +77,12 @@ function describeArchive(reports, timelines) {
   const active = reports.find(({ taking }) => taking) ?? reports.find(({ archive }) => archive);
   // An archive has several keys once a cluster was restored from it, and a restore does not choose among them.
   const signingKeys = [...new Set([...reports.map((report) => report.signing_key ?? ""), ...timelines.flatMap(({ keys = [] }) => keys)])];
-  return { archive: active?.archive ?? "", isEncrypted: reports.some(({ encrypted }) => encrypted), signingKeys: signingKeys.filter(Boolean) };
+  return {
+    archive: active?.archive ?? "",
+    isEncrypted: reports.some(({ encrypted }) => encrypted),
+    hasKeyFromSecret: reports.some((report) => report.can_decrypt),
+    signingKeys: signingKeys.filter(Boolean),
+  };
 }
 
 /** @param {{ source: import("../../commands.js").RestoreSource, members: pb.MemberReport[] }} props */

@@ -97,10 +97,11 @@ function planMoves(text, members) {
 }
 
 /** Say what the user must supply for the restore command. @param {RestoreSource} source @param {pb.MemberReport[]} members whose directory it names */
-function describeNeeds({ archive, isEncrypted }, ...members) {
+function describeNeeds({ archive, isEncrypted, hasKeyFromSecret }, ...members) {
+  const key = hasKeyFromSecret ? "cluster.secret is a file with the cluster's secret" : "backup.key is the file with your private key";
   return [
     archive.startsWith("file:") ? "" : "Export the archive's credentials first.",
-    isEncrypted ? "The backups are encrypted: backup.key is the file with your private key." : "",
+    isEncrypted ? `The backups are encrypted: ${key}.` : "",
     archive.includes("<hidden>") ? "Replace <hidden> with the secret part of the archive's URL." : "",
     describeUnknownDirectories(members),
   ].join(" ");
