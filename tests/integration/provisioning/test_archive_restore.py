@@ -44,7 +44,7 @@ START = 1_700_000_000
 @pytest.fixture(autouse=True)
 def _ignore_clock_revision(monkeypatch: pytest.MonkeyPatch) -> None:
     """Then each restore starts exactly `REVISION_BUMP` above the archive's highest revision."""
-    monkeypatch.setattr(first_revision, "_get_clock_revision", lambda *_: 0)
+    monkeypatch.setattr(first_revision._Clock, "get_revision", lambda *_: 0)
 
 
 class History:

@@ -14,8 +14,8 @@ from kvorum.backup.lineage import REVISION_BUMP
 
 WRITES_PER_SECOND = 90_000
 START = 1_800_000_000.0
-LONG_REVISION = int(START - 1_577_836_800 - 86400) * 1_000_000
-"""Where 1.0.0rc1 has continued a day earlier."""
+LONG_REVISION = int(START - 1_577_836_800) * 1_000_000 + 3 * REVISION_BUMP
+"""Where 1.0.0rc1 has continued after three recoveries."""
 
 
 @pytest.fixture
