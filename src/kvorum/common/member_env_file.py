@@ -29,8 +29,9 @@ UNFINISHED_RESTORE_FILE: Final = "restore.unfinished"
 """Exists from the start of ``kvorumutl restore-local`` until it has succeeded."""
 # Most processes use neither pattern, so `re` compiles them on demand.
 _ASSIGNMENT: Final = r"""(?mx)
-    ^[ \t]* (?:export[ \t]+)? (?P<name>\w+) [ \t]*=[ \t]*
-    (?: (?P<shell> "(?:[^"\\]|\\[\s\S])*" | '[^']*' (?:(?:\\'|"'") '[^']*')* )
+    ^[ \t]* (?:export[ \t]+)? (?P<name>\w+) [ \t]*= (?:[ \t]+(?!\#))?
+    (?: "(?P<escaped>(?:[^"\\]|\\[\s\S])*)"
+      | (?P<shell> '[^']*' (?:(?:\\'|"'") '[^']*')* )
       | (?P<quote>["']) (?P<quoted>.*?) (?P=quote)
       | (?P<plain>.*?) )
     (?:[ \t]+\#.*)? [ \t]*$
@@ -76,6 +77,8 @@ def read_env_file(path: str) -> dict[str, str]:
 
 
 def _unquote(assignment: re.Match[str]) -> str:
+    if text := assignment["escaped"]:
+        return re.sub(r'\\(?:([$`"\\])|\n)', r"\1", text)  # shlex knows only two of these
     if word := assignment["shell"]:
         return shlex.split(word)[0]
     return assignment["quoted"] or assignment["plain"] or ""

@@ -67,7 +67,10 @@ def test_env_file_is_read_like_a_shell(tmp_path: Path) -> None:
         ('"first\n# second\nC=third"', "first\n# second\nC=third"),
         ("""'{\n  "key": "a\\nb"\n}'""", '{\n  "key": "a\\nb"\n}'),
         (r"'it'\''s'", "it's"),
+        ('"a\\$b\\`\\\nc\\d"', "a$b`c\\d"),
         ('""', ""),
+        ("  # note", ""),
+        ("#a", "#a"),
         # As members have saved them, which no shell could read.
         (r'{"key": "a\nb"}', r'{"key": "a\nb"}'),
         ("it's#a\\", "it's#a\\"),
