@@ -20,7 +20,13 @@ REFUSAL_PREFIX: Final = "no cluster was created, because "
 _BINARY: Final = re.compile("[\x00-\x08\x0e-\x1f\udc80-\udcff]")
 """What `os.fsdecode` makes of random bytes, but not of text."""
 _FORBIDDEN: Final = {r"\$": "a dollar sign", "[{}]": "a brace", r"\s": "whitespace"}
-_PLACEHOLDER: Final = re.compile(r"\$\(.+\)|\$\{.+\}|\{\{.+\}\}|^\$[A-Z_]+$")
+_PLACEHOLDER: Final = re.compile(r"\$\(.+\)|\$\{.+\}|\{\{.+\}\}|^\$ANSIBLE_VAULT;")
+_VARIABLE: Final = re.compile(r"\$(?:[A-Z_][A-Z\d_]*|[a-z]+_[a-z\d_]+)")
+_REFERENCE: Final = re.compile(
+    r"%\w+%|<[\w-]+>|ENC\[.+\]|[a-z]+://.+|vault:.+|(?:/[a-z._-]+){2,}[a-z\d._-]*"
+)
+"""The placeholders of Windows and of tutorials, what sops has not decrypted, the address of a
+secret in a password manager, and a path that is not mounted. No random text has these forms."""
 
 
 def find_secret_problem(name: str, secret: str | bytes) -> str:
@@ -33,14 +39,16 @@ def find_secret_problem(name: str, secret: str | bytes) -> str:
     for pattern, found in _FORBIDDEN.items():
         if re.search(pattern, text):
             return f"{name} contains {found}"
-    # Base64 can start with a slash, so the look of a path proves nothing.
+    if _REFERENCE.fullmatch(text):
+        return f"{name} is a placeholder or a reference"
+    # Base64 can start with a slash, so that alone proves nothing.
     return f"{name} is the path of a file" if os.path.exists(os.path.expanduser(text)) else ""
 
 
 def find_password_problem(name: str, password: str) -> str:
     """Like `find_secret_problem`, but people choose passwords with spaces and dollar signs, and
     short ones that may happen to be a file's name."""
-    if _PLACEHOLDER.search(password):
+    if _PLACEHOLDER.search(password) or _VARIABLE.fullmatch(password):
         return f"{name} contains a variable, a command or a template"
     is_path = "/" in password and os.path.isfile(os.path.expanduser(password))
     return f"{name} is the path of a file" if is_path else ""
