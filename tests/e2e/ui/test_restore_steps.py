@@ -148,6 +148,7 @@ def test_three_instances_of_join(open_tab: TabFactory, tmp_path: Path) -> None:
                 data_dir=tmp_path / f"{AWKWARD}{number}",
                 backup_to=f"file://{archive}",
                 restore_from=f"file://{archive}",
+                encrypt_backups=True,
                 timeout=2 * HANG_SECONDS,
             )
 
@@ -166,6 +167,7 @@ def test_three_instances_of_join(open_tab: TabFactory, tmp_path: Path) -> None:
         shell.run(f"{program} backup now --command-timeout=60s")
         stop, *steps, start = read_steps(open_tab, directory, "restore-join")
         assert stop.text.startswith("Stop all instances")
+    (shell.directory / "cluster.secret").write_text(CLUSTER_SECRET)
     for step in steps:
         for command in step.commands:
             shell.run(command)

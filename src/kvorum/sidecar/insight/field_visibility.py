@@ -71,7 +71,7 @@ FIELD_VISIBILITY: Final[Mapping[str, _FieldVisibility]] = {
     "insightpb.Link": _FieldVisibility("member url reached error connected quiet live"),
     "insightpb.Alarm": _FieldVisibility("member name"),
     "insightpb.BackupReport": _FieldVisibility(
-        "member name taking rank newest full tested waiting encrypted archived",
+        "member name taking rank newest full tested waiting encrypted can_decrypt archived",
         root="archive signing_key full_name",
         masked="errors damage",
     ),
