@@ -145,6 +145,7 @@ def delete_and_compare(client: GrpcClient, content: Content, rng: random.Random)
     client.call(COMPACT, revision=revision, physical=True)
 
 
+@pytest.mark.interpreted_only
 @pytest.mark.parametrize("command", ["snapshot save", "migrate", "restore"])
 @pytest.mark.parametrize("ending", ["anywhere", "leaf", "branch"])
 def test_etcd_deletes_revokes_and_compacts(

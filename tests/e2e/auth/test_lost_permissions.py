@@ -376,6 +376,7 @@ async def test_snapshot_ends_with_the_root_role(tmp_path: Path, is_revoked: bool
 
 
 @pytest.mark.slow
+@pytest.mark.interpreted_only
 @pytest.mark.parametrize("in_snapshot", [False, True], ids=["log", "snapshot"])
 @pytest.mark.parametrize("name", CHANGES)
 @async_test
