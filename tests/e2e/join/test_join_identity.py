@@ -14,7 +14,7 @@ from tests.e2e.join.moves import (
     create_on_loopback,
     wait_for_members,
 )
-from tests.e2e.up.bad_year import recover_as_advised
+from tests.e2e.up.bad_year import run_advised_recovery
 from tests.e2e.up.writer_processes import (
     WriterAppProcess,
     WriterFactory,
@@ -111,7 +111,7 @@ def test_moved_survivor_is_recovered(writer_factory: WriterFactory) -> None:
         writer.delete_data()
     for writer in writers:
         writer.start()
-    recover_as_advised(survivor.member_dir)
+    run_advised_recovery(survivor.member_dir)
     for writer in writers:
         assert written <= writer.fetch_keys()
     wait_for_members(writers)

@@ -47,7 +47,7 @@ def test_stores_and_restores_are_ignored(
 def test_files_of_the_user_are_never_ignored(tmp_path: Path) -> None:
     (tmp_path / "data.csv").touch()
     (member_dir := MemberDir(str(tmp_path))).create()
-    for path in map(Path, vars(member_dir).values()):
+    for path in sorted(map(Path, vars(member_dir).values()), reverse=True):  # files first
         if path != tmp_path:
             path.parent.mkdir(exist_ok=True)
             path.touch()

@@ -117,11 +117,16 @@ def raise_quota_as_advised(member_dir: MemberDir) -> None:
 
 def recover_as_advised(member_dir: MemberDir) -> int:
     """Return the revision up to which nothing may be lost."""
+    return find_number(r"at least revision (\d+)", run_advised_recovery(member_dir))
+
+
+def run_advised_recovery(member_dir: MemberDir) -> str:
+    """Return the output. It names no revision if the member has only served for a second."""
     wait_for_advice(member_dir, "`[^`]*kvorumctl recover`")
     assert "add --yes" in run_ctl(member_dir, "kvorumctl recover", code=5)
     output = run_ctl(member_dir, "kvorumctl recover --yes")
     print(output)
-    return find_number(r"at least revision (\d+)", output)
+    return output
 
 
 def wait_until_backed_up(member_dir: MemberDir, traffic: Traffic) -> int:

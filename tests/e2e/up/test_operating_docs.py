@@ -16,6 +16,7 @@ import yaml
 
 import kvorum
 import kvorum.cli.up
+import kvorum.embed.app
 import kvorum.provisioning
 from tests.e2e.up.bad_year import back_up_now
 from tests.harness.doc_sections import read_command_blocks, read_first_column
@@ -36,7 +37,7 @@ def read_sources(directory: Path) -> str:
 
 
 def test_troubleshooting_messages_exist_in_source() -> None:
-    packages = kvorum.cli.up, kvorum.provisioning
+    packages = kvorum.cli.up, kvorum.embed.app, kvorum.provisioning
     sources = "".join(read_sources(Path(package.__path__[0])) for package in packages)
     documented = read_first_column(TROUBLESHOOTING_PAGE, "`kvorum up` fails")
     assert len(documented) > 10

@@ -71,7 +71,7 @@ def test_join_is_recovered_during_change_of_secret(
     reason = f"{outdated.address} is not responding, and {emptied.address} has an empty data dir"
     for writer in survivor, emptied:
         writer.wait_for_text(reason)
-    wait_for_advice(emptied.member_dir, f"{reason}.*`kvorumctl recover` on {survivor.address}")
+    wait_for_advice(emptied.member_dir, f"{reason}.* kvorumctl recover` on {survivor.address}")
 
     kills = 12 if pytestconfig.getoption("long") else 2
     kill_recoveries(survivor.member_dir, random.Random(get_session_seed()), kills)
