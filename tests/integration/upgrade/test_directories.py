@@ -278,6 +278,7 @@ COMPATIBLE_CHANGES = {
     MARKER_FILE,
     "kvorum.yaml: feature-gates",
     f"data/{DATABASE_PATH}: checksums: version",
+    "data/member/manifest: is_forced",
     "data/member/manifest: lease_epoch",
 }
 """What was added or removed since the newest samples. Only list what both their release and this
