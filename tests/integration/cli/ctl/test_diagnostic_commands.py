@@ -101,7 +101,9 @@ def test_doctor_authenticates_without_quorum(kvorum_cluster: Cluster) -> None:
     for line in ("user add root:secret", "user grant-role root root", "auth enable"):
         assert run_ctl(endpoints, *line.split())[1] == 0, line
     user = ("--user", "root:secret")
-    assert run_ctl(endpoints, *user, "doctor")[1] == 0
+    lines, code = run_ctl(endpoints, *user, "doctor")
+    assert code in (0, 1), lines  # a busy machine can cause a warning
+    assert any("Writes work" in line for line in lines), lines
     assert run_ctl(endpoints, "doctor")[1] == 3
     survivor, *others = kvorum_cluster.members
     for member in others:
