@@ -21,9 +21,9 @@ from playwright.sync_api import Browser
 
 from bench.process_usage import read_cpu_usage
 from kvorum import Client, embed
+from kvorum._toolkit.task_queue.messages import Message
+from kvorum._toolkit.task_queue.publisher import Publisher
 from kvorum.recipes import Queue
-from kvorum.recipes.task_queue.messages import Message
-from kvorum.recipes.task_queue.publisher import Publisher
 from kvorum.testing import Factory
 from tests.e2e.ui.browser import DashboardTab, launch_chromium
 from tests.e2e.ui.test_ui_command import run_ui

@@ -9,7 +9,7 @@ from tests.harness.user_project import ROOT
 
 PACKAGE = ROOT / "src" / "kvorum"
 STARTER = re.compile(r"\b(create_task|ensure_future|run_coroutine_threadsafe|Task|Thread|Timer)\(")
-EXEMPT = ("client/", "recipes/", "integrations/", "cli/ctl/", "common/supervision.py")
+EXEMPT = ("_toolkit/", "client/", "recipes/", "integrations/", "cli/ctl/", "common/supervision.py")
 """The client and the command-line client have no member's log to write to."""
 
 RESULT_IS_READ = {

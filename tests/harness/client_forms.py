@@ -16,11 +16,11 @@ from concurrent.futures import Future
 from contextlib import asynccontextmanager
 from typing import Any, Self
 
-from kvorum import AsyncClient, Client, client, recipes
+from kvorum import AsyncClient, Client, _toolkit, client, recipes
 
 # The client imports most modules on first use. pytest rewrites their assertions, and before Python
 # 3.11.5, `ast.parse` can fail if several threads do that at once (cpython#106905).
-for _package in (client, recipes):
+for _package in (client, _toolkit, recipes):
     for _module in pkgutil.walk_packages(_package.__path__, f"{_package.__name__}."):
         if ".aio." in _module.name or ".blocking." in _module.name:
             importlib.import_module(_module.name)

@@ -102,7 +102,7 @@ def hide_nonportable_apis() -> None:
     # Allow `_pytest`, because pytest inserts that import when it rewrites a module's assertions.
     allowed = (_ALLOWED_PACKAGES - {*_UNIX_MODULES.split()}) | {"_pytest"}
     builtins.__import__ = _make_import_guard(is_client, allowed)
-    for package in ("kvorum.client", "kvorum.recipes"):
+    for package in ("kvorum.client", "kvorum._toolkit", "kvorum.recipes"):
         for module_info in walk_packages(import_module(package).__path__, f"{package}."):
             # Importing the first turns tracing on. Only `embed.local` imports the second.
             if module_info.name not in ("kvorum.client.tracing", "kvorum.client.lease_holder"):

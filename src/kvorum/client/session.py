@@ -157,8 +157,9 @@ class SharedConnectionState:
         raw, _, _ = yield from _trace(plan, method.path)
         response: Any = method.response_type.FromString(raw)  # type: ignore[attr-defined]
         revision = response.header.revision
-        if revision > known_revision:
+        if revision >= known_revision:
             timeline.record(revision)
+            timeline.confirmed_at = monotonic()
         elif 0 < revision < known_revision and at is None and is_linearizable(request):
             successor = timeline.end(revision)
             if self.timeline is timeline:
@@ -269,10 +270,14 @@ class SharedConnectionState:
         """Return the revision after which the history is complete. Only watches receive it: a watch
         from the beginning gets it in its second response."""
         create = pb.WatchCreateRequest(key=b"\0", start_revision=1)
+        return (yield from self.read_history(create, timeout)).compact_revision
+
+    def read_history(self, create: pb.WatchCreateRequest, timeout: float) -> Plan[pb.WatchResponse]:
+        """Return the first events of a watch, or the reason why it was cancelled."""
         message = pb.WatchRequest(create_request=create).SerializeToString()
         plan = self._send_with_retries(WATCH, message, timeout, leaderless=True, response_count=2)
         raw, _, _ = yield from _trace(plan, WATCH.path)
-        return pb.WatchResponse.FromString(raw).compact_revision
+        return pb.WatchResponse.FromString(raw)
 
     # --- servers --------------------------------------------------------------------------------
 

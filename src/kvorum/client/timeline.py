@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from math import inf
 from typing import Any
 
 from kvorum.pb import etcdserverpb as pb
@@ -14,11 +15,13 @@ class Timeline:
     before a restore does not affect the next timeline.
     """
 
-    __slots__ = ("_revisions", "_successors", "lost_revision")
+    __slots__ = ("_revisions", "_successors", "confirmed_at", "lost_revision")
 
     def __init__(self, lost_revision: int = 0) -> None:
         self.lost_revision = lost_revision
         """The newest revision of all earlier timelines."""
+        self.confirmed_at = -inf
+        """When a response last had the newest revision, on the monotonic clock."""
         self._revisions = {0}
         """The newest revision, and older ones that `record` is about to remove."""
         self._successors: list[Timeline] = []

@@ -45,14 +45,23 @@ class Condition:
         return f"Key({self.key!r}).{self.field} {symbol} {self.value!r}"
 
 
-class IsEmpty(Condition):
-    """For the recipes: there is no key from ``start`` up to ``end``."""
+class RangeCondition(Condition):
+    """For the toolkit: a condition for every key from ``start`` up to ``end``."""
 
     __slots__ = ("end",)
 
-    def __init__(self, start: str, end: str) -> None:
-        super().__init__(start, "create_revision", EQUAL, 0)
+    def __init__(self, start: str, end: str, field: str, operator: int, value: int) -> None:
+        super().__init__(start, field, operator, value)
         self.end = end
+
+
+class IsEmpty(RangeCondition):
+    """For the recipes: there is no key from ``start`` up to ``end``."""
+
+    __slots__ = ()
+
+    def __init__(self, start: str, end: str) -> None:
+        super().__init__(start, end, "create_revision", EQUAL, 0)
 
 
 class KeyField(Generic[T]):

@@ -1,5 +1,5 @@
 """Connects other frameworks to Kvorum or etcd. Only the module for a framework imports it.
 
-They only adapt. Celery's queues are in `kvorum.recipes.task_queue`, and `kvorum.recipes.space` and
-`kvorum.recipes.large_values` keep all integrations within the store's limits.
+They only adapt. Celery's queues, and what keeps all integrations within the store's limits, are in
+`kvorum._toolkit`.
 """

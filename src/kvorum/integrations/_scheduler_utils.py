@@ -5,9 +5,8 @@ from __future__ import annotations
 import math
 from typing import Any, TypeAlias
 
+from kvorum._toolkit.lowlevel import open_copy
 from kvorum.client import AsyncClient, Client
-from kvorum.client.blocking.transport import Transport
-from kvorum.client.internal import create_client, get_view
 
 UrlOrClient: TypeAlias = "str | Client[Any] | AsyncClient[Any] | None"
 """A URL or a client. If it is empty or None, the environment variables apply."""
@@ -21,8 +20,7 @@ def connect_with_prefix(target: UrlOrClient, prefix: str) -> Client:
     """
     if not isinstance(target, Client | AsyncClient):
         return (Client(target) if target not in (None, "") else Client()).namespace(prefix)
-    view = get_view(target).replace(model=bytes, serializable=False)
-    return create_client(Client, view, Transport(view.session)).namespace(prefix)
+    return open_copy(target).namespace(prefix)
 
 
 def check_json_round_trip(value: object, *, allow_tuples: bool = False) -> None:

@@ -8,6 +8,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Any, Generic, TypeVar, overload
 
+from kvorum._toolkit.lowlevel import check_callback, get_background, get_view
 from kvorum.client import (
     AsyncClient,
     AsyncManagedResource,
@@ -23,9 +24,8 @@ from kvorum.client.aio.range_cache_updater import MirrorUpdater
 from kvorum.client.aio.resource_lifecycle import ResourceHandle
 from kvorum.client.aio.retry_tasks import log, start_background_task
 from kvorum.client.aio.transport import Transport
-from kvorum.client.internal import get_background, get_view, manage_resource
+from kvorum.client.internal import manage_resource
 from kvorum.client.operations.kv import SessionWithOptions, get
-from kvorum.client.validation import check_callback
 from kvorum.common.clocks import boottime
 from kvorum.integrations._startup import (
     OUTAGE_ERRORS,

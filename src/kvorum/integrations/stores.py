@@ -17,8 +17,8 @@ from typing import Any, Final, TypeAlias
 from urllib.parse import parse_qsl, quote, unquote
 
 from kvorum import embed
+from kvorum._toolkit.lowlevel import get_view, is_closed
 from kvorum.client import AsyncClient, Client
-from kvorum.client.internal import get_view, is_closed
 from kvorum.embed.app.api import find_joined_client, get_data_dir
 from kvorum.integrations._scheduler_utils import connect_with_prefix
 

@@ -6,8 +6,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Any, Generic, NamedTuple
 
+from kvorum._toolkit.lowlevel import V_co
 from kvorum.client import Entry, Lease
-from kvorum.client.results import V_co
 
 
 @dataclass(frozen=True, slots=True)

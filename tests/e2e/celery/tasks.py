@@ -16,10 +16,10 @@ from celery import Celery, chord, group, signals
 from celery.worker.control import control_command
 
 from kvorum import Delete, Put, Unavailable
+from kvorum._toolkit.task_queue import sweeper
+from kvorum._toolkit.task_queue.consumer import Consumer
+from kvorum._toolkit.task_queue.tickets import Ticket
 from kvorum.integrations.celery import backend, configure
-from kvorum.recipes.task_queue import sweeper
-from kvorum.recipes.task_queue.consumer import Consumer
-from kvorum.recipes.task_queue.tickets import Ticket
 
 app = Celery("tasks")
 configure(app, os.environ["TEST_STORE"])

@@ -10,7 +10,7 @@ import pytest
 from celery.exceptions import NotRegistered
 
 from kvorum import Delete, Put
-from kvorum.recipes.task_queue.tickets import Ticket
+from kvorum._toolkit.task_queue.tickets import Ticket
 from kvorum.testing import Factory
 from tests.e2e.celery.workers import Site, SiteFactory, signal_worker, stop_warmly
 from tests.harness.polling import HANG_SECONDS, wait_for

@@ -12,7 +12,7 @@ import pytest
 from kombu.exceptions import OperationalError
 
 from kvorum import InvalidRequest, QuotaExceeded
-from kvorum.recipes.space import Level, get_usage
+from kvorum._toolkit.space import Level, get_usage
 from kvorum.testing import Factory
 from tests.e2e.celery.sending_tasks import add_queues
 from tests.e2e.celery.workers import Site, SiteFactory

@@ -13,10 +13,10 @@ import pytest
 from celery import Celery, chord
 
 from kvorum import Client, OutcomeUnknown, Put, Unavailable
+from kvorum._toolkit.blocking.call_context import RecipeCallContext
 from kvorum.integrations.celery import configure
 from kvorum.integrations.celery.backend.chords import Chord
 from kvorum.integrations.celery.store import get_shared_client
-from kvorum.recipes.blocking.call_context import RecipeCallContext
 from kvorum.testing import Factory
 from tests.e2e.celery.workers import Site, SiteFactory, stop_warmly
 from tests.harness.certificates import CertificateAuthority

@@ -15,14 +15,14 @@ from typing import Any, Final
 
 import pytest
 
+from kvorum._toolkit.aio import call_context as aio_recipes
+from kvorum._toolkit.blocking import call_context as blocking_recipes
 from kvorum.client import session
 from kvorum.client.aio.lock_resource import LockResource
 from kvorum.client.aio.transport import Transport
 from kvorum.client.login import Authenticator
 from kvorum.client.operations.watch import WatchPositionTracker
 from kvorum.client.plan import Plan
-from kvorum.recipes.aio import call_context as aio_recipes
-from kvorum.recipes.blocking import call_context as blocking_recipes
 from tests.e2e.client_chaos import faulty_cluster
 from tests.e2e.client_chaos.chaos_round import ChaosRound, Setup, generate_setup
 

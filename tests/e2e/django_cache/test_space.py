@@ -12,7 +12,7 @@ from typing import Final
 import pytest
 
 from kvorum import Client, QuotaExceeded
-from kvorum.recipes.space import Level, has_room
+from kvorum._toolkit.space import Level, has_room
 from tests.e2e.celery.workers import SiteFactory
 from tests.harness.django_caches import CacheFactory, make_url
 from tests.harness.member_process import MemberFactory, MemberProcess

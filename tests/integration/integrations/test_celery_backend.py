@@ -20,9 +20,9 @@ from celery.exceptions import TimeoutError as ResultTimeoutError
 from kombu.exceptions import EncodeError
 
 from kvorum import Client, OutcomeUnknown, QuotaExceeded, Unavailable
+from kvorum._toolkit import large_values
 from kvorum.integrations.celery import accepted_work, configure
 from kvorum.integrations.celery.store import get_shared_client
-from kvorum.recipes import large_values
 from kvorum.testing import Factory
 from tests.harness.free_ports import free_port
 from tests.harness.member_process import MemberProcess

@@ -9,14 +9,14 @@ from time import monotonic
 from uuid import uuid4
 
 from kvorum import AsyncClient, Client, LeaseLost
+from kvorum._toolkit.task_queue import messages
+from kvorum._toolkit.task_queue.consumer import Consumer
+from kvorum._toolkit.task_queue.holdings import HeldMessage, Outcome
+from kvorum._toolkit.task_queue.publisher import Publisher
+from kvorum._toolkit.task_queue.session import Session
 from kvorum.client.internal import get_view, send
 from kvorum.client.rpc_methods import LEASE_REVOKE
 from kvorum.pb import etcdserverpb as pb
-from kvorum.recipes.task_queue import messages
-from kvorum.recipes.task_queue.consumer import Consumer
-from kvorum.recipes.task_queue.holdings import HeldMessage, Outcome
-from kvorum.recipes.task_queue.publisher import Publisher
-from kvorum.recipes.task_queue.session import Session
 from tests.harness.flaky_proxy import FlakyProxy
 from tests.harness.polling import HANG_SECONDS, LONG_TTL
 

@@ -10,9 +10,9 @@ from contextlib import suppress
 import pytest
 
 from kvorum import AsyncClient, Client, Delete, InvalidRequest, QuotaExceeded
-from kvorum.recipes import large_values
-from kvorum.recipes.large_values import MAX_SMALL_BYTES, MAX_VALUE_BYTES, Head, read, stage
-from kvorum.recipes.space import Level, Usage
+from kvorum._toolkit import large_values
+from kvorum._toolkit.large_values import MAX_SMALL_BYTES, MAX_VALUE_BYTES, Head, read, stage
+from kvorum._toolkit.space import Level, Usage
 from kvorum.testing import Factory
 from tests.harness.member_process import MemberProcess
 from tests.harness.polling import wait_for

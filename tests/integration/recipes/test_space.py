@@ -7,7 +7,7 @@ import random
 import pytest
 
 from kvorum import Client
-from kvorum.recipes import space
+from kvorum._toolkit import space
 from kvorum.testing import Factory
 from tests.harness.polling import wait_for
 

@@ -10,14 +10,14 @@ from typing import Any
 import pytest
 
 from kvorum import Client, Key, LeaseLost, OutcomeUnknown, Put, QuotaExceeded, Unavailable
+from kvorum._toolkit.large_values import MAX_SMALL_BYTES, read
+from kvorum._toolkit.space import OVERHEAD_BYTES
+from kvorum._toolkit.task_queue.backlog import add_up, measure
+from kvorum._toolkit.task_queue.messages import Broadcast, Message
+from kvorum._toolkit.task_queue.publisher import Publisher
+from kvorum._toolkit.task_queue.tickets import Ticket
 from kvorum.client.internal import run_plan
 from kvorum.client.operations import transactions
-from kvorum.recipes.large_values import MAX_SMALL_BYTES, read
-from kvorum.recipes.space import OVERHEAD_BYTES
-from kvorum.recipes.task_queue.backlog import add_up, measure
-from kvorum.recipes.task_queue.messages import Broadcast, Message
-from kvorum.recipes.task_queue.publisher import Publisher
-from kvorum.recipes.task_queue.tickets import Ticket
 from kvorum.testing import Factory
 
 pytestmark = pytest.mark.realtime

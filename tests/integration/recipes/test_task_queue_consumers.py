@@ -12,12 +12,12 @@ from typing import Any
 import pytest
 
 from kvorum import AsyncClient, Client, Put
-from kvorum.recipes.large_values import MAX_SMALL_BYTES
-from kvorum.recipes.space import Usage
-from kvorum.recipes.task_queue import claim_gate, preview, sweeper, tickets, waiting
-from kvorum.recipes.task_queue.holdings import Holdings, Outcome
-from kvorum.recipes.task_queue.purge import purge
-from kvorum.recipes.task_queue.tickets import Ticket, get_due_time
+from kvorum._toolkit.large_values import MAX_SMALL_BYTES
+from kvorum._toolkit.space import Usage
+from kvorum._toolkit.task_queue import claim_gate, preview, sweeper, tickets, waiting
+from kvorum._toolkit.task_queue.holdings import Holdings, Outcome
+from kvorum._toolkit.task_queue.purge import purge
+from kvorum._toolkit.task_queue.tickets import Ticket, get_due_time
 from tests.harness.async_runner import async_test
 from tests.harness.member_process import MemberProcess
 from tests.harness.polling import HANG_SECONDS, LONG_TTL

@@ -20,14 +20,15 @@ from celery.schedules import crontab
 from celery.worker.request import Request
 
 from kvorum import Client
+from kvorum._toolkit import large_values
+from kvorum._toolkit.task_queue.holdings import Outcome
 from kvorum.integrations.apscheduler import KvorumJobStore
 from kvorum.integrations.celery import Entries, Scheduler, configure
 from kvorum.integrations.celery.broker.channel import get_delivery
 from kvorum.integrations.celery.store import get_shared_client
 from kvorum.integrations.django.cache import KvorumCache
 from kvorum.integrations.stores import connect_shared
-from kvorum.recipes import Counter, Queue, RateLimiter, large_values
-from kvorum.recipes.task_queue.holdings import Outcome
+from kvorum.recipes import Counter, Queue, RateLimiter
 from tests.harness.polling import HANG_SECONDS, wait_for
 
 YEARS = 1_500_000_000

@@ -17,15 +17,16 @@ from uuid import uuid4
 import pytest
 
 from kvorum import Client, Delete, InvalidRequest, Put, RateLimited
+from kvorum._toolkit import large_values
+from kvorum._toolkit.task_queue import sweeper
 from kvorum.client.blocking import leader_job
 from kvorum.common import stored_formats as formats
 from kvorum.common.stored_formats import StoredFormat
 from kvorum.integrations.celery import Entries
 from kvorum.integrations.celery import store as celery_store
 from kvorum.integrations.celery.beat import calendars
-from kvorum.recipes import Counter, Queue, RateLimiter, large_values
+from kvorum.recipes import Counter, Queue, RateLimiter
 from kvorum.recipes.blocking import rate_limiter
-from kvorum.recipes.task_queue import sweeper
 from tests.harness.member_process import MemberProcess
 from tests.harness.polling import HANG_SECONDS, wait_for
 from tests.harness.server_fixtures import (  # noqa: F401 - fixtures

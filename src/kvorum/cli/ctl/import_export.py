@@ -26,7 +26,7 @@ from kvorum.cli.framework.errors import EXIT_BAD_ARGS, CommandError, escape_brac
 from kvorum.cli.framework.key_export import check_export_format, export_key_values
 from kvorum.cli.framework.progress_bar import ProgressBar
 from kvorum.client.errors import AccessDenied, Error, InvalidRequest
-from kvorum.client.operations.kv import is_oversized
+from kvorum.client.operations.batches import is_oversized
 from kvorum.client.rpc_methods import IDEMPOTENT_TXN, RETRYABLE_TXN, STATUS
 from kvorum.common.errors import PermissionDenied
 from kvorum.common.gocompat.text_format import format_byte_size

@@ -22,8 +22,8 @@ from kvorum.client.namespace import (
     key_to_bytes,
 )
 from kvorum.client.operations import kv, transactions
-from kvorum.client.operations.batches import BatchPutWriter
 from kvorum.client.operations.kv import SessionWithOptions
+from kvorum.client.operations.put_many import BatchPutWriter
 from kvorum.client.operations.ranges import RangePaginator
 from kvorum.client.operations.shared_leases import resolve_lease_id
 from kvorum.client.operations.transactions import ConflictBackoff, TxnGuard

@@ -1,130 +1,93 @@
-"""Writes many keys in order, with few transactions."""
+"""How much goes into one transaction."""
 
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterable, Iterator, Mapping
-from contextlib import suppress
+from collections.abc import Callable, Hashable, Iterable, Iterator
+from contextlib import contextmanager
 from itertools import islice
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Final, Generic, TypeVar
 
 from kvorum.client.errors import Error, InvalidRequest
-from kvorum.client.operations.kv import SessionWithOptions, shrink_refused_batch
-from kvorum.client.operations.shared_leases import resolve_lease_id
-from kvorum.client.plan import OverlappedWork, Plan
-from kvorum.client.results import StrOrBytes
-from kvorum.client.rpc_methods import STATUS, TXN
-from kvorum.pb import etcdserverpb as pb
 
-if TYPE_CHECKING:
-    from kvorum.client.lease import Lease
+T = TypeVar("T")
 
-_MAX_TXN_OPS: Final = 128
-"""etcd's default for --max-txn-ops. It limits the sum of a transaction's operations and those of
-one that is nested in it."""
-_MAX_NESTED_TXNS: Final = 16
-"""More would save few syncs, and make other clients wait longer."""
-_MAX_NESTED_OPS: Final = _MAX_TXN_OPS - _MAX_NESTED_TXNS - 1
-"""One operation is left for a put at the top level."""
-_FIRST_NESTING_VERSION: Final = (3, 7)
-_MAX_BATCH_BYTES: Final = 1 << 20
-"""etcd accepts requests of up to 1.5 MiB."""
-_PUT_OVERHEAD_BYTES: Final = 32
-"""The maximum size of a write in a request, without its key and value."""
-_NON_PAIR_TYPES: Final = (str, dict, set)
-"""Types that Python would also unpack into a key and a value if they contain two items."""
+MAX_TXN_OPS: Final = 128
+"""etcd's default for --max-txn-ops."""
+MAX_BATCH_BYTES: Final = 1 << 20
+"""By default, servers accept requests of up to 1.5 MiB."""
+_OVERSIZED_MESSAGES: Final = ("too many operations", "request is too large", "larger than max")
+"""Parts of the servers' messages for a request with more operations or bytes than they allow."""
 
 
-class _Batch(NamedTuple):
-    pairs: dict[bytes, bytes]
-    request: pb.TxnRequest
+def is_oversized(error: Error) -> bool:
+    """Whether a server has refused a request for the number of its operations or bytes."""
+    return any(text in error.message for text in _OVERSIZED_MESSAGES)
 
 
-class BatchPutWriter:
-    """Sends each batch after the one before has succeeded, so a failure leaves no gap."""
+class Batches(Generic[T]):
+    """Splits items into lists that fit into one transaction each, in order.
+    ::
+
+        for batch in (batches := Batches(values, size_of=len)):
+            with batches.shrink_if_refused(batch):
+                send(batch)
+
+    Each item needs ``ops_per_item`` operations, and the transaction ``other_ops`` more. A batch
+    ends before an item with the same ``key_of``, because a transaction cannot write a key twice.
+    """
 
     def __init__(
         self,
-        view: SessionWithOptions,
-        pairs: Mapping[str, Any] | Iterable[tuple[StrOrBytes, Any]],
-        lease: Lease | int | None,
+        items: Iterable[T],
+        *,
+        ops_per_item: int = 1,
+        other_ops: int = 0,
+        size_of: Callable[[T], int] | None = None,
+        key_of: Callable[[T], Hashable] | None = None,
     ) -> None:
-        self._view = view
-        self._pairs = iter(pairs.items() if isinstance(pairs, Mapping) else pairs)
-        self._can_read_ahead = isinstance(pairs, dict | list | tuple)
-        """A generator may take any time, which would count against the request in flight."""
-        self._pending: deque[tuple[bytes, bytes]] = deque()
-        """Pairs that were taken from the caller, but are in no batch."""
-        self._lease = lease
-        self._max_keys = _MAX_TXN_OPS
+        self.max_items = (MAX_TXN_OPS - other_ops) // ops_per_item
+        self._items = iter(items)
+        self._size_of, self._key_of = size_of, key_of
+        self._pending: deque[T] = deque()
+        """Items that were taken from the caller, but are in no batch."""
 
-    def write_all(self) -> Plan[int]:
-        """Return how many pairs were written."""
-        written, batch = 0, self._build_batch()
-        while batch.pairs:
-            resolve_lease_id(self._lease)  # it may have been lost since the batch was built
-            following = OverlappedWork(self._build_batch)
-            overlaps = self._can_read_ahead and written  # most calls have a single batch
-            try:
-                yield from self._view.call(TXN, batch.request, following if overlaps else None)
-            except InvalidRequest as error:
-                self._max_keys = shrink_refused_batch(error, len(batch.pairs))
-                if overlaps:
-                    self._pending.extendleft(reversed(following.get_result().pairs.items()))
-                self._pending.extendleft(reversed(batch.pairs.items()))
-                batch = self._build_batch()
-            else:
-                if not written and len(batch.pairs) == _MAX_TXN_OPS:
-                    yield from self._enable_nesting()
-                written += len(batch.pairs)
-                batch = following.get_result()
-        return written
+    def __iter__(self) -> Iterator[list[T]]:
+        return iter(self.take, [])
 
-    def _enable_nesting(self) -> Plan[None]:
-        """Older versions of etcd check no permissions in nested transactions. Every member applies
-        them, so the oldest one counts. The storage version follows that member's version."""
-        with suppress(Error, ValueError):  # the status may be reserved for administrators
-            status = yield from self._view.call(STATUS, pb.StatusRequest())
-            if tuple(map(int, status.storageVersion.split(".")[:2])) >= _FIRST_NESTING_VERSION:
-                self._max_keys = 1 + _MAX_NESTED_TXNS * _MAX_NESTED_OPS
-
-    def _build_batch(self) -> _Batch:
-        pairs, request = self._collect_pairs(), pb.TxnRequest()
-        items = iter(pairs.items())
-        if len(pairs) > _MAX_TXN_OPS:
-            # Without a put at the top level, etcd 3.7.0 would ignore the NOSPACE alarm.
-            self._add_puts(request, islice(items, 1))
-            for _ in range(1, len(pairs), _MAX_NESTED_OPS):
-                self._add_puts(request.success.add().request_txn, islice(items, _MAX_NESTED_OPS))
-        elif pairs:
-            self._add_puts(request, items)
-        return _Batch(pairs, request)
-
-    def _add_puts(self, txn: pb.TxnRequest, pairs: Iterable[tuple[bytes, bytes]]) -> None:
-        add_op, lease = txn.success.add, resolve_lease_id(self._lease)
-        for key, value in pairs:
-            put = add_op().request_put
-            put.key, put.value, put.lease = key, value, lease
-
-    def _collect_pairs(self) -> dict[bytes, bytes]:
-        """Return as many pairs as fit into one transaction, which cannot have the same key
-        twice."""
-        pairs: dict[bytes, bytes] = {}
-        size = 0
-        for key, value in islice(self._iter_encoded(), self._max_keys):
-            size += len(key) + len(value) + _PUT_OVERHEAD_BYTES
-            if pairs and (key in pairs or size > _MAX_BATCH_BYTES):
-                self._pending.appendleft((key, value))
+    def take(self) -> list[T]:
+        """Return the next batch, which is empty at the end."""
+        batch: list[T] = []
+        size_of, key_of, size, keys = self._size_of, self._key_of, 0, set()
+        for item in islice(self._iter_items(), self.max_items):
+            if size_of is not None:
+                size += size_of(item)
+            if key_of is not None:
+                keys.add(key_of(item))
+            if batch and (size > MAX_BATCH_BYTES or 0 < len(keys) <= len(batch)):
+                self._pending.appendleft(item)
                 break
-            pairs[key] = value
-        return pairs
+            batch.append(item)
+        return batch
 
-    def _iter_encoded(self) -> Iterator[tuple[bytes, bytes]]:
+    def _iter_items(self) -> Iterator[T]:
         while self._pending:
             yield self._pending.popleft()
-        for pair in self._pairs:
-            try:
-                key, value = () if isinstance(pair, _NON_PAIR_TYPES) else pair
-            except (TypeError, ValueError):
-                raise TypeError(f"expected a (key, value) pair, not {pair!r}") from None
-            yield self._view.encode_writable_key(key), self._view.encode_value(value)
+        for item in self._items:  # noqa: UP028 (`yield from` would close the caller's generator)
+            yield item
+
+    def put_back(self, batch: list[T]) -> None:
+        """Make these the next items."""
+        self._pending.extendleft(reversed(batch))
+
+    @contextmanager
+    def shrink_if_refused(self, batch: list[T]) -> Iterator[None]:
+        """If a server finds the batch too large, continue with its items in smaller batches.
+        Servers do not publish their limits."""
+        try:
+            yield
+        except InvalidRequest as error:
+            if len(batch) == 1 or not is_oversized(error):
+                raise
+            self.max_items = len(batch) // 2
+            self.put_back(batch)

@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 from kvorum.client.errors import (
     RESTORED_MESSAGE,
     Compacted,
-    Error,
     InvalidRequest,
     LeaseLost,
     Restored,
@@ -18,6 +17,7 @@ from kvorum.client.errors import (
 )
 from kvorum.client.lock_keys import check_has_lease
 from kvorum.client.namespace import KeyNamespace, RequestRange, key_to_bytes, key_to_str
+from kvorum.client.operations.batches import is_oversized
 from kvorum.client.operations.shared_leases import (
     SharedLeasePool,
     note_reported_loss,
@@ -38,8 +38,6 @@ if TYPE_CHECKING:
 
 M = TypeVar("M")
 
-_OVERSIZED_MESSAGES: Final = ("too many operations", "request is too large", "larger than max")
-"""Parts of the servers' messages for a request with more operations or bytes than they allow."""
 _FUTURE_REVISION_MESSAGE: Final = "etcdserver: mvcc: required revision is a future revision"
 TTL_AND_LEASE_MESSAGE: Final = "ttl= and lease= cannot be combined: pass only one of them"
 
@@ -277,11 +275,6 @@ def resolve_delete_range(namespace: KeyNamespace, **selector: Any) -> RequestRan
             'an empty prefix matches every key: to delete them all, pass start="", end=None'
         )
     return namespace.resolve_range(**selector)
-
-
-def is_oversized(error: Error) -> bool:
-    """Whether a server has refused a request for the number of its operations or bytes."""
-    return any(text in error.message for text in _OVERSIZED_MESSAGES)
 
 
 def shrink_refused_batch(error: InvalidRequest, count: int) -> int:

@@ -19,7 +19,7 @@ from kvorum.client.operations.shared_leases import note_reported_loss, resolve_l
 from kvorum.client.plan import Plan, SleepStep
 from kvorum.client.results import CommitResult, Entry
 from kvorum.client.rpc_methods import IDEMPOTENT_TXN, TXN, RpcMethod
-from kvorum.client.txn_ops import Condition, Delete, Get, IsEmpty, Put, Scan, Touch, TxnOp
+from kvorum.client.txn_ops import Condition, Delete, Get, Put, RangeCondition, Scan, Touch, TxnOp
 from kvorum.pb import etcdserverpb as pb
 
 
@@ -111,7 +111,7 @@ def _add_compare(view: SessionWithOptions, request: pb.TxnRequest, guard: TxnGua
         compare.target = _COMPARE_TARGETS[guard.field]
         compare.result = guard.operator  # type: ignore[assignment]
         setattr(compare, guard.field, value.encode() if isinstance(value, str) else value)
-        if isinstance(guard, IsEmpty):
+        if isinstance(guard, RangeCondition):
             compare.range_end = view.namespace.to_server_key(guard.end)
     elif isinstance(guard, Lock):
         if not guard.held:

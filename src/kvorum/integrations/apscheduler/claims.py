@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 from urllib.parse import unquote
 
 from kvorum import Client, Delete, Entry, Error, Get, InvalidRequest, LeaseLost, Put, WatchEvent
-from kvorum.client.format_marker import FORMAT_KEY, LaterFormat
+from kvorum._toolkit.lowlevel import FORMAT_KEY, LaterFormat
 from kvorum.integrations._startup import RETRY_SECONDS
 from kvorum.integrations.apscheduler.outages import (
     MAX_FAILOVER_SECONDS,

@@ -13,8 +13,8 @@ from apscheduler import events
 from apscheduler.jobstores.base import BaseJobStore, ConflictingIdError, JobLookupError
 
 from kvorum import Delete, Error, Get, InvalidRequest, Key, Put, Transaction
+from kvorum._toolkit.lowlevel import FORMAT_KEY, LaterFormat, refuse_if_later
 from kvorum.client import CommitResult, TxnOp
-from kvorum.client.format_marker import FORMAT_KEY, LaterFormat, refuse_if_later
 from kvorum.integrations._scheduler_utils import UrlOrClient, connect_with_prefix
 from kvorum.integrations._startup import (
     OUTAGE_ERRORS,

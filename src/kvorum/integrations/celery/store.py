@@ -12,10 +12,10 @@ from weakref import WeakKeyDictionary
 from celery._state import _get_active_apps
 from celery.exceptions import ImproperlyConfigured
 
-from kvorum.client import Client
+from kvorum._toolkit.lowlevel import FORMAT_KEY, refuse_if_later
+from kvorum._toolkit.task_queue.tickets import STORED_TASKS
+from kvorum.client import Client, Error, OutcomeUnknown, Unavailable
 from kvorum.client.backoff import OutageBackoff
-from kvorum.client.errors import Error, OutcomeUnknown, Unavailable
-from kvorum.client.format_marker import FORMAT_KEY, refuse_if_later
 from kvorum.integrations.celery.conf import override
 from kvorum.integrations.celery.store_url import StoreUrl
 from kvorum.integrations.stores import (
@@ -27,7 +27,6 @@ from kvorum.integrations.stores import (
     is_kvorum_url,
     resolve_store,
 )
-from kvorum.recipes.task_queue.tickets import STORED_TASKS
 
 T = TypeVar("T")
 

@@ -19,10 +19,10 @@ from math import ceil
 from secrets import token_bytes
 from typing import Any, Final, NamedTuple
 
+from kvorum._toolkit import large_values
+from kvorum._toolkit.lowlevel import LaterFormat
 from kvorum.client import Delete, InvalidValue
-from kvorum.client.format_marker import LaterFormat
 from kvorum.common.stored_formats import DJANGO_CACHE
-from kvorum.recipes import large_values
 
 ENTRIES: Final = "entries/"
 SIZES: Final = "sizes/"

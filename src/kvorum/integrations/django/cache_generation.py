@@ -11,9 +11,9 @@ from collections.abc import Iterable
 from contextlib import suppress
 from typing import Final, NamedTuple
 
+from kvorum._toolkit.lowlevel import FORMAT_KEY, LaterFormat, get_view
 from kvorum.client import Client, Condition, Entry, Error, Get, Key, Put
-from kvorum.client.format_marker import FORMAT_KEY, LaterFormat
-from kvorum.client.internal import get_view, send
+from kvorum.client.internal import send
 from kvorum.client.rpc_methods import IDEMPOTENT_TXN, LEASE_GRANT, LEASE_REVOKE
 from kvorum.common.reserved_names import UNTIL_RESTORE_TTL
 from kvorum.integrations.django.cache_entries import STORED_CACHE, delete_scope

@@ -15,10 +15,10 @@ from math import inf
 from time import monotonic
 from typing import Final
 
+from kvorum._toolkit import space
+from kvorum._toolkit.space import Level
 from kvorum.client import Client, Delete, Get, Put, TxnOp
 from kvorum.integrations.django.cache_entries import SIZES, get_size_key
-from kvorum.recipes import space
-from kvorum.recipes.space import Level
 
 log: Final = logging.getLogger("kvorum.django")
 

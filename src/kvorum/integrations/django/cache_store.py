@@ -13,6 +13,10 @@ from dataclasses import replace
 from typing import Any, Final, NamedTuple, TypeVar
 from weakref import WeakKeyDictionary
 
+from kvorum._toolkit import large_values, space
+from kvorum._toolkit.blocking.call_context import RecipeCallContext
+from kvorum._toolkit.lowlevel import FORMAT_KEY, LaterFormat, get_view, refuse_if_later
+from kvorum._toolkit.space import OVERHEAD_BYTES, Level
 from kvorum.client import (
     Client,
     Delete,
@@ -22,17 +26,13 @@ from kvorum.client import (
     Key,
     QuotaExceeded,
 )
-from kvorum.client.format_marker import FORMAT_KEY, LaterFormat, refuse_if_later
-from kvorum.client.internal import get_view, run_plan
+from kvorum.client.internal import run_plan
 from kvorum.client.operations.transactions import ConflictBackoff
 from kvorum.integrations.django import cache_entries as entries
 from kvorum.integrations.django.cache_entries import Record, choose_lease_ttl, has_passed
 from kvorum.integrations.django.cache_generation import Generation
 from kvorum.integrations.django.cache_space import Budget, choose_atomic_level, update_sample
 from kvorum.integrations.django.cache_writes import Write, add_step, commit_once
-from kvorum.recipes import large_values, space
-from kvorum.recipes.blocking.call_context import RecipeCallContext
-from kvorum.recipes.space import OVERHEAD_BYTES, Level
 
 T = TypeVar("T")
 R = TypeVar("R")

@@ -8,6 +8,7 @@ from secrets import token_hex
 from time import monotonic
 from typing import NamedTuple, TypeVar
 
+from kvorum._toolkit.lowlevel import Touch, derive, get_view
 from kvorum.client import (
     Client,
     CommitResult,
@@ -22,8 +23,6 @@ from kvorum.client import (
     TxnOp,
     Unavailable,
 )
-from kvorum.client.internal import derive, get_view
-from kvorum.client.txn_ops import Touch
 from kvorum.integrations.django.cache_entries import Record
 
 T = TypeVar("T")

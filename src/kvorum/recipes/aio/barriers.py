@@ -6,6 +6,9 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, Final
 
+from kvorum._toolkit.aio.call_context import RecipeCallContext, check_client_type
+from kvorum._toolkit.descriptions import Kind, make_about_put
+from kvorum._toolkit.lowlevel import check_int, check_nonempty_str
 from kvorum.client import (
     AsyncClient,
     CommitResult,
@@ -19,9 +22,6 @@ from kvorum.client import (
     Put,
     WaitTimeout,
 )
-from kvorum.client.validation import check_int, check_nonempty_str
-from kvorum.recipes.aio.call_context import RecipeCallContext, check_client_type
-from kvorum.recipes.descriptions import Kind, make_about_put
 
 _MAX_PARTIES: Final = 128
 """A single transaction releases all parties. This is etcd's default for --max-txn-ops."""

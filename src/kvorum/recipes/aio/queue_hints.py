@@ -6,9 +6,9 @@ from functools import lru_cache
 from time import monotonic
 from typing import Final, NamedTuple
 
+from kvorum._toolkit.aio.waiting_line import POLL_SECONDS, Place
+from kvorum._toolkit.recent_state import RecentState
 from kvorum.client import Entry
-from kvorum.recipes.aio.waiting_line import POLL_SECONDS, Place
-from kvorum.recipes.recent_state import RecentState
 
 CANDIDATE_JOBS: Final = 4
 """How many jobs a worker reads, besides one for each other worker."""

@@ -18,9 +18,21 @@ from os import urandom
 from time import time
 from typing import Any, Final, NamedTuple
 
+from kvorum._toolkit.aio.call_context import RecipeCallContext, check_client_type
+from kvorum._toolkit.aio.turns import Callers
+from kvorum._toolkit.lowlevel import (
+    FORMAT_KEY,
+    Scan,
+    check_int,
+    check_nonempty_str,
+    check_seconds,
+    refuse_if_later,
+)
+from kvorum._toolkit.recent_state import RecentState
 from kvorum.client import (
     AsyncClient,
     CommitResult,
+    Condition,
     Delete,
     Error,
     Get,
@@ -33,12 +45,8 @@ from kvorum.client import (
     Unavailable,
     WaitTimeout,
 )
-from kvorum.client.format_marker import FORMAT_KEY, refuse_if_later
 from kvorum.client.operations.kv import shrink_refused_batch
-from kvorum.client.txn_ops import EQUAL, LESS, Condition, Scan
-from kvorum.client.validation import check_int, check_nonempty_str, check_seconds
-from kvorum.recipes.aio.call_context import Callers, RecipeCallContext, check_client_type
-from kvorum.recipes.recent_state import RecentState
+from kvorum.client.txn_ops import EQUAL, LESS
 
 _MAX_BATCH: Final = 32
 """How many permits a caller takes at once, for itself and for those behind it. Other processes

@@ -8,6 +8,9 @@ from functools import partial
 from math import inf
 from typing import Any, Final, NamedTuple
 
+from kvorum._toolkit.aio.call_context import RecipeCallContext, check_client_type
+from kvorum._toolkit.descriptions import Kind, describe_process
+from kvorum._toolkit.lowlevel import Scan, check_int, check_nonempty_str
 from kvorum.client import (
     AsyncClient,
     CommitResult,
@@ -20,11 +23,7 @@ from kvorum.client import (
     Put,
 )
 from kvorum.client.lock_keys import check_has_lease, is_contender, warn_about_foreign_key
-from kvorum.client.txn_ops import Scan
-from kvorum.client.validation import check_int, check_nonempty_str
-from kvorum.recipes.aio.call_context import RecipeCallContext, check_client_type
 from kvorum.recipes.claim_types import Claim
-from kvorum.recipes.descriptions import Kind, describe_process
 
 _WATCHING_WAITERS: Final = 8
 _POLL_SECONDS_PER_KEY: Final = 0.2

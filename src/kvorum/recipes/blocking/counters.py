@@ -7,11 +7,11 @@ from __future__ import annotations
 from os import urandom
 from typing import Any, Final, NamedTuple
 
-from kvorum.client import Client, CommitResult, Get, Key, Put
-from kvorum.client.txn_ops import EQUAL, Condition
-from kvorum.client.validation import INT64_MIN, check_int, check_nonempty_str
-from kvorum.recipes.blocking.call_context import Fence, RecipeCallContext, check_client_type
-from kvorum.recipes.recent_state import RecentState
+from kvorum._toolkit.blocking.call_context import Fence, RecipeCallContext, check_client_type
+from kvorum._toolkit.lowlevel import INT64_MIN, check_int, check_nonempty_str
+from kvorum._toolkit.recent_state import RecentState
+from kvorum.client import Client, CommitResult, Condition, Get, Key, Put
+from kvorum.client.txn_ops import EQUAL
 
 _REMEMBERED: Final = "+"
 """Starts the writer's name if it has not read the counter first."""

@@ -11,6 +11,9 @@ from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Any, Final
 
+from kvorum._toolkit.blocking.call_context import RecipeCallContext, check_client_type
+from kvorum._toolkit.descriptions import Kind, make_about_put
+from kvorum._toolkit.lowlevel import check_int, check_nonempty_str
 from kvorum.client import (
     Client,
     CommitResult,
@@ -24,10 +27,7 @@ from kvorum.client import (
     Put,
 )
 from kvorum.client.lock_keys import check_has_lease
-from kvorum.client.validation import check_int, check_nonempty_str
-from kvorum.recipes.blocking.call_context import RecipeCallContext, check_client_type
 from kvorum.recipes.claim_types import Partition
-from kvorum.recipes.descriptions import Kind, make_about_put
 
 _MAX_PARTITIONS: Final = 1024
 """Every call of `PartitionAssignment.rebalance` reads one key for each partition."""

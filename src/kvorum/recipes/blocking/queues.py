@@ -16,7 +16,7 @@ The keys below a queue's name are:
 - ``fence``: lets a producer find out what became of a lost request.
 - ``format``: see `kvorum.client.format_marker`.
 
-The values of ``fence`` and of the workers' keys are descriptions (`kvorum.recipes.descriptions`).
+The values of ``fence`` and of the workers' keys are descriptions (`kvorum._toolkit.descriptions`).
 """
 
 from __future__ import annotations
@@ -30,6 +30,23 @@ from os import urandom
 from time import monotonic
 from typing import Final, Generic
 
+from kvorum._toolkit.blocking.call_context import Fence, RecipeCallContext, check_client_type
+from kvorum._toolkit.blocking.waiting_line import Place, WaitingLine
+from kvorum._toolkit.descriptions import Description, Kind, describe_process
+from kvorum._toolkit.lowlevel import (
+    FORMAT_KEY,
+    MAX_RETRY_DELAY_SECONDS,
+    IsEmpty,
+    Scan,
+    Touch,
+    V,
+    check_int,
+    check_nonempty_str,
+    convert_error,
+    get_retry_delay,
+    refuse_if_later,
+)
+from kvorum._toolkit.recent_state import RecentState
 from kvorum.client import (
     AccessDenied,
     Client,
@@ -51,19 +68,9 @@ from kvorum.client import (
     WatchEvent,
 )
 from kvorum.client.aio.resource_lifecycle import current_task_or_thread
-from kvorum.client.backoff import MAX_RETRY_DELAY_SECONDS, get_retry_delay
-from kvorum.client.errors import convert_error
-from kvorum.client.format_marker import FORMAT_KEY, refuse_if_later
 from kvorum.client.operations.kv import shrink_refused_batch
-from kvorum.client.results import V
-from kvorum.client.txn_ops import IsEmpty, Scan, Touch
-from kvorum.client.validation import check_int, check_nonempty_str
-from kvorum.recipes.blocking.call_context import Fence, RecipeCallContext, check_client_type
 from kvorum.recipes.blocking.queue_hints import CANDIDATE_JOBS, State, get_hints
-from kvorum.recipes.blocking.waiting_line import Place, WaitingLine
 from kvorum.recipes.claim_types import Job, Position
-from kvorum.recipes.descriptions import Description, Kind, describe_process
-from kvorum.recipes.recent_state import RecentState
 
 _DUE_JOBS: Final = 8
 """How many jobs with the same delay a worker checks at once."""

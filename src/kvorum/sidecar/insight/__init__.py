@@ -16,7 +16,7 @@ Work that no client has requested shares one `cpu_budget`. Reports are always pr
 space statistics get the rest. If those fall behind, they catch up from a sample, and are marked as
 estimated. Requests and backups are outside the budget.
 
-The recipes interpret their own keys (`kvorum.recipes.survey`). Queues are found by their
+The recipes interpret their own keys (`kvorum._toolkit.survey`). Queues are found by their
 descriptions, and locks through their leases. All users share one count, and get the previous count
 with its time once its CPU share is used up. The server writes the caller's readable ranges into the
 request, and the handler filters the rows by them.

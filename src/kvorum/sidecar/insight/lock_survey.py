@@ -11,15 +11,15 @@ from collections.abc import Iterable
 from itertools import islice
 from typing import Final, NamedTuple
 
+from kvorum._toolkit.survey import job_queues, locks
+from kvorum._toolkit.survey.keys import MAX_KEY_BYTES
+from kvorum._toolkit.survey.locks import Recipe, Turn
 from kvorum.common.key_ranges import prefix_range
 from kvorum.member.mvcc.index.key_index import entry_create_rev, is_deleted_entry
 from kvorum.member.mvcc.revision import REV_KEY_LEN, main_revision
 from kvorum.member.mvcc.store_reader import StoreReader
 from kvorum.pb import insightpb as pb
 from kvorum.pb.mvccpb import KeyValue
-from kvorum.recipes.survey import job_queues, locks
-from kvorum.recipes.survey.keys import MAX_KEY_BYTES
-from kvorum.recipes.survey.locks import Recipe, Turn
 from kvorum.sidecar.insight.handlers.base import CooperativeTask
 from kvorum.sidecar.insight.store_keys import MemberStoreKeys
 

@@ -11,9 +11,9 @@ from collections.abc import Iterable
 from time import perf_counter
 from typing import Final
 
+from kvorum._toolkit.survey.queues import MAY_DESCRIBE_QUEUES, Root, find_root
 from kvorum.member.mvcc.kv_codec import decode_value
 from kvorum.member.mvcc.store_reader import StoreReader
-from kvorum.recipes.survey.queues import MAY_DESCRIBE_QUEUES, Root, find_root
 from kvorum.sidecar.insight.handlers.base import CooperativeTask
 
 MAX_DESCRIPTIONS: Final = 20_000

@@ -1,4 +1,4 @@
-"""Gives `kvorum.recipes.survey` access to the member's store."""
+"""Gives `kvorum._toolkit.survey` access to the member's store."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ _FIRST_PAGE_KEYS: Final = 8
 
 
 class MemberStoreKeys:
-    """Implements `kvorum.recipes.survey.keys.StoreKeys`. The store can change at each ``await``."""
+    """Implements `survey.keys.StoreKeys`. The store can change at each ``await``."""
 
     def __init__(self, store: StoreReader) -> None:
         self._store = store

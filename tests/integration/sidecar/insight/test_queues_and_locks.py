@@ -18,6 +18,8 @@ from uuid import uuid4
 import pytest
 
 from kvorum import Client, Put
+from kvorum._toolkit.task_queue.messages import Message
+from kvorum._toolkit.task_queue.publisher import Publisher
 from kvorum.client.errors import AccessDenied
 from kvorum.client.internal import send
 from kvorum.client.lock_keys import get_host_and_pid
@@ -25,8 +27,6 @@ from kvorum.client.rpc_methods import RpcMethod
 from kvorum.integrations.celery.broker.channel import get_delivery
 from kvorum.pb import insightpb as pb
 from kvorum.recipes import Barrier, Partitions, Queue, ReadWriteLock, Semaphore
-from kvorum.recipes.task_queue.messages import Message
-from kvorum.recipes.task_queue.publisher import Publisher
 from kvorum.testing import Factory, Member
 from tests.harness.polling import HANG_SECONDS, wait_for
 from tests.integration.upgrade import recipe_writers as writers

@@ -18,11 +18,11 @@ from celery.result import GroupResult, ResultSet, allow_join_result
 from kombu.exceptions import EncodeError
 from kombu.utils.encoding import ensure_bytes
 
+from kvorum._toolkit.large_values import Staged
 from kvorum.client import CommitResult, Entry, Get, Key, Put
 from kvorum.integrations.celery.backend.storage import Storage, read_whole
 from kvorum.integrations.celery.backend.waiting import list_unfinished
 from kvorum.integrations.celery.store import log
-from kvorum.recipes.large_values import Staged
 
 _MIN_TTL: Final = 7 * 86_400
 """How long the parts are kept at least, in seconds, because they must outlast the slowest one."""

@@ -12,15 +12,14 @@ from typing import Final, TypeVar
 
 from kombu.exceptions import EncodeError
 
-from kvorum.client import Client, CommitResult, Delete, Entry, Get, Key
-from kvorum.client.errors import InvalidRequest
+from kvorum._toolkit import large_values
+from kvorum._toolkit.large_values import Staged, ValueTooLarge
+from kvorum._toolkit.space import Level
+from kvorum._toolkit.task_queue.publisher import wait_for_space
+from kvorum.client import Client, CommitResult, Delete, Entry, Get, InvalidRequest, Key
 from kvorum.integrations.celery.accepted_work import is_accepted_work
 from kvorum.integrations.celery.store import check_format, is_too_large, keep_trying
 from kvorum.integrations.celery.time_limits import outlast_time_limits
-from kvorum.recipes import large_values
-from kvorum.recipes.large_values import Staged, ValueTooLarge
-from kvorum.recipes.space import Level
-from kvorum.recipes.task_queue.publisher import wait_for_space
 
 T = TypeVar("T")
 

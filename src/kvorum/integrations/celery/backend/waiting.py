@@ -13,9 +13,8 @@ from celery import VERSION, states
 from celery.exceptions import TimeoutError as ResultTimeoutError
 from celery.result import ResultSet
 
-from kvorum.client import Client, Get
+from kvorum.client import Client, Compacted, Get, OutcomeUnknown, Unavailable
 from kvorum.client.backoff import OutageBackoff
-from kvorum.client.errors import Compacted, OutcomeUnknown, Unavailable
 from kvorum.integrations.celery.backend.storage import read_values, read_whole
 from kvorum.integrations.celery.store import check_format
 

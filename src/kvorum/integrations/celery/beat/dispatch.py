@@ -13,7 +13,7 @@ from functools import cached_property
 from typing import Any, Final
 from uuid import NAMESPACE_URL, uuid5
 
-from kvorum.client.errors import InvalidRequest, QuotaExceeded
+from kvorum.client import InvalidRequest, QuotaExceeded
 from kvorum.integrations.celery.beat.calendars import Calendar, now_ms
 from kvorum.integrations.celery.beat.recorder import Plan, Recorder
 from kvorum.integrations.celery.broker.transport import Transport

@@ -10,10 +10,8 @@ from typing import Any, Final
 
 from celery import beat, schedules
 
+from kvorum._toolkit.lowlevel import FORMAT_KEY, Scan, parse_json, refuse_if_later
 from kvorum.client import CommitResult, Delete, Entry, Get, Key, Put, TxnOp
-from kvorum.client.format_marker import FORMAT_KEY, refuse_if_later
-from kvorum.client.stored_json import parse_json
-from kvorum.client.txn_ops import Scan
 from kvorum.integrations._scheduler_utils import check_json_round_trip
 from kvorum.integrations.celery.beat.calendars import Calendar, encode_schedule
 from kvorum.integrations.celery.beat.records import PREFIX, STORED_SCHEDULE, get_app_name

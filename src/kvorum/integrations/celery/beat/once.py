@@ -11,8 +11,7 @@ from typing import Any
 from celery import Task
 from celery.exceptions import Ignore, Reject
 
-from kvorum.client import Client
-from kvorum.client.errors import Error, LeaseLost, OutcomeUnknown, Unavailable
+from kvorum.client import Client, Error, LeaseLost, OutcomeUnknown, Unavailable
 from kvorum.integrations.celery.beat.calendars import DAY_SECONDS
 from kvorum.integrations.celery.store import create_client, get_worker_ttl, log
 

@@ -7,10 +7,20 @@ from contextlib import suppress
 from functools import partial
 from typing import NamedTuple, TypeAlias, TypeVar
 
-from kvorum.client import Client, Get, Key, Lock, Put, TxnGuard, TxnOp
-from kvorum.client.errors import AccessDenied, LeaseLost, OutcomeUnknown, Unavailable
-from kvorum.client.format_marker import FORMAT_KEY
-from kvorum.client.internal import get_view
+from kvorum._toolkit.lowlevel import FORMAT_KEY, get_view
+from kvorum.client import (
+    AccessDenied,
+    Client,
+    Get,
+    Key,
+    LeaseLost,
+    Lock,
+    OutcomeUnknown,
+    Put,
+    TxnGuard,
+    TxnOp,
+    Unavailable,
+)
 from kvorum.integrations.celery.beat.calendars import NEVER, Calendar, now_ms
 from kvorum.integrations.celery.beat.records import PREFIX, RunRecord
 from kvorum.integrations.celery.broker.publishing import Outbox, PublishingChannel

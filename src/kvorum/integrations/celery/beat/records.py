@@ -17,7 +17,7 @@ from typing import Any, Final, NamedTuple
 from urllib.parse import quote, unquote
 from uuid import uuid4
 
-from kvorum.client.stored_json import parse_json
+from kvorum._toolkit.lowlevel import parse_json
 from kvorum.common.stored_formats import BEAT
 
 PREFIX: Final = "beat/"

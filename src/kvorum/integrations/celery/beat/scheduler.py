@@ -10,8 +10,8 @@ from typing import Any, Final
 
 from celery import beat
 
+from kvorum._toolkit.lowlevel import FORMAT_KEY, LaterFormat
 from kvorum.client import Lock
-from kvorum.client.format_marker import FORMAT_KEY, LaterFormat
 from kvorum.integrations.celery.beat.calendars import Calendar
 from kvorum.integrations.celery.beat.records import (
     PREFIX,

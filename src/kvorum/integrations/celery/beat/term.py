@@ -8,8 +8,8 @@ from queue import Empty, SimpleQueue
 from threading import Event
 from typing import Any, Final, NamedTuple
 
+from kvorum._toolkit.lowlevel import FORMAT_KEY, LaterFormat
 from kvorum.client import Client, Lock, Mirror
-from kvorum.client.format_marker import FORMAT_KEY, LaterFormat
 from kvorum.integrations.celery.beat.calendars import MAX_POLL_MS, NEVER, now_ms
 from kvorum.integrations.celery.beat.dispatch import Dispatcher
 from kvorum.integrations.celery.beat.ownership import Peers

@@ -7,12 +7,11 @@ from contextlib import suppress
 from functools import partial
 from typing import NoReturn
 
-from kvorum.client import AsyncClient
-from kvorum.client.errors import Compacted
+from kvorum._toolkit.aio.call_context import RecipeCallContext
+from kvorum._toolkit.large_values import read_async
+from kvorum._toolkit.task_queue.messages import list_broadcast_prefixes
+from kvorum.client import AsyncClient, Compacted
 from kvorum.integrations.celery.broker.routing import escape
-from kvorum.recipes.aio.call_context import RecipeCallContext
-from kvorum.recipes.large_values import read_async
-from kvorum.recipes.task_queue.messages import list_broadcast_prefixes
 
 
 def list_prefixes(exchange: str, kind: str, pattern: str) -> list[str]:

@@ -11,11 +11,11 @@ from urllib.parse import unquote
 
 from kombu.utils import json
 
+from kvorum._toolkit.task_queue.holdings import Outcome
 from kvorum.integrations.celery.broker import broadcasts
 from kvorum.integrations.celery.broker.publishing import PublishingChannel
 from kvorum.integrations.celery.broker.receiver import Delivery, Receiver
 from kvorum.integrations.celery.broker.routing import escape
-from kvorum.recipes.task_queue.holdings import Outcome
 
 if TYPE_CHECKING:
     from kvorum.integrations.celery.broker.transport import Transport

@@ -11,7 +11,9 @@ from celery.worker.state import maybe_shutdown
 from kombu.transport import virtual
 from kombu.transport.base import to_rabbitmq_queue_arguments
 
-from kvorum.client.errors import OutcomeUnknown, QuotaExceeded, Unavailable
+from kvorum._toolkit.task_queue.purge import purge
+from kvorum._toolkit.task_queue.tickets import SPLIT_SUFFIX
+from kvorum.client import OutcomeUnknown, QuotaExceeded, Unavailable
 from kvorum.integrations.celery.accepted_work import is_accepted_work, is_in_task
 from kvorum.integrations.celery.broker.routing import (
     escape,
@@ -21,8 +23,6 @@ from kvorum.integrations.celery.broker.routing import (
 )
 from kvorum.integrations.celery.store import check_format, keep_trying
 from kvorum.integrations.celery.time_limits import outlast_time_limits
-from kvorum.recipes.task_queue.purge import purge
-from kvorum.recipes.task_queue.tickets import SPLIT_SUFFIX
 
 if TYPE_CHECKING:
     from kvorum.integrations.celery.broker.transport import Transport

@@ -13,18 +13,27 @@ from typing import TYPE_CHECKING, Any, Final, TypeAlias, TypeVar
 from kombu.exceptions import ChannelError
 from kombu.utils import json
 
-from kvorum.client import Client, Get, TxnGuard, TxnOp
-from kvorum.client.errors import Error, InvalidRequest, OutcomeUnknown, QuotaExceeded, Unavailable
+from kvorum._toolkit.large_values import ValueTooLarge
+from kvorum._toolkit.space import Level
+from kvorum._toolkit.task_queue.messages import Broadcast, Message
+from kvorum._toolkit.task_queue.publisher import Publisher, send_broadcast
+from kvorum._toolkit.task_queue.tickets import MAX_PRIORITY
+from kvorum.client import (
+    Client,
+    Error,
+    Get,
+    InvalidRequest,
+    OutcomeUnknown,
+    QuotaExceeded,
+    TxnGuard,
+    TxnOp,
+    Unavailable,
+)
 from kvorum.integrations.celery.accepted_work import get_running_task, is_accepted_work, is_in_task
 from kvorum.integrations.celery.broker.declarations import DeclaringChannel
 from kvorum.integrations.celery.broker.routing import Route, escape, find_route, is_fanout_for_tasks
 from kvorum.integrations.celery.store import check_format, is_too_large, keep_trying, log
 from kvorum.integrations.celery.time_limits import outlast_time_limits
-from kvorum.recipes.large_values import ValueTooLarge
-from kvorum.recipes.space import Level
-from kvorum.recipes.task_queue.messages import Broadcast, Message
-from kvorum.recipes.task_queue.publisher import Publisher, send_broadcast
-from kvorum.recipes.task_queue.tickets import MAX_PRIORITY
 
 if TYPE_CHECKING:
     from kvorum.integrations.celery.broker.transport import Transport

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, NoReturn
 
-from kvorum.recipes.descriptions import Description
-from kvorum.recipes.task_queue.consumer import Consumer
-from kvorum.recipes.task_queue.holdings import HeldMessage, Outcome
+from kvorum._toolkit.descriptions import Description
+from kvorum._toolkit.task_queue.consumer import Consumer
+from kvorum._toolkit.task_queue.holdings import HeldMessage, Outcome
 
 if TYPE_CHECKING:
     from kvorum.integrations.celery.broker.transport import Transport

@@ -12,9 +12,9 @@ from typing import Any, Final
 
 from celery.worker import state
 
+from kvorum._toolkit.task_queue.holdings import Outcome
 from kvorum.integrations.celery.broker.channel import get_delivery
 from kvorum.integrations.celery.store import log
-from kvorum.recipes.task_queue.holdings import Outcome
 
 _POOLS_WITH_A_QUEUE: Final = {"celery.concurrency.thread", "celery.concurrency.gevent"}
 """These accept a task before they have a free slot, and run it in the worker's process."""

@@ -15,9 +15,8 @@ from typing import Any, Final
 from celery.exceptions import ImproperlyConfigured
 from kombu.transport import virtual
 
-from kvorum.client import AsyncClient, Client
-from kvorum.client.errors import OutcomeUnknown, Unavailable
-from kvorum.client.internal import create_client, get_background, get_view
+from kvorum._toolkit.lowlevel import get_background, get_view, to_async
+from kvorum.client import AsyncClient, Client, OutcomeUnknown, Unavailable
 from kvorum.integrations.celery.accepted_work import is_in_task
 from kvorum.integrations.celery.broker.channel import Channel
 from kvorum.integrations.celery.broker.options import TTL_OPTION, find_connection_problem
@@ -90,7 +89,7 @@ class Transport(virtual.Transport):  # type: ignore[misc]
 
     @cached_property
     def async_db(self) -> AsyncClient:
-        return create_client(AsyncClient, get_view(self.db), get_background(self.db).transport)
+        return to_async(self.db)
 
     def call_soon(self, function: Callable[..., object], *arguments: object) -> None:
         with suppress(RuntimeError):  # the program is exiting

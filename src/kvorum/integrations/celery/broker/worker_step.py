@@ -10,14 +10,14 @@ from typing import Any, Final
 from celery import bootsteps
 from celery.worker import state
 
+from kvorum._toolkit.descriptions import Description, Kind
+from kvorum._toolkit.task_queue.holdings import Outcome
 from kvorum.integrations.celery.broker.channel import Channel, get_delivery
 from kvorum.integrations.celery.broker.failures import count_failed_tasks
 from kvorum.integrations.celery.broker.receiver import Delivery, Receiver
 from kvorum.integrations.celery.broker.start_guard import guard_pool, guard_worker, settle
 from kvorum.integrations.celery.store import log
 from kvorum.integrations.celery.time_limits import adjust_time_limits, prepare_for_forks
-from kvorum.recipes.descriptions import Description, Kind
-from kvorum.recipes.task_queue.holdings import Outcome
 
 _UNKNOWN_TASK_SECONDS: Final = 24 * 3600
 """How long a task looks for a worker that knows it."""

@@ -21,7 +21,7 @@ from kvorum.sidecar.insight.readable_keys import ReadableKeys
 from kvorum.sidecar.insight.store_keys import MemberStoreKeys
 
 if TYPE_CHECKING:
-    from kvorum.recipes.survey.queue_reports import QueueReport, Survey
+    from kvorum._toolkit.survey.queue_reports import QueueReport, Survey
     from kvorum.sidecar.insight.queue_finder import QueueFinder
     from kvorum.sidecar.insight.service import InsightService
 
@@ -85,7 +85,7 @@ class QueuesHandler(InsightHandler):
         return _Count(surveys, now)
 
     def _survey(self, store: StoreReader) -> CooperativeTask[list[Survey]]:
-        from kvorum.recipes.survey.queues import survey
+        from kvorum._toolkit.survey.queues import survey
 
         yield from self._finder.update(store)
         surveys = []

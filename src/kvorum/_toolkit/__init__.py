@@ -1,0 +1,13 @@
+"""What recipes and integrations are built from. This package is not public.
+
+It has one answer to each question that they share:
+
+- Did my write happen? `once` for any transaction, and `deletion` for one that only deletes.
+- Is there room? `space` for the store, and `shares` for a feature's part of it.
+- How large is a batch? `lowlevel.Batches`.
+- How do I wait for the store? `aio.outages`.
+- Whose key is this? `keys`.
+
+`aio.call_context` combines them for one call of a recipe. `lowlevel` lists what else the code above
+may use of the client, besides its public names.
+"""

@@ -1,0 +1,1 @@
+"""The parts of the toolkit that wait, generated from the async ones."""

@@ -1,0 +1,1 @@
+"""The keys of each recipe (see `keys`). Nothing here does I/O."""

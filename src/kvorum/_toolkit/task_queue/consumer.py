@@ -1,0 +1,214 @@
+"""Receives messages from queues, and keeps them through the loss of its lease."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Callable
+from itertools import islice
+from math import inf
+from time import monotonic
+from typing import Final
+
+from kvorum._toolkit.aio.call_context import RecipeCallContext
+from kvorum._toolkit.descriptions import Description, Kind
+from kvorum._toolkit.task_queue.claimer import Claimer, Deliver
+from kvorum._toolkit.task_queue.failures import FailureCounter
+from kvorum._toolkit.task_queue.holdings import HeldMessage, Holdings, Outcome
+from kvorum._toolkit.task_queue.recovery import recover
+from kvorum._toolkit.task_queue.session import SPACE_RETRY_SECONDS, Session, get_consumer_key, log
+from kvorum._toolkit.task_queue.sweeper import Sweeper, return_claims
+from kvorum._toolkit.task_queue.tickets import MAX_DELETIONS, MAX_MOVES, make_batches
+from kvorum.client import AsyncClient, Delete, Get, Lease, Put
+from kvorum.client.errors import LeaseLost, QuotaExceeded, Unavailable
+from kvorum.client.lock_keys import get_host_and_pid
+
+_DESCRIPTION: Final = "the consumer of tasks"
+_MAX_FORMER_SESSIONS: Final = 16
+"""If more end in a row before they have recovered, the oldest is left to the sweepers."""
+_DELETION_PAUSE_SECONDS: Final = 0.01
+"""After each transaction that deletes messages, so that very short tasks share the next one."""
+
+
+class Consumer:
+    """Claims messages while it has room for them, and passes them to ``deliver``. Its methods must
+    be called in the event loop of its client.
+
+    If its lease is lost, it calls ``on_lost``, continues with a new one, and takes back what nobody
+    else has claimed. Check `HeldMessage.may_start` before you start one, and always settle it.
+    """
+
+    def __init__(
+        self, db: AsyncClient, ttl: int, deliver: Deliver, on_lost: Callable[[], None]
+    ) -> None:
+        self._db, self._ttl, self._deliver, self._on_lost = db, ttl, deliver, on_lost
+        self.description = Description(Kind.TASK_QUEUES, get_host_and_pid())
+        """Can be replaced before `run`."""
+        self.failures = FailureCounter(db)
+        self._holdings = Holdings()
+        self._queues: set[str] = set()
+        self._former_names: deque[str] = deque(maxlen=_MAX_FORMER_SESSIONS)
+        self._former_places: list[str] = []
+        self._dead_since: dict[str, float] = {}
+        self._has_finished_late = False
+        """Whether it has finished a message that another consumer may be about to start."""
+        self._is_closing = False
+
+    def set_limit(self, limit: int) -> None:
+        """Have at most this many messages; 0 for any number."""
+        self._holdings.set_limit(limit or inf)
+
+    def set_queues(self, queues: set[str]) -> None:
+        self._queues = queues
+        self._holdings.has_changed.set()
+
+    def settle(self, message: HeldMessage, outcome: Outcome) -> None:
+        """A message that is done is deleted, even if another consumer has claimed it by now."""
+        self._holdings.settle(message, outcome)
+
+    def close(self) -> None:
+        """Let `run` put back all messages, and return."""
+        self._is_closing = True
+        self._holdings.has_changed.set()
+
+    async def run(self) -> None:
+        """Wait through outages. Raises the client's other errors."""
+        async with asyncio.TaskGroup() as group:
+            deleter = group.create_task(self._keep_deleting())
+            counter = group.create_task(self.failures.run())
+            while not await self._try_session():
+                pass
+            deleter.cancel()
+            counter.cancel()
+        await self.failures.save()
+
+    # Deleting needs neither a lease nor space
+
+    async def _keep_deleting(self) -> None:
+        context = RecipeCallContext(self._db, _DESCRIPTION, None)
+        holdings, paused_until = self._holdings, -inf
+        while True:
+            await holdings.has_deletions.wait()
+            if (pause := paused_until - monotonic()) > 0:
+                await asyncio.sleep(pause)
+            holdings.has_deletions.clear()
+            await self._delete_batch(context)
+            if len(holdings.to_delete) < MAX_DELETIONS:
+                paused_until = monotonic() + _DELETION_PAUSE_SECONDS
+            if holdings.to_delete:
+                holdings.has_deletions.set()
+
+    async def _delete_batch(self, context: RecipeCallContext) -> None:
+        holdings = self._holdings
+        if messages := list(islice(holdings.to_delete.values(), MAX_DELETIONS)):
+            claims = [message.claim for message in messages]
+            await context.commit(*(op for message in messages for op in _delete(message)))
+            for message, claim in zip(messages, claims, strict=True):
+                holdings.confirm_deletion(message, claim)
+            if not all(claim.lease.held for claim in claims):
+                self._has_finished_late = True
+                holdings.has_changed.set()
+
+    # Sessions
+
+    async def _try_session(self) -> bool:
+        """Return whether the consumer has closed."""
+        context = RecipeCallContext(self._db, _DESCRIPTION, None)
+        has_closed = False
+
+        async def register(lease: Lease) -> Session:
+            session, former_names = Session(context, lease), list(self._former_names)
+            self._former_names.append(session.name)
+            await session.register(former_names, self.description.encode())
+            return session
+
+        try:
+            async with context.hold_lease(register, self._ttl, self._notice_loss) as session:
+                await self._recover(session)
+                await self._consume(session)
+                await self._put_back_all(session)
+                has_closed = True
+        except* (LeaseLost, Unavailable):
+            log.warning("This worker has lost its lease, so others may take over its tasks")
+        except* QuotaExceeded as errors:
+            log.error("This worker is waiting for space: %s", errors.exceptions[0])
+            await asyncio.sleep(SPACE_RETRY_SECONDS)
+        return has_closed
+
+    def _notice_loss(self) -> None:
+        self._holdings.has_changed.set()
+        self._on_lost()
+
+    async def _recover(self, session: Session) -> None:
+        former_names = [name for name in self._former_names if name != session.name]
+        if not former_names:
+            return
+        await recover(session, self._holdings, former_names)
+        self._former_names.clear()
+        self._former_names.append(session.name)
+        # The store may keep the old lease for much longer than the client has.
+        for keys in make_batches(self._former_places, MAX_MOVES):
+            await session.commit(*map(Delete, keys))
+        self._former_places.clear()
+
+    async def _consume(self, session: Session) -> None:
+        """Return when the consumer is closing."""
+        has_changed = self._holdings.has_changed
+        async with asyncio.TaskGroup() as group:
+            sweeper = group.create_task(Sweeper(session, self._holdings, self._dead_since).run())
+            claimer = Claimer(session, self._holdings, self._deliver, group)
+            try:
+                while not self._is_closing:
+                    has_changed.clear()
+                    if not session.lease.held:
+                        raise LeaseLost("the consumer's lease has ended")
+                    claimer.set_queues(self._queues)
+                    await claimer.leave_lines()
+                    await self._put_back_settled(session)
+                    await self._announce_late_finish(session)
+                    await has_changed.wait()
+            finally:
+                self._former_places += claimer.places.values()
+            sweeper.cancel()
+            claimer.cancel()
+
+    async def _put_back_settled(self, session: Session) -> None:
+        pending = self._holdings.to_put_back
+        while batch := pending[:MAX_MOVES]:
+            # The others have been taken over.
+            if own := [message for message in batch if message.claim.lease is session.lease]:
+                first = own[0].claim
+                result = await session.commit(
+                    *(Delete(message.claim.key) for message in own),
+                    *(message.put_back() for message in own),
+                    # The second condition keeps a repeated request from putting them back twice.
+                    when=[session.is_alive, first.key.mod_revision == first.revision],
+                    otherwise=[Get(session.alive_key)],
+                )
+                if not result:
+                    session.check_alive(result)
+            del pending[: len(batch)]
+
+    async def _announce_late_finish(self, session: Session) -> None:
+        """Any change below ``state/`` makes the other consumers check what they have taken over."""
+        if self._has_finished_late:
+            self._has_finished_late = False
+            await session.commit(Put(get_consumer_key(session.name), ""), when=[session.is_alive])
+
+    async def _put_back_all(self, session: Session) -> None:
+        while self._holdings.to_delete:
+            await self._delete_batch(session.context)
+        await self._announce_late_finish(session)
+        await self._put_back_settled(session)
+        # Without the first key, a claim that is still on its way has no effect.
+        await session.commit(
+            Delete(session.alive_key), Put(get_consumer_key(session.name), "closed")
+        )
+        await return_claims(session, session.name, is_interrupted=False, when=[])
+
+
+def _delete(message: HeldMessage) -> list[Delete]:
+    ops = [Delete(message.claim.key), *message.ticket.delete_body()]
+    if not message.claim.lease.held:
+        ops.append(Delete(prefix=message.ticket.waiting_prefix))
+    return ops

@@ -1,0 +1,69 @@
+"""Counts the messages that have failed, because they leave no other trace in their queue."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections import Counter
+from secrets import token_hex
+from typing import Final, NoReturn
+
+from kvorum._toolkit.task_queue.session import log
+from kvorum._toolkit.task_queue.tickets import MAX_MOVES, make_batches
+from kvorum.client import AsyncClient, Error, Put
+
+FAILURES_PREFIX: Final = "failures/"
+
+_HOUR_SECONDS: Final = 3600
+_KEPT_SECONDS: Final = 24 * _HOUR_SECONDS
+_PAUSE_SECONDS: Final = 5.0
+"""After each write, so that a flood of failures does not become one of writes."""
+
+
+class FailureCounter:
+    """One consumer's counts, with a key for each queue and hour that expires after a day. No other
+    consumer writes these keys, so a repeated request counts nothing twice."""
+
+    def __init__(self, db: AsyncClient) -> None:
+        self._db, self._name = db, token_hex(8)
+        self._hour = 0
+        self._counts = Counter[str]()
+        """By key, for this hour."""
+        self._unsaved: dict[str, int] = {}
+        self._has_failures = asyncio.Event()
+        self._has_warned = False
+
+    def add(self, queue: str) -> None:
+        if (hour := int(time.time()) // _HOUR_SECONDS) > self._hour:
+            self._hour, self._counts = hour, Counter()
+        key = f"{FAILURES_PREFIX}{queue}/{self._hour}-{self._name}"
+        self._counts[key] += 1
+        self._unsaved[key] = self._counts[key]
+        self._has_failures.set()
+
+    async def run(self) -> NoReturn:
+        while True:
+            await self._has_failures.wait()
+            await self.save()
+            if not self._unsaved:
+                self._has_failures.clear()
+            await asyncio.sleep(_PAUSE_SECONDS)
+
+    async def save(self) -> None:
+        """Try once. The counts must never keep a consumer from its work."""
+        try:
+            for batch in make_batches(list(self._unsaved.items()), MAX_MOVES):
+                await self._save_batch(dict(batch))
+        except Error as error:
+            if not self._has_warned:
+                log.warning("The number of failed tasks cannot be stored yet: %s", error)
+            self._has_warned = True
+        else:
+            self._has_warned = False
+
+    async def _save_batch(self, counts: dict[str, int]) -> None:
+        puts = [Put(key, str(count), ttl=_KEPT_SECONDS) for key, count in counts.items()]
+        await self._db.commit(*puts, retry=True)
+        for key, count in counts.items():
+            if self._unsaved[key] == count:
+                del self._unsaved[key]

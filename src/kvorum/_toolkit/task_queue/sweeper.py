@@ -1,0 +1,159 @@
+"""Moves the claims of dead consumers, and delayed messages that are due, back to their queues."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Sequence
+from contextlib import suppress
+from functools import partial
+from math import inf
+from typing import Final, NoReturn
+
+from kvorum._toolkit.task_queue.holdings import Holdings
+from kvorum._toolkit.task_queue.session import (
+    Session,
+    get_alive_key,
+    get_claims_prefix,
+    get_consumer_key,
+)
+from kvorum._toolkit.task_queue.tickets import (
+    DELAYED_PREFIX,
+    MAX_MOVES,
+    Ticket,
+    get_due_time,
+    make_batches,
+)
+from kvorum.client import CommitResult, Delete, Entry, Get, TxnGuard
+from kvorum.client.errors import Compacted
+from kvorum.client.txn_ops import Scan
+from kvorum.common.clocks import boottime
+
+GRACE_SECONDS = 5.0
+"""How long consumers have after an outage to reconnect, and take back their messages."""
+_LOOKS_PER_TTL: Final = 4
+_OUTAGE_SHARE_OF_TTL: Final = 0.5
+"""A gap between two looks that counts as an outage. One that ends leases lasts two thirds."""
+
+
+class Sweeper:
+    """A consumer without a lease is dead, unless the store was unreachable for everybody. So a
+    sweeper that has only just reached the store leaves the others some time to do the same."""
+
+    def __init__(self, session: Session, holdings: Holdings, dead_since: dict[str, float]) -> None:
+        self._session, self._holdings = session, holdings
+        self._dead_since = dead_since
+        """When each consumer was first seen without a lease. It outlasts the session, so that a
+        sweeper which is interrupted again and again does not wait forever."""
+        self._looked_at = self._grace_ends_at = -inf
+        self._has_offered = False
+
+    async def run(self) -> NoReturn:
+        while True:
+            state = await self._look()
+            pause = min(
+                await self._return_dead_consumers(state),
+                await self._return_due_messages(state),
+                await self._offer_postponed_messages(),
+                self._session.lease.ttl / _LOOKS_PER_TTL,
+            )
+            await self._notice_finished_messages()
+            if pause > 0:
+                with suppress(Compacted):
+                    wait = partial(self._wait_for_change, state.revision, pause)
+                    await self._session.context.retry_while_unavailable(wait)
+
+    async def _look(self) -> CommitResult:
+        state = await self._session.commit_unless_later(
+            Get(prefix="state/consumers/"), Scan("state/alive/"), Scan(DELAYED_PREFIX, MAX_MOVES)
+        )
+        now = boottime()
+        if now - self._looked_at > self._session.lease.ttl * _OUTAGE_SHARE_OF_TTL:
+            self._grace_ends_at = now + GRACE_SECONDS
+        self._looked_at = now
+        return state
+
+    async def _return_dead_consumers(self, state: CommitResult) -> float:
+        """Return the seconds until there is more to do."""
+        pause, dead = inf, _list_dead_consumers(state)
+        for name in self._dead_since.keys() - dead.keys():
+            del self._dead_since[name]
+        for name, has_closed in dead.items():
+            since = self._dead_since.setdefault(name, self._looked_at)
+            grace = min(self._grace_ends_at, since + GRACE_SECONDS) - self._looked_at
+            if has_closed or grace <= 0:
+                is_dead = [get_alive_key(name).missing]
+                await return_claims(
+                    self._session, name, is_interrupted=not has_closed, when=is_dead
+                )
+            else:
+                pause = min(pause, grace)
+        return pause
+
+    async def _return_due_messages(self, state: CommitResult) -> float:
+        """Return the seconds until there is more to do."""
+        now = time.time()
+        delayed = [entry for key, entry in state.found.items() if key.startswith(DELAYED_PREFIX)]
+        if due := [entry for entry in delayed if get_due_time(entry.key) <= now]:
+            await move_back(self._session, due, is_interrupted=False, when=[])
+        return get_due_time(delayed[0].key) - now if delayed else inf
+
+    async def _offer_postponed_messages(self) -> float:
+        """A new consumer may be the one that they are waiting for. It has joined its lines by the
+        end of the grace period. Return the seconds until there is more to do."""
+        if self._has_offered:
+            return inf
+        if (grace := self._grace_ends_at - boottime()) > 0:
+            return grace
+        self._has_offered = True
+        delayed = self._session.scan(DELAYED_PREFIX)
+        postponed = [entry async for entry in delayed if Ticket.parse(entry.key).is_postponed]
+        for entries in make_batches(postponed, MAX_MOVES):
+            await move_back(self._session, entries, is_interrupted=False, when=[])
+        return inf
+
+    async def _notice_finished_messages(self) -> None:
+        """The consumer from which a message was taken over may still finish it. It then changes
+        its key below ``state/``, which leads here."""
+        taken_over = [one for one in self._holdings.unsettled.values() if one.ticket.interruptions]
+        for messages in make_batches(taken_over, MAX_MOVES):
+            keys = [message.ticket.body_key for message in messages]
+            scans = (Scan("bodies/", start=key, end=f"{key}\0") for key in keys)
+            bodies = await self._session.commit(*scans)
+            for message in messages:
+                message.is_finished_elsewhere = message.ticket.body_key not in bodies.found
+
+    async def _wait_for_change(self, revision: int, seconds: float) -> None:
+        context = self._session.context
+        async with context.db.watch(prefix="state/", after=revision) as changes:
+            await context.poll_event(changes, seconds)
+
+
+def _list_dead_consumers(state: CommitResult) -> dict[str, bool]:
+    """Return their names, and whether they have closed in an orderly way."""
+    consumers = {
+        key.rpartition("/")[2]: bool(entry.raw)
+        for key, entry in state.found.items()
+        if key.startswith("state/consumers/")
+    }
+    return {name: one for name, one in consumers.items() if get_alive_key(name) not in state.found}
+
+
+async def return_claims(
+    session: Session, consumer: str, *, is_interrupted: bool, when: Sequence[TxnGuard]
+) -> None:
+    """Move all of a consumer's claims back and forget it, but only while ``when`` is true."""
+    scan = Scan(get_claims_prefix(consumer), MAX_MOVES)
+    while (claims := await session.commit(scan, when=when)).found:
+        await move_back(session, [*claims.found.values()], is_interrupted=is_interrupted, when=when)
+    if claims:
+        await session.commit(Delete(get_consumer_key(consumer)), Delete(get_alive_key(consumer)))
+
+
+async def move_back(
+    session: Session, entries: Sequence[Entry], *, is_interrupted: bool, when: Sequence[TxnGuard]
+) -> None:
+    await session.commit(
+        *(Delete(entry.key) for entry in entries),
+        *(Ticket.parse(entry.key).put_back(is_interrupted=is_interrupted) for entry in entries),
+        when=[*when, *entries],
+    )
