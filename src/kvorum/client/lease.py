@@ -4,15 +4,9 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable
-from typing import Final
 
 from kvorum.client.validation import check_seconds
 from kvorum.common.clocks import boottime
-
-_fork_marker: Final = [object()]
-"""Is replaced at each fork, because a child could read the ID of any lease."""
-if hasattr(os, "register_at_fork"):
-    os.register_at_fork(before=lambda: _fork_marker.__setitem__(0, object()))
 
 
 def make_lease_id() -> int:
@@ -27,11 +21,8 @@ class Lease:
     def __init__(
         self, id: int, ttl: int, expires_at: float, clock: Callable[[], float] = boottime
     ) -> None:
-        self._id = id
-        self._hidden_since: object = None
-        """The `_fork_marker` at the time of `_hide_id`, as long as nobody has read the ID since."""
-        self._is_reusable = False
-        """Whether a recipe has left no key or request behind that needs the lease to end."""
+        self.id = id
+        """The ID of the lease on the server."""
         self.ttl = ttl
         """The lifetime granted by the server, in seconds. etcd grants a minimum of about two."""
         self._expires_at = expires_at
@@ -42,32 +33,6 @@ class Lease:
         self._has_ended = False
         """Never reset, so that no late renewal can revive the lease, however threads interleave."""
         self._has_reported_loss = False
-
-    @property
-    def id(self) -> int:
-        """The ID of the lease on the server."""
-        self._hidden_since = None
-        return self._id
-
-    def __getstate__(self) -> object:
-        self._hidden_since = None  # a copy has the ID
-        return super().__getstate__()
-
-    def _hide_id(self) -> None:
-        """For a recipe that is about to hand the lease to the application."""
-        self._hidden_since = _fork_marker[0]
-
-    def _give_up_id(self) -> int | None:
-        """Return the ID for another holder, unless the application may know it. This object then
-        names a lease that does not exist, like any other that has ended."""
-        if not self._is_reusable:
-            return None
-        # Before the check, because another thread may be reading the ID.
-        given_up, self._id = self._id, make_lease_id()
-        if self._hidden_since is _fork_marker[0]:
-            return given_up
-        self._id = given_up
-        return None
 
     @property
     def held(self) -> bool:

@@ -1,7 +1,8 @@
 """Tells the keys of a lock's contenders from other keys below its name.
 
-etcd's protocol counts every key there as a contender. Skipping some would let this client take a
-lock that another kind of client holds, so other keys are reported instead.
+etcd's protocol counts every key there as a contender. This client skips those of nested names, so
+that ``a/b`` does not make ``a`` wait. Skipping any others could let it take a lock that another
+kind of client holds, so they are reported instead.
 
 The keys must come from a watch or a read with values: etcd 3.7 omits leases from keys-only reads.
 """
@@ -22,6 +23,13 @@ if TYPE_CHECKING:
 
 log: Final = logging.getLogger("kvorum.client")
 
+SCHEDULE_SUFFIX: Final = ".schedule"
+"""Follows the name of a leader job in the key of its schedule."""
+
+_READ_WRITE_SUFFIX: Final = re.compile("(read|write)/-?[0-9a-f]+")
+_READ_WRITE_VALUE: Final = b'{"kvorum": "read-write-lock"'
+"""How a `ReadWriteLock` describes its keys. Those of Go and of earlier releases are empty."""
+
 
 def get_host_and_pid() -> str:
     """Return the name of this host and process. As the value of a contender's key, it shows who
@@ -31,6 +39,22 @@ def get_host_and_pid() -> str:
 
 def is_host_and_pid(value: bytes) -> bool:
     return bool(re.fullmatch(rb"[\w.-]{1,255} [1-9]\d{0,9}", value))
+
+
+def belongs_to_other_name(entry: Entry[Any], name: StrOrBytes) -> bool:
+    """Whether a lock with this name must skip a key below it. Data without a lease is not skipped,
+    because it would block etcd's clients forever.
+
+    The lock ``a/read`` and the readers of ``a`` share a folder, and only their values differ. An
+    empty value could be either, so it counts for both names.
+    """
+    suffix = _get_suffix(entry, name)
+    if not entry.lease:
+        return suffix.endswith(SCHEDULE_SUFFIX)
+    is_read_write = entry.raw.startswith(_READ_WRITE_VALUE)
+    if _READ_WRITE_SUFFIX.fullmatch(suffix):
+        return bool(entry.raw) and not is_read_write
+    return "/" in suffix or is_read_write
 
 
 def check_has_lease(entry: Entry[Any], name: StrOrBytes) -> None:
@@ -46,12 +70,16 @@ def check_has_lease(entry: Entry[Any], name: StrOrBytes) -> None:
 def is_contender(entry: Entry[Any], name: StrOrBytes) -> bool:
     """Whether a key below the name is named after its lease, or belongs to a read-write lock. Go's
     ``RWMutex`` names its keys after the time."""
-    suffix = entry.key.removeprefix(key_to_str(key_to_bytes(name)) + "/")
-    return bool(re.fullmatch(f"{entry.lease:x}|(read|write)/-?[0-9a-f]{{10,}}", suffix))
+    suffix = _get_suffix(entry, name)
+    return suffix == f"{entry.lease:x}" or bool(_READ_WRITE_SUFFIX.fullmatch(suffix))
+
+
+def _get_suffix(entry: Entry[Any], name: StrOrBytes) -> str:
+    return entry.key.removeprefix(key_to_str(key_to_bytes(name)) + "/")
 
 
 def warn_about_foreign_key(entry: Entry[Any], name: StrOrBytes) -> None:
-    """Explain a wait for data with a TTL, or for the holder of a lock with a nested name."""
+    """Explain a wait for data with a TTL."""
     log.warning(
         "%r waits until the key %r is deleted, because it is below that name", name, entry.key
     )

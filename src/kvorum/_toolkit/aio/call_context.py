@@ -7,6 +7,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
 from functools import partial
+from itertools import count
 from math import inf
 from time import monotonic
 from typing import Any, Final, NamedTuple, Self, TypeVar
@@ -16,6 +17,7 @@ from kvorum._toolkit.aio.turns import Callers, Turn
 from kvorum._toolkit.lowlevel import run_async
 from kvorum.client import (
     AsyncClient,
+    AsyncManagedResource,
     AsyncWatch,
     CommitResult,
     Entry,
@@ -31,9 +33,11 @@ from kvorum.client import (
     WaitTimeout,
     WatchEvent,
 )
+from kvorum.client.aio.lease_resource import DeferredLease
+from kvorum.client.aio.managed_resource import identity
 from kvorum.client.backoff import OutageBackoff, make_conflict_backoff
 from kvorum.client.errors import convert_error
-from kvorum.client.internal import derive, get_view
+from kvorum.client.internal import derive, get_view, manage_resource
 from kvorum.client.plan import Plan
 from kvorum.client.txn_ops import EQUAL, Condition
 from kvorum.client.validation import check_callback, check_seconds
@@ -310,22 +314,30 @@ class RecipeCallContext:
         on_lost: Callable[[], object] | None = None,
     ) -> AsyncIterator[T]:
         """Hold a lease, and what ``acquire`` gets with it, while the block runs. If the lease is
-        lost before the block starts, start again with a new one, without notifying the caller."""
+        lost before the block starts, start again with a new one, without notifying the caller.
+
+        The grant may travel with the first request that ``acquire`` sends through this context."""
         check_callback("on_lost", on_lost)
         entered: list[Lease] = []
 
         def notify_lost() -> object:
             return on_lost() if on_lost is not None and entered and not entered[0].held else None
 
-        while True:
+        kind: Callable[..., AsyncManagedResource[DeferredLease]]
+        kind = partial(AsyncManagedResource, on_lost=notify_lost)
+        factory = partial(
+            DeferredLease, view=get_view(self.db), ttl=ttl, description=self._description
+        )
+        for attempt in count():
+            # Only a grant of its own waits through an outage, or shows why it is refused.
+            make_lease = partial(factory, may_defer=not attempt)
             try:
-                async with self.db.lease(ttl=ttl, on_lost=notify_lost) as lease:
-                    self.lease = lease
-                    acquired = await acquire(lease)
+                async with manage_resource(self.db, kind, make_lease, identity) as resource:
+                    acquired = await self._acquire_with(resource, acquire)
                     # Before the check, so that no loss goes unnoticed by both the check and
                     # `notify_lost`.
-                    entered.append(lease)
-                    if lease.held:
+                    entered.append(resource.lease)
+                    if resource.lease.held:
                         self._end_turn()
                         yield acquired
                         return
@@ -334,7 +346,20 @@ class RecipeCallContext:
                 if entered:
                     raise
                 self.lease = None
-                if isinstance(error, Unavailable):
-                    await self.wait_before_retry(error)
-                elif monotonic() > self._retry_until:
-                    raise convert_error(error, Unavailable) from None
+                if isinstance(error, LeaseLost):
+                    if monotonic() > self._retry_until:
+                        raise convert_error(error, Unavailable) from None
+                elif not (self._caller.session.expects_server and self.get_remaining_seconds()):
+                    raise
+
+    async def _acquire_with(
+        self, resource: DeferredLease, acquire: Callable[[Lease], Awaitable[T]]
+    ) -> T:
+        db, self.lease = self.db, resource.lease
+        try:
+            self.db = derive(db, view=resource.view)
+            acquired = await acquire(resource.lease)
+        finally:
+            self.db = db
+        await run_async(db, resource.ensure_granted)
+        return acquired

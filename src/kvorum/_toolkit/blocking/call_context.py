@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import replace
 from functools import partial
+from itertools import count
 from math import inf
 from time import monotonic, sleep
 from typing import Any, Final, NamedTuple, Self, TypeVar
@@ -23,6 +24,7 @@ from kvorum.client import (
     Key,
     Lease,
     LeaseLost,
+    ManagedResource,
     OutcomeUnknown,
     Put,
     TxnGuard,
@@ -32,9 +34,11 @@ from kvorum.client import (
     Watch,
     WatchEvent,
 )
+from kvorum.client.aio.lease_resource import DeferredLease
 from kvorum.client.backoff import OutageBackoff, make_conflict_backoff
+from kvorum.client.blocking.managed_resource import identity
 from kvorum.client.errors import convert_error
-from kvorum.client.internal import derive, get_view
+from kvorum.client.internal import derive, get_view, manage_resource
 from kvorum.client.plan import Plan
 from kvorum.client.txn_ops import EQUAL, Condition
 from kvorum.client.validation import check_callback, check_seconds
@@ -305,22 +309,30 @@ class RecipeCallContext:
         on_lost: Callable[[], object] | None = None,
     ) -> Iterator[T]:
         """Hold a lease, and what ``acquire`` gets with it, while the block runs. If the lease is
-        lost before the block starts, start again with a new one, without notifying the caller."""
+        lost before the block starts, start again with a new one, without notifying the caller.
+
+        The grant may travel with the first request that ``acquire`` sends through this context."""
         check_callback("on_lost", on_lost)
         entered: list[Lease] = []
 
         def notify_lost() -> object:
             return on_lost() if on_lost is not None and entered and not entered[0].held else None
 
-        while True:
+        kind: Callable[..., ManagedResource[DeferredLease]]
+        kind = partial(ManagedResource, on_lost=notify_lost)
+        factory = partial(
+            DeferredLease, view=get_view(self.db), ttl=ttl, description=self._description
+        )
+        for attempt in count():
+            # Only a grant of its own waits through an outage, or shows why it is refused.
+            make_lease = partial(factory, may_defer=not attempt)
             try:
-                with self.db.lease(ttl=ttl, on_lost=notify_lost) as lease:
-                    self.lease = lease
-                    acquired = acquire(lease)
+                with manage_resource(self.db, kind, make_lease, identity) as resource:
+                    acquired = self._acquire_with(resource, acquire)
                     # Before the check, so that no loss goes unnoticed by both the check and
                     # `notify_lost`.
-                    entered.append(lease)
-                    if lease.held:
+                    entered.append(resource.lease)
+                    if resource.lease.held:
                         self._end_turn()
                         yield acquired
                         return
@@ -329,7 +341,18 @@ class RecipeCallContext:
                 if entered:
                     raise
                 self.lease = None
-                if isinstance(error, Unavailable):
-                    self.wait_before_retry(error)
-                elif monotonic() > self._retry_until:
-                    raise convert_error(error, Unavailable) from None
+                if isinstance(error, LeaseLost):
+                    if monotonic() > self._retry_until:
+                        raise convert_error(error, Unavailable) from None
+                elif not (self._caller.session.expects_server and self.get_remaining_seconds()):
+                    raise
+
+    def _acquire_with(self, resource: DeferredLease, acquire: Callable[[Lease], T]) -> T:
+        db, self.lease = self.db, resource.lease
+        try:
+            self.db = derive(db, view=resource.view)
+            acquired = acquire(resource.lease)
+        finally:
+            self.db = db
+        run(db, resource.ensure_granted)
+        return acquired

@@ -18,6 +18,6 @@ the endpoint, token and timeline with which it was sent, and reports its outcome
 connection breaks or stays silent, all other connections to that server are probed before they get
 another call, and are only given up once a new one works.
 
-Each lease, lock, ephemeral key and mirror has one owner (`resource_lifecycle`), and the application
-only has a handle. Other packages reach a client's private parts only through `client.internal`.
+Each lease, lock, ephemeral key and mirror has one owner (`keeper`), and the application only
+has a handle. Other packages reach a client's private parts only through `client.internal`.
 """

@@ -3,37 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-import os
-from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING, Any, TypeVar
+from collections.abc import Callable
+from typing import Any
 
-if TYPE_CHECKING:
-    from kvorum.client.aio.transport import Transport
+from kvorum.client.aio.transport import BackgroundRunner
 
-T = TypeVar("T")
-
-
-class BackgroundRunner:
-    """The counterpart of the blocking client's background thread. Both have the same methods, so
-    that the two clients can share the code that uses them."""
-
-    can_wait = True
-    """Whether the caller can wait for background work without blocking it."""
-
-    def __init__(self, transport: Transport) -> None:
-        self.transport = transport
-        self._pid = os.getpid()
-
-    @property
-    def is_in_original_process(self) -> bool:
-        """Whether this is still the process that created it, and not a fork."""
-        return self._pid == os.getpid()
-
-    async def run(self, func: Callable[[], Awaitable[T]]) -> T:
-        return await func()
-
-    def call_soon(self, callback: Callable[[], object]) -> None:
-        callback()
+__all__ = ["BackgroundRunner", "LeaseLossScope"]
 
 
 class LeaseLossScope:

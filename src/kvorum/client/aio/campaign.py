@@ -11,8 +11,8 @@ import os
 from collections.abc import Callable
 from typing import Final, NamedTuple
 
+from kvorum.client.aio.keeper import RELEASE_TIMEOUT_SECONDS, release_with_timeout
 from kvorum.client.aio.lock_resource import LockResource, LockSpec
-from kvorum.client.aio.resource_lifecycle import RELEASE_TIMEOUT_SECONDS, release_with_timeout
 from kvorum.client.aio.retry_tasks import log
 from kvorum.client.aio.transport import Transport
 from kvorum.client.errors import Error

@@ -237,10 +237,10 @@ class AsyncClient(Generic[V]):
 
         return cast("AsyncClient[M]", self._derive(model=require_model_library(model)))
 
-    def _derive(self, **settings: object) -> Self:
+    def _derive(self, view: SessionWithOptions | None = None, **settings: object) -> Self:
         client = object.__new__(type(self))  # `copy` takes five times as long
         client.__dict__.update(self.__dict__)
-        client._view = self._view.replace(**settings)
+        client._view = (view or self._view).replace(**settings)
         client._is_derived = True
         return client
 
@@ -603,11 +603,12 @@ class AsyncClient(Generic[V]):
         it continues. To prevent late writes, pass ``when=lock`` to `commit`, or have other stores
         reject an old ``lock.token``.
 
-        `etcdctl lock` uses the same keys and respects these locks. As in etcd, the lock waits for
-        every older key that starts with ``name + "/"``. If such a key has no lease, this raises
-        InvalidRequest instead, and `kvorumctl lock` fails too, while `etcdctl` and the server's
-        lock service keep waiting. A key with a lease looks like a contender, so the lock ``user/1``
-        waits for data with a `ttl` and for the lock ``user/1/email``, and logs their keys.
+        `etcdctl lock` uses the same keys and respects these locks. Nested names such as ``user/1``
+        and ``user/1/email`` are independent, except for etcd's own clients, which wait for every
+        older key that starts with ``name + "/"``. If such a key has no lease, this raises
+        InvalidRequest, and `kvorumctl lock` fails too, while `etcdctl` and the server's lock
+        service keep waiting. Data with a `ttl` directly below the name looks like a contender, so
+        the lock waits for it, and logs its key.
         """
         from kvorum.client.lock_keys import get_host_and_pid
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from kvorum.client.aio.range_cache import RangeCache
 from kvorum.client.aio.transport import Transport
-from kvorum.client.lock_keys import check_has_lease
+from kvorum.client.lock_keys import belongs_to_other_name, check_has_lease
 from kvorum.client.operations.kv import SessionWithOptions
 from kvorum.client.operations.watch import PROGRESS_MARKER, WatchBatch
 from kvorum.client.results import Entry, StrOrBytes
@@ -28,9 +28,9 @@ class ElectionObserver:
     async def read(self, deadline: float | None) -> WatchBatch[Entry | None]:
         if not self.force_report:
             await self._cache.apply_next_revision(deadline)
-        leader = min(
-            self._cache.entries.values(), key=lambda entry: entry.create_revision, default=None
-        )
+        entries = self._cache.entries.values()
+        candidates = (entry for entry in entries if not belongs_to_other_name(entry, self._name))
+        leader = min(candidates, key=lambda entry: entry.create_revision, default=None)
         if leader is not None:
             check_has_lease(leader, self._name)
         if leader == self._last_reported and not self.force_report:

@@ -5,10 +5,8 @@ from __future__ import annotations
 import asyncio
 from typing import Any
 
+from kvorum.client.aio.keeper import Resource
 from kvorum.client.aio.lease_resource import RETRY_INTERVAL_SECONDS, LeaseResource
-from kvorum.client.aio.resource_lifecycle import (
-    Resource,
-)
 from kvorum.client.aio.retry_tasks import (
     cancel_and_wait,
     log,

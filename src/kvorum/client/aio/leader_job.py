@@ -11,6 +11,7 @@ from functools import partial
 from typing import Final
 
 from kvorum.client.aio.campaign import Campaign, FunctionCall
+from kvorum.client.aio.keeper import RELEASE_TIMEOUT_SECONDS
 from kvorum.client.aio.leader_primitives import (
     check_function,
     close_django_connections,
@@ -19,12 +20,13 @@ from kvorum.client.aio.leader_primitives import (
     wait_for_stop,
 )
 from kvorum.client.aio.lock_resource import LockResource, LockSpec
-from kvorum.client.aio.resource_lifecycle import RELEASE_TIMEOUT_SECONDS, current_task_or_thread
+from kvorum.client.aio.resource_lifecycle import current_task_or_thread
 from kvorum.client.aio.retry_tasks import log
 from kvorum.client.aio.stream_primitives import Flag, wait_for_flag
 from kvorum.client.aio.transport import Transport
 from kvorum.client.errors import AccessDenied, Error
 from kvorum.client.lease import Lock
+from kvorum.client.lock_keys import SCHEDULE_SUFFIX
 from kvorum.client.namespace import key_to_bytes
 from kvorum.client.operations.transactions import TxnGuard, commit
 from kvorum.client.results import CommitResult, Entry
@@ -56,7 +58,7 @@ class AsyncLeadership(Lock):
         self._was_told_to_stop = False
         self._transport = transport
         self._view = spec.view.replace(model=bytes)
-        self._schedule_key = key_to_bytes(spec.name) + b".schedule"
+        self._schedule_key = key_to_bytes(spec.name) + SCHEDULE_SUFFIX.encode()
         self._loop: Callable[[], object] = lambda: None
         """Returns the iterator of `every`, for as long as the application has it."""
         self._caller: object = None

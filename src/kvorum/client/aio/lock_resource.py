@@ -9,11 +9,11 @@ from __future__ import annotations
 import asyncio
 import os
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
 from time import monotonic
-from typing import Final, NamedTuple, TypeAlias
+from typing import Final, NamedTuple, TypeAlias, TypeVar
 
 from kvorum.client.aio.lease_resource import LeaseBackedResource
 from kvorum.client.aio.resource_lifecycle import (
@@ -23,10 +23,8 @@ from kvorum.client.aio.retry_tasks import (
     log,
     retry_while_unavailable,
 )
-from kvorum.client.aio.spare_leases import SpareLeases
 from kvorum.client.aio.transport import Transport
 from kvorum.client.aio.watch_stream import WatchStream
-from kvorum.client.backoff import OutageBackoff
 from kvorum.client.errors import (
     Compacted,
     Error,
@@ -37,20 +35,31 @@ from kvorum.client.errors import (
     convert_error,
 )
 from kvorum.client.lease import Lock
-from kvorum.client.lock_keys import check_has_lease, is_contender, warn_about_foreign_key
+from kvorum.client.lock_keys import (
+    belongs_to_other_name,
+    check_has_lease,
+    is_contender,
+    warn_about_foreign_key,
+)
 from kvorum.client.operations.kv import SessionWithOptions
 from kvorum.client.operations.watch import PROGRESS_MARKER
 from kvorum.client.plan import DeadlineExceeded, Plan
 from kvorum.client.results import Entry, StrOrBytes
-from kvorum.client.rpc_methods import IDEMPOTENT_TXN, RANGE
+from kvorum.client.rpc_methods import LEASE_REVOKE, RANGE, RETRYABLE_TXN
 from kvorum.client.txn_ops import Key
 from kvorum.client.validation import check_seconds
 from kvorum.pb import etcdserverpb as pb
+from kvorum.pb.mvccpb import KeyValue
+
+T = TypeVar("T")
 
 _DEADLOCK_WARNING_SECONDS: Final = 1.0
 """How long a caller waits for a lock that it seems to hold itself, before that is logged."""
 _WATCH_DELAY_SECONDS: Final = 0.05
 """How long a lock is held before its key is watched. The watch then catches up."""
+_TAIL_KEYS: Final = 16
+"""How many of the newest keys a lock reads when it joins the queue, and the factor by which it
+reads more as long as all of them belong to other names."""
 _HELD_LOCKS: Final[dict[tuple[object, bytes], LockResource]] = {}
 """The locks that have yet to be released, by the task or thread that acquired them, and their
 queue."""
@@ -71,9 +80,22 @@ class LockSpec(NamedTuple):
 
 class _Position(NamedTuple):
     lock: Lock
-    is_new: bool
-    """False if an earlier attempt has written the key. The predecessor is then unknown."""
+    is_known: bool
+    """False if the predecessor has yet to be found."""
     predecessor: Entry | None
+
+
+def list_contenders(spec: LockSpec) -> Plan[list[str]]:
+    """Return the values in the queue, starting with the oldest. Raises InvalidRequest if a key
+    there has no lease."""
+    view, name = spec.view, spec.name
+    key, end = view.namespace.lock_queue_range(name)
+    response = yield from view.read_range(pb.RangeRequest(key=key, range_end=end))
+    queue = [one for one in view.to_entries(response.kvs) if not belongs_to_other_name(one, name)]
+    queue.sort(key=lambda entry: entry.create_revision)
+    for entry in queue:
+        check_has_lease(entry, name)
+    return [entry.raw.decode(errors="replace") for entry in queue]
 
 
 class LockResource(LeaseBackedResource[Lock]):
@@ -96,6 +118,7 @@ class LockResource(LeaseBackedResource[Lock]):
         # The value tells others who holds the lock. It is text, even if the client is typed.
         super().__init__(transport, view.replace(model=bytes), ttl)
         self._name = name
+        self._description = f"the lock {name!r}"
         self._queue_range = view.namespace.lock_queue_range(name)
         self._value = self._view.encode_value(value)
         self._timeout = None if timeout is None else check_seconds("timeout", timeout)
@@ -104,44 +127,54 @@ class LockResource(LeaseBackedResource[Lock]):
         self._local_queue: deque[LockResource] | None = None
         """The one in which this stands."""
         self._wake: Callable[[], object] | None = None
-        self._deadline = None if self._timeout is None else monotonic() + self._timeout
+        # Until the lock is acquired.
+        self._view.deadline = None if self._timeout is None else monotonic() + self._timeout
+        self._has_tried = False
         self._position: _Position | None = None
-        """What `try_acquire` got from `_join_queue`."""
+        """What `_try_to_join` got from `_join_queue`."""
+        self._tail_limit = 2
 
-    def try_acquire(self, spares: SpareLeases) -> Plan[Lock | None]:
-        if not (self._view.session.expects_server and self._is_local_turn()):
+    def try_acquire(self) -> Plan[Lock | None]:
+        if not self._is_local_turn():
             return None
-        original_view, deadline = self._view, self._deadline
+        yield from self._try_to_join()
+        if self._position is None:
+            return None
+        lock, is_known, predecessor = self._position
+        # After a slow response, the lease cannot wait for `maintain`.
+        if predecessor or not is_known or self._get_renewal_delay() <= 0:
+            return None
+        self._mark_acquired()
+        return lock
+
+    def _try_to_join(self) -> Plan[None]:
+        """Make the first attempt, which takes one round trip if the lease's lifetime allows it."""
+        if self._has_tried or not self._view.session.expects_server:
+            return
+        self._has_tried = True
         try:
-            if deadline is not None:
-                self._view = original_view.replace(deadline=deadline)
-            yield from self._take_spare_or_grant(spares)
-            lock, is_new, predecessor = self._position = yield from self._join_queue()
+            yield from self._create_lease(may_defer=True)
+            self._position = yield from self._join_queue()
         except (Unavailable, OutcomeUnknown) as error:
-            if deadline is not None and monotonic() >= deadline:
+            if self._is_late():
                 raise convert_error(error, Unavailable) from None
-            return None
         except LeaseLost:
             self._deactivate()
-            return None
-        finally:
-            self._view = original_view
-        # After a slow response, the lease cannot wait for `maintain`.
-        if predecessor or not is_new or self._get_renewal_delay() <= 0:
-            return None
+
+    def _mark_acquired(self) -> None:
+        self._view.deadline = None
         _HELD_LOCKS[self._registry_key] = self
-        return lock
 
     def maintain(self) -> None:
         assert isinstance(self.lease, Lock)
         super().maintain()
         self._start_later(0, partial(self._watch_lock_key, self.lease))
 
-    def try_release(self, spares: SpareLeases) -> Plan[bool]:
+    def try_release(self) -> Plan[bool]:
         if self._has_expired():
             return False
         try:
-            return (yield from super().try_release(spares))
+            return (yield from super().try_release())
         finally:
             self._leave_local_queue()
 
@@ -149,12 +182,13 @@ class LockResource(LeaseBackedResource[Lock]):
         warning = self._schedule_deadlock_warning()
         try:
             await self._wait_for_local_turn()
-            lock = await self._acquire_on_server(self._deadline, wait_for_first_server)
+            await self._transport.run(self._try_to_join())
+            lock = await self._acquire_on_server(wait_for_first_server)
         finally:
             if warning is not None:
                 warning.cancel()
         self._start_later(_WATCH_DELAY_SECONDS, partial(self._watch_lock_key, lock))
-        _HELD_LOCKS[self._registry_key] = self
+        self._mark_acquired()
         return lock
 
     def _is_local_turn(self) -> bool:
@@ -192,25 +226,31 @@ class LockResource(LeaseBackedResource[Lock]):
                 wake()
         self._local_queue = None
 
-    async def _acquire_on_server(self, deadline: float | None, wait_for_first_server: bool) -> Lock:
-        original_view, self._view = self._view, self._view.replace(deadline=deadline)
-        if self._is_active and not self._has_expired():
+    async def _acquire_on_server(self, wait_for_first_server: bool) -> Lock:
+        if self._is_active and self._may_exist and not self._has_expired():
             self._start_renewing()
-        elif wait_for_first_server or self._view.session.expects_server:
-            self._position = None
-            await retry_while_unavailable(self.grant_lease, self._new_backoff())
         else:
-            await self.grant_lease()
-        while (lock := await self._wait_for_lock(deadline)) is None:
-            if deadline is not None and monotonic() >= deadline:
-                raise Unavailable(f"the lease for the lock {self._name!r} was lost while waiting")
-            # The lease was lost while waiting: start again at the end of the queue.
-            await retry_while_unavailable(self.grant_lease, self._new_backoff())
-        self._view = original_view
+            await self._replace_lease(expects_server=wait_for_first_server)
+        while (lock := await self._wait_for_lock()) is None:
+            if self._is_late():
+                raise Unavailable(f"the lease for {self._description} was lost while waiting")
+            await self._replace_lease(expects_server=True)
         return lock
 
-    def _new_backoff(self) -> OutageBackoff:
-        return OutageBackoff(f"the lock {self._name!r}", self._view.deadline)
+    async def _replace_lease(self, *, expects_server: bool) -> None:
+        """Start again at the end of the queue. After an outage or a restore, the store may still
+        have the earlier key, which would keep everybody waiting."""
+        earlier = pb.LeaseRevokeRequest(ID=self.lease.id) if self._may_exist else None
+        self._position = None
+        await self._wait_for_lease(self._description, expects_server=expects_server)
+        if earlier is not None:
+            with suppress(Error):  # it is gone, or is left to expire
+                await self._transport.run(self._view.call(LEASE_REVOKE, earlier))
+
+    async def _call_patiently(self, make_plan: Callable[[], Plan[T]]) -> T:
+        return await retry_while_unavailable(
+            lambda: self._transport.run(make_plan()), self._description, self._view.deadline
+        )
 
     async def close(self) -> None:
         try:
@@ -218,8 +258,8 @@ class LockResource(LeaseBackedResource[Lock]):
         finally:
             self._leave_local_queue()
 
-    def _build_tail_request(self, last_revision: int = 0) -> pb.RangeRequest:
-        """Return a request for the two newest keys in the queue, up to a revision. It is not
+    def _build_tail_request(self, limit: int, last_revision: int = 0) -> pb.RangeRequest:
+        """Return a request for the newest keys in the queue, up to a revision. It is not
         keys-only, because their leases are needed."""
         return pb.RangeRequest(
             key=self._queue_range[0],
@@ -227,7 +267,7 @@ class LockResource(LeaseBackedResource[Lock]):
             max_create_revision=last_revision,
             sort_order=pb.RangeRequest.DESCEND,
             sort_target=pb.RangeRequest.CREATE,
-            limit=2,
+            limit=limit,
         )
 
     def _join_queue(self) -> Plan[_Position]:
@@ -238,18 +278,28 @@ class LockResource(LeaseBackedResource[Lock]):
         request.compare.add(key=raw_key, target=pb.Compare.CREATE, create_revision=0)
         put = request.success.add().request_put
         put.key, put.value, put.lease = raw_key, self._value, self.lease.id
-        request.success.add().request_range.CopyFrom(self._build_tail_request())
+        request.success.add().request_range.CopyFrom(self._build_tail_request(_TAIL_KEYS))
         request.failure.add().request_range.key = raw_key
         self._timeline = self._view.session.timeline
-        response = yield from self._view.call(IDEMPOTENT_TXN, request)
+        response = yield from self._call_with_grant(
+            partial(self._view.call, RETRYABLE_TXN, request)
+        )
         self._revision, read = response.header.revision, response.responses[-1].response_range
         token = self._revision if response.succeeded else read.kvs[0].create_revision
         key = Key(self._view.namespace.to_client_key(raw_key))
         self.lease = Lock(self.lease, key=key, raw_key=raw_key, token=token)
-        predecessor = self._view.to_entry(read.kvs[1]) if len(read.kvs) > 1 else None
-        return _Position(self.lease, response.succeeded, predecessor)
+        predecessor = self._select_predecessor(read.kvs)
+        is_known = response.succeeded and bool(predecessor or len(read.kvs) < _TAIL_KEYS)
+        return _Position(self.lease, is_known, predecessor)
 
-    async def _wait_for_lock(self, deadline: float | None) -> Lock | None:
+    def _select_predecessor(self, tail: Sequence[KeyValue]) -> Entry | None:
+        """``tail`` starts with the lock's own key."""
+        for pair in tail[1:]:
+            if not belongs_to_other_name(entry := self._view.to_entry(pair), self._name):
+                return entry
+        return None
+
+    async def _wait_for_lock(self) -> Lock | None:
         """Join the queue, and wait until there is no older key. Return None if the lease is lost
         before that."""
         lock = None
@@ -259,20 +309,18 @@ class LockResource(LeaseBackedResource[Lock]):
             async with asyncio.timeout(None) as loss_timeout:
                 self.on_lost = lambda: loss_timeout.reschedule(0)
                 position, self._position = self._position, None
-                if position is None:
-                    position = await retry_while_unavailable(
-                        lambda: self._transport.run(self._join_queue()), self._new_backoff()
-                    )
-                lock, is_new, predecessor = position
-                if not is_new:
+                lock, is_known, predecessor = position or await self._call_patiently(
+                    self._join_queue
+                )
+                if not is_known:
                     predecessor = await self._find_predecessor(lock)
                 while predecessor:
-                    self._check_before_waiting(predecessor, deadline)
+                    self._check_before_waiting(predecessor)
                     # Each client watches only the key before its own, as in etcd's client. If all
                     # of them watched the holder's key, its deletion would wake them all for a
                     # single lock.
                     raw_key = self._view.namespace.to_server_key(predecessor.key)
-                    await self._wait_for_deletion(raw_key, deadline)
+                    await self._wait_for_deletion(raw_key)
                     predecessor = await self._find_predecessor(lock)
         except TimeoutError:
             if not self.is_lost:
@@ -284,10 +332,10 @@ class LockResource(LeaseBackedResource[Lock]):
             self.on_lost = None
         return None if self.is_lost else lock
 
-    def _check_before_waiting(self, predecessor: Entry, deadline: float | None) -> None:
+    def _check_before_waiting(self, predecessor: Entry) -> None:
         """Raise InvalidRequest if the wait would never end, and WaitTimeout if the time is up."""
         check_has_lease(predecessor, self._name)
-        is_late = deadline is not None and monotonic() >= deadline
+        is_late = self._is_late()
         if is_contender(predecessor, self._name):
             if is_late:
                 raise WaitTimeout(f"another client holds {self._name!r}")
@@ -317,22 +365,20 @@ class LockResource(LeaseBackedResource[Lock]):
     async def _find_predecessor(self, lock: Lock) -> Entry | None:
         """Return the key that precedes the lock's key in the queue. Mark the lock as lost if its
         key was deleted."""
+        while True:
+            request = self._build_tail_request(self._tail_limit, lock.token)
+            self._timeline = self._view.session.timeline
+            response = await self._call_patiently(partial(self._view.call, RANGE, request))
+            self._revision, tail = response.header.revision, response.kvs
+            # After a restore, another key may have the same revision.
+            if not tail or (tail[0].key, tail[0].create_revision) != (lock.raw_key, lock.token):
+                self.mark_lost("its key was deleted")
+                return None
+            if (predecessor := self._select_predecessor(tail)) or len(tail) < self._tail_limit:
+                return predecessor
+            self._tail_limit *= _TAIL_KEYS
 
-        async def fetch_queue_tail() -> pb.RangeResponse:
-            request = self._build_tail_request(lock.token)
-            return await self._transport.run(self._view.call(RANGE, request))
-
-        self._timeline = self._view.session.timeline
-        response = await retry_while_unavailable(fetch_queue_tail, self._new_backoff())
-        self._revision = response.header.revision
-        # After a restore, another key may have the same revision.
-        own = response.kvs[0] if response.kvs else None
-        if own is None or (own.key, own.create_revision) != (lock.raw_key, lock.token):
-            self.mark_lost("its key was deleted")
-            return None
-        return self._view.to_entry(response.kvs[1]) if len(response.kvs) > 1 else None
-
-    async def _wait_for_deletion(self, key: bytes, deadline: float | None) -> None:
+    async def _wait_for_deletion(self, key: bytes) -> None:
         """Wait until the key may have been deleted or detached from its lease since the last check,
         or until the time is up."""
         stream = WatchStream(
@@ -340,7 +386,7 @@ class LockResource(LeaseBackedResource[Lock]):
         )
         try:
             while True:
-                for change, _ in await stream.read(deadline):
+                for change, _ in await stream.read(self._view.deadline):
                     if change is not PROGRESS_MARKER and not (change.entry and change.entry.lease):
                         return
         except (Compacted, DeadlineExceeded):
@@ -349,10 +395,13 @@ class LockResource(LeaseBackedResource[Lock]):
             stream.cancel_call()
 
     async def _watch_lock_key(self, lock: Lock) -> None:
-        """Detect when another client deletes the key to break the lock."""
+        """Detect when another client deletes the key to break the lock, or a restore brings back an
+        earlier holder."""
         try:
             while not self.is_lost:
-                await self._wait_for_deletion(lock.raw_key, None)
-                await self._find_predecessor(lock)
+                await self._wait_for_deletion(lock.raw_key)
+                earlier = await self._find_predecessor(lock)
+                if earlier and is_contender(earlier, self._name):
+                    self.mark_lost("the store was restored to a time when another client held it")
         except Error as error:
             log.warning("lease %x: its key is no longer watched: %s", lock.id, error)

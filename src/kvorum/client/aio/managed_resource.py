@@ -10,13 +10,13 @@ from types import TracebackType
 from typing import Any, Literal, NamedTuple, TypeVar, overload
 
 from kvorum.client.aio.background_runner import BackgroundRunner, LeaseLossScope
-from kvorum.client.aio.lock_resource import LocalQueues, LockResource, LockSpec
-from kvorum.client.aio.resource_lifecycle import Resource, ResourceHandle, current_task_or_thread
+from kvorum.client.aio.keeper import Resource
+from kvorum.client.aio.lock_resource import LocalQueues, LockResource, LockSpec, list_contenders
+from kvorum.client.aio.resource_lifecycle import ResourceHandle, current_task_or_thread
 from kvorum.client.aio.retry_tasks import log
 from kvorum.client.aio.transport import Transport
 from kvorum.client.errors import Error, OutcomeUnknown, Unavailable, WaitTimeout
 from kvorum.client.lease import Lock
-from kvorum.client.operations.kv import list_contenders
 from kvorum.client.validation import check_callback, check_has_run, check_seconds
 
 R = TypeVar("R")
@@ -213,7 +213,7 @@ class AsyncMutex(AsyncManagedResource[Lock]):
         """Return the holder, and then the waiters, in order. Each is ``"host pid"`` for a lock,
         or the candidate's value for an election. Of those who share a lock object, only the first
         is listed. Raises InvalidRequest if data without a lease is below the name."""
-        return await self._transport.run(list_contenders(self._spec.view, self._spec.name))
+        return await self._transport.run(list_contenders(self._spec))
 
 
 def _call_on_lost(on_lost: Callable[[], object]) -> None:

@@ -11,7 +11,6 @@ from typing import Any
 from kvorum.client.aio.retry_tasks import log, retry_while_unavailable
 from kvorum.client.aio.transport import Transport
 from kvorum.client.aio.watch_stream import WatchStream
-from kvorum.client.backoff import OutageBackoff
 from kvorum.client.errors import Compacted, Unavailable
 from kvorum.client.namespace import RequestRange
 from kvorum.client.operations.kv import SessionWithOptions
@@ -106,9 +105,7 @@ class RangeCache:
         # A serializable read could be older than what the cache has already shown.
         view = self.view.replace(serializable=False, deadline=deadline)
         try:
-            await retry_while_unavailable(
-                lambda: self._load(view), OutageBackoff("a mirror", deadline)
-            )
+            await retry_while_unavailable(lambda: self._load(view), "a mirror", deadline)
         except Unavailable:
             raise DeadlineExceeded from None
         return _diff_entries(before, self.entries, self.revision)

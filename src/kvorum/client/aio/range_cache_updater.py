@@ -8,8 +8,8 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Any, Final
 
+from kvorum.client.aio.keeper import Resource
 from kvorum.client.aio.range_cache import RangeCache
-from kvorum.client.aio.resource_lifecycle import Resource
 from kvorum.client.aio.retry_tasks import cancel_and_wait, log, start_background_task
 from kvorum.client.errors import RESTORED_MESSAGE, Error, Restored
 from kvorum.client.results import WatchEvent

@@ -38,13 +38,15 @@ async def cancel_and_wait(tasks: list[asyncio.Task[None]]) -> None:
 async def run_plan_with_retries(transport: Transport, make_plan: Any, description: str) -> Any:
     """Run the plan that ``make_plan`` returns, and retry it until a server responds. Only for plans
     that can safely be run twice."""
-    return await retry_while_unavailable(
-        lambda: transport.run(make_plan()), OutageBackoff(description)
-    )
+    return await retry_while_unavailable(lambda: transport.run(make_plan()), description)
 
 
-async def retry_while_unavailable(attempt: Callable[[], Awaitable[T]], backoff: OutageBackoff) -> T:
-    """Retry until a server responds or the backoff's deadline passes."""
+async def retry_while_unavailable(
+    attempt: Callable[[], Awaitable[T]], description: str, deadline: float | None = None
+) -> T:
+    """Retry until a server responds. Raises Unavailable at the ``deadline`` on the monotonic clock.
+    ``description`` names the waiter in the log."""
+    backoff = OutageBackoff(description, deadline)
     while True:
         try:
             result = await attempt()

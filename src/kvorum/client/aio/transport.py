@@ -3,16 +3,17 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import sys
 import warnings
-from collections.abc import Awaitable, Callable, Coroutine, Iterable
+from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import suppress
 from functools import partial
 from itertools import count
 from time import monotonic
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from typing import Any, Final, TypeVar
 
-from kvorum.client.aio.background_runner import BackgroundRunner
+from kvorum.client.aio.keeper import Keeper, wait_deferring_cancellation
 from kvorum.client.plan import (
     KEEP_STREAM_OPEN,
     DetachedStep,
@@ -32,9 +33,6 @@ from kvorum.http2.client.channel import Channel
 from kvorum.http2.core.grpc_headers import RpcError
 from kvorum.net.urls import URL
 
-if TYPE_CHECKING:
-    from kvorum.client.aio.resource_lifecycle import ShortHolds
-
 T = TypeVar("T")
 
 _TXN_DRAIN_TIMEOUT_SECONDS: Final = 1.0
@@ -46,17 +44,27 @@ _RENEWALS: Final = -1
 """The number of the connection on which leases are renewed."""
 
 
-async def wait_deferring_cancellation(tasks: Iterable[asyncio.Task[Any]]) -> None:
-    """Wait for tasks that will end soon. If the caller is cancelled, raise CancelledError only
-    afterwards."""
-    cancelled: asyncio.CancelledError | None = None
-    while running := [task for task in tasks if not task.done()]:
-        try:
-            await asyncio.wait(running)
-        except asyncio.CancelledError as error:
-            cancelled = error
-    if cancelled is not None:
-        raise cancelled
+class BackgroundRunner:
+    """The counterpart of the blocking client's background thread. Both have the same methods, so
+    that the two clients can share the code that uses them."""
+
+    can_wait = True
+    """Whether the caller can wait for background work without blocking it."""
+
+    def __init__(self, transport: Transport) -> None:
+        self.transport = transport
+        self._pid = os.getpid()
+
+    @property
+    def is_in_original_process(self) -> bool:
+        """Whether this is still the process that created it, and not a fork."""
+        return self._pid == os.getpid()
+
+    async def run(self, func: Callable[[], Awaitable[T]]) -> T:
+        return await func()
+
+    def call_soon(self, callback: Callable[[], object]) -> None:
+        callback()
 
 
 class Transport:
@@ -69,14 +77,14 @@ class Transport:
         self.session = session
         self.acquired: list[object] = []
         """Resources obtained through `acquire`, possibly without keeping a reference. Anything
-        without a reference is released (see `aio.resource_lifecycle`)."""
+        without a reference is released (see `aio.keeper`)."""
         self.before_close: Callable[[Transport], Awaitable[object]] | None = None
         """Stops the leader jobs, while their functions can still use the client."""
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._tasks: set[asyncio.Task[Any]] = set()
         self._detached: set[asyncio.Task[None]] = set()
         self._pending_txns: set[asyncio.Future[bytes]] = set()
-        self._short_holds: list[ShortHolds] = []
-        self.is_closing = False
+        self.keeper = Keeper()
+        self._is_closing = False
         self._channels: dict[tuple[URL, int], Channel] = {}
         self._closed = False
 
@@ -246,20 +254,11 @@ class Transport:
     def is_connected(self) -> bool:
         """Whether there is a connection to the current server. Any thread may ask."""
         channel = self._channels.get((self.session.endpoint.url, _MAIN))
-        return channel is not None and channel.is_connected and not self.is_closing
+        return channel is not None and channel.is_connected and not self._is_closing
 
-    @property
-    def short_holds(self) -> ShortHolds:
-        """Threads that ask at the same time get the same object."""
-        if not self._short_holds:
-            from kvorum.client.aio.resource_lifecycle import ShortHolds
-
-            self._short_holds.append(ShortHolds(self))
-        return self._short_holds[0]
-
-    def start_task(self, coro: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+    def start_task(self, coro: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
         """Start a task that runs until it is cancelled or the transport is closed."""
-        if self.is_closing:
+        if self._is_closing:
             coro.close()  # otherwise, Python warns about a coroutine that was never awaited
             raise RuntimeError("the client is closed")
         task = asyncio.create_task(coro)
@@ -276,15 +275,16 @@ class Transport:
             await self._release_and_disconnect()
 
     async def _release_and_disconnect(self) -> None:
-        self.is_closing = True
+        self._is_closing = True
         # Releasing resources takes requests, so it must happen before the connections are closed.
         tasks = list(self._tasks)
         for task in tasks:
             task.cancel()
         try:
-            await wait_deferring_cancellation(tasks)
-            if self._short_holds:  # their task may have been cancelled before it has started
-                await self.short_holds.release_all()
+            try:
+                await self.keeper.close()
+            finally:
+                await wait_deferring_cancellation(lambda: tasks)
             if self._pending_txns:
                 await asyncio.wait(self._pending_txns, timeout=_TXN_DRAIN_TIMEOUT_SECONDS)
         finally:
@@ -294,7 +294,7 @@ class Transport:
             for task in self._detached:
                 task.cancel()
             await _close_channels(channels)
-            await wait_deferring_cancellation(list(self._detached))
+            await wait_deferring_cancellation(self._detached.copy)
 
     def __del__(self, is_finalizing: Callable[[], bool] = sys.is_finalizing) -> None:
         if is_finalizing():

@@ -16,7 +16,7 @@ from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from typing import Any, Final, Generic, TypeVar
 
-from kvorum.client.aio.resource_lifecycle import OWNER_POLL_SECONDS
+from kvorum.client.aio.keeper import OWNER_POLL_SECONDS
 from kvorum.client.aio.transport import Transport
 from kvorum.client.blocking import gevent_support
 from kvorum.client.session import SharedConnectionState

@@ -53,7 +53,7 @@ class Transport:
         self.session = session
         self.acquired: list[object] = []
         """Resources obtained through `acquire`, possibly without keeping a reference. Anything
-        without a reference is released (see `aio.resource_lifecycle`)."""
+        without a reference is released (see `aio.keeper`)."""
         self.before_close: Callable[[Transport], object] | None = None
         """Stops the leader jobs, while their functions can still use the client."""
         self._idle: dict[URL, list[Connection]] = {}

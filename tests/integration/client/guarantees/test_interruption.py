@@ -89,8 +89,8 @@ def trace_lines(
 
 
 def count_uses(kind: str) -> int:
-    """The second use takes no task, the third prepares a spare lease, and the fourth takes it."""
-    return 4 if kind in ("lease", "lock") else 1
+    """The second use takes no task."""
+    return 2 if kind in ("lease", "lock") else 1
 
 
 def use_resource_blocking(member: Member, kind: str) -> None:
@@ -288,6 +288,7 @@ RESOURCE_LIFECYCLE_FILES: Final = (
     "lease_resource.py",
     "lock_resource.py",
     "ephemeral_key_resource.py",
+    "keeper.py",
     "resource_lifecycle.py",
 )
 

@@ -13,10 +13,11 @@ from unittest.mock import patch
 import pytest
 
 from kvorum import AsyncClient, Client, LeaseLost
-from kvorum.client.aio import resource_lifecycle, spare_leases
+from kvorum.client.aio import keeper
 from kvorum.client.internal import send
-from kvorum.client.rpc_methods import LEASE_REVOKE, LEASES, TXN
+from kvorum.client.rpc_methods import KEEP_ALIVE, LEASE_GRANT, LEASE_REVOKE, LEASES, TXN
 from kvorum.pb import etcdserverpb as pb
+from kvorum.recipes import AsyncSemaphore, Semaphore
 from tests.harness.client_forms import ClientRunner, enter, resolve
 from tests.harness.polling import HANG_SECONDS, wait_for
 
@@ -38,8 +39,7 @@ def client(member, form):
 
 @pytest.fixture
 def fast_machine(monkeypatch):
-    monkeypatch.setattr(spare_leases, "_MAX_AGE_SECONDS", 600)
-    monkeypatch.setattr(resource_lifecycle, "_SHORT_HOLD_SECONDS", 600)
+    monkeypatch.setattr(keeper, "_SHORT_HOLD_SECONDS", 600)
 
 
 def list_leases(db):
@@ -80,34 +80,48 @@ def test_random_holders_exclude_each_other_and_leave_nothing(client, observer, s
     for name in "abcd":
         tokens = [token for other, token, _ in history if other == name]
         assert tokens == sorted(set(tokens))
-    wait_for(lambda: not list_leases(observer), "the end of the spare leases")
+    wait_for(lambda: not list_leases(observer), "the end of the leases")
+
+
+HOLDS = {
+    "lock": lambda client, ttl: client.db.lock("lock", ttl=ttl),
+    "permit": lambda client, ttl: (
+        AsyncSemaphore if isinstance(client.db, AsyncClient) else Semaphore
+    )(client.db, "lock", 1).take(ttl=ttl),
+}
+
+
+def hold_and_list_requests(client, hold, ttl, replace_grant=lambda grant: grant):
+    """Return the methods for whose responses the holder has waited, one after the other."""
+    session, paths = client.db._view.session, []
+    call = session.call
+
+    def spy(method, *arguments, companion=None, **options):
+        paths.append(method.path)
+        companion = companion and replace_grant(companion)
+        return call(method, *arguments, companion=companion, **options)
+
+    async def take():
+        async with enter(hold(client, ttl)) as held:
+            assert held.held
+
+    with patch.object(session, "call", spy):
+        client.start(take()).result(HANG_SECONDS)
+    return [path for path in paths if path != KEEP_ALIVE.path]
 
 
 @pytest.mark.usefixtures("fast_machine")
-def test_frequent_lock_waits_for_two_responses(client, observer):
-    take_locks(client, 2)
-    session = client.db._view.session
-    with patch.object(session, "call", wraps=session.call) as spy:
-        take_locks(client, 3)
-    assert [call.args[0].path for call in spy.call_args_list] == [TXN.path, LEASE_REVOKE.path] * 3
-    assert len(list_leases(observer)) == 1
-    client.call(client.db.close)
+@pytest.mark.parametrize("hold", HOLDS.values(), ids=HOLDS)
+def test_grant_travels_with_the_first_request(client, observer, hold):
+    grant, txn, revoke = LEASE_GRANT.path, TXN.path, LEASE_REVOKE.path
+
+    def lose(_):
+        return None
+
+    assert hold_and_list_requests(client, hold, 10) == [txn, revoke]
+    assert hold_and_list_requests(client, hold, 11) == [grant, txn, revoke]
+    assert hold_and_list_requests(client, hold, 10, lose) == [txn, grant, txn, revoke]
     assert not list_leases(observer)
-
-
-@pytest.mark.usefixtures("fast_machine")
-def test_revoked_spare_lease_is_replaced(client, observer):
-    take_locks(client, 2)
-    (spare,) = list_leases(observer)
-    send(observer, LEASE_REVOKE, pb.LeaseRevokeRequest(ID=spare))
-    lock = client.call(client.db.lock("lock", ttl=600, timeout=0).acquire)
-    assert observer.get(lock.key).lease == lock.id != spare
-
-
-@pytest.mark.usefixtures("fast_machine")
-def test_spare_lease_serves_only_its_own_lifetime(client):
-    take_locks(client, 2)
-    assert client.call(client.db.lease(ttl=30).acquire).ttl == 30
 
 
 @pytest.mark.usefixtures("fast_machine")
