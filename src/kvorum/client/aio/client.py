@@ -11,6 +11,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Concatenate, Generic, ParamSpec, Self, TypeVar, cast, overload
 
 from kvorum.client.aio.admin import AsyncAuth, AsyncCluster
+from kvorum.client.aio.forms import Form
 from kvorum.client.aio.transport import Transport
 from kvorum.client.errors import Compacted
 from kvorum.client.lease import Lease
@@ -118,7 +119,7 @@ class AsyncTransaction(Generic[V]):
         return bool(await self._transport.run(transactions.commit(self._view, ops, guards, ())))
 
 
-class AsyncClient(Generic[V]):
+class AsyncClient(Form, Generic[V]):
     """A client for etcd and Kvorum servers.
 
     `endpoints` are the servers, such as ``"10.0.0.1:2379"``, or a single URL with all settings.
@@ -655,7 +656,8 @@ class AsyncClient(Generic[V]):
 
         Stopping the job or closing the client signals the function, and releases the leadership
         after it has returned. The function can use the client until then. After `stop_timeout`
-        seconds, the lease is left to expire instead.
+        seconds, the lease is left to expire instead. If you use the handle in an ``async with``
+        block, its end stops the job.
 
         The function runs in a task, which is cancelled if the leadership is lost.
 

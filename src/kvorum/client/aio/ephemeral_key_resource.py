@@ -10,6 +10,7 @@ from kvorum.client.aio.lease_resource import RETRY_INTERVAL_SECONDS, LeaseResour
 from kvorum.client.aio.retry_tasks import (
     cancel_and_wait,
     log,
+    run_plan_with_retries,
     start_background_task,
 )
 from kvorum.client.aio.transport import Transport
@@ -22,7 +23,7 @@ from kvorum.client.errors import (
 from kvorum.client.operations.kv import SessionWithOptions
 from kvorum.client.operations.watch import PROGRESS_MARKER
 from kvorum.client.results import Entry, StrOrBytes
-from kvorum.client.rpc_methods import IDEMPOTENT_TXN
+from kvorum.client.rpc_methods import IDEMPOTENT_TXN, RANGE
 from kvorum.pb import etcdserverpb as pb
 
 
@@ -106,16 +107,30 @@ class EphemeralKeyResource(Resource["EphemeralKeyResource"]):
         # One of this client's own writes may arrive late, with an earlier value.
         return entry.lease != self._put_request.lease or entry.raw == self._put_request.value
 
+    async def _compare_with_store(self) -> None:
+        request = pb.RangeRequest(key=self._put_request.key)
+        response = await run_plan_with_retries(
+            self._transport, lambda: self._view.call(RANGE, request), str(self)
+        )
+        if not self._is_intact(self._view.to_entry(response.kvs[0]) if response.kvs else None):
+            self._needs_rewrite.set()
+
     async def _watch_key(self) -> None:
         """Detect when the key is deleted, or written without a lease, which would make it
         permanent."""
         while True:
             stream = WatchStream(
-                self._transport, self._view, (self._put_request.key, b""), after=self._revision
+                self._transport,
+                self._view,
+                (self._put_request.key, b""),
+                after=self._revision,
+                reports_reconnects=True,
             )
             try:
                 while True:
-                    for change, position in await stream.read():
+                    if not (changes := await stream.read()):
+                        await self._compare_with_store()
+                    for change, position in changes:
                         # Changes before the client's latest write were already corrected by it.
                         is_new = change is not PROGRESS_MARKER and position > self._revision
                         if is_new and not self._is_intact(change.entry):

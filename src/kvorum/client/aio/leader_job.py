@@ -8,11 +8,13 @@ from contextlib import suppress
 from contextvars import ContextVar
 from datetime import UTC, datetime, timedelta
 from functools import partial
-from typing import Final
+from typing import Final, Self
 
 from kvorum.client.aio.campaign import Campaign, FunctionCall
+from kvorum.client.aio.forms import Form
 from kvorum.client.aio.keeper import RELEASE_TIMEOUT_SECONDS
 from kvorum.client.aio.leader_primitives import (
+    call_at_exit,
     check_function,
     close_django_connections,
     isolate_django,
@@ -199,8 +201,9 @@ class AsyncLeadership(Lock):
         return None
 
 
-class AsyncLeaderJob:
-    """The handle that `run_as_leader` returns. The job continues if you discard it."""
+class AsyncLeaderJob(Form):
+    """The handle that `run_as_leader` returns. The job continues if you discard it. In an
+    ``async with`` block, it runs until the block ends."""
 
     def __init__(
         self,
@@ -238,6 +241,12 @@ class AsyncLeaderJob:
         forked process, it does nothing.
         """
         await _stop_together([self])
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, *exc: object) -> None:
+        await self.stop()
 
     def _on_done(self) -> None:
         _running_jobs.discard(self)
@@ -286,3 +295,6 @@ async def _stop_together(jobs: list[AsyncLeaderJob]) -> None:
         elif job._background.can_wait:
             # The campaign enforces the deadline, unless a callback blocks its event loop.
             await wait_for_flag(job._done, job._stop_timeout + 2 * RELEASE_TIMEOUT_SECONDS)
+
+
+call_at_exit(stop_jobs)

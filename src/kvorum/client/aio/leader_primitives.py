@@ -16,6 +16,10 @@ from kvorum.client.aio.stream_primitives import wait_for_flag
 wait_for_stop = wait_for_flag
 
 
+def call_at_exit(stop_jobs: Callable[[], object]) -> None:
+    """Do nothing: the end of the event loop cancels the jobs."""
+
+
 def check_function(function: object) -> None:
     """Raise an error unless the function can run here. A blocking one would stop the renewals."""
     if not iscoroutinefunction(function):

@@ -21,7 +21,7 @@ from kvorum.client.aio.resource_lifecycle import (
 )
 from kvorum.client.aio.retry_tasks import (
     log,
-    retry_while_unavailable,
+    run_plan_with_retries,
 )
 from kvorum.client.aio.transport import Transport
 from kvorum.client.aio.watch_stream import WatchStream
@@ -248,9 +248,8 @@ class LockResource(LeaseBackedResource[Lock]):
                 await self._transport.run(self._view.call(LEASE_REVOKE, earlier))
 
     async def _call_patiently(self, make_plan: Callable[[], Plan[T]]) -> T:
-        return await retry_while_unavailable(
-            lambda: self._transport.run(make_plan()), self._description, self._view.deadline
-        )
+        deadline = self._view.deadline
+        return await run_plan_with_retries(self._transport, make_plan, self._description, deadline)
 
     async def close(self) -> None:
         try:
@@ -382,11 +381,16 @@ class LockResource(LeaseBackedResource[Lock]):
         """Wait until the key may have been deleted or detached from its lease since the last check,
         or until the time is up."""
         stream = WatchStream(
-            self._transport, self._view, (key, b""), after=self._revision, timeline=self._timeline
+            self._transport,
+            self._view,
+            (key, b""),
+            after=self._revision,
+            timeline=self._timeline,
+            reports_reconnects=True,
         )
         try:
-            while True:
-                for change, _ in await stream.read(self._view.deadline):
+            while changes := await stream.read(self._view.deadline):
+                for change, _ in changes:
                     if change is not PROGRESS_MARKER and not (change.entry and change.entry.lease):
                         return
         except (Compacted, DeadlineExceeded):

@@ -10,6 +10,7 @@ from types import TracebackType
 from typing import Any, Literal, NamedTuple, TypeVar, overload
 
 from kvorum.client.aio.background_runner import BackgroundRunner, LeaseLossScope
+from kvorum.client.aio.forms import Form
 from kvorum.client.aio.keeper import Resource
 from kvorum.client.aio.lock_resource import LocalQueues, LockResource, LockSpec, list_contenders
 from kvorum.client.aio.resource_lifecycle import ResourceHandle, current_task_or_thread
@@ -30,7 +31,7 @@ class _Acquisition(NamedTuple):
     scope: LeaseLossScope
 
 
-class AsyncManagedResource(AbstractAsyncContextManager[R]):
+class AsyncManagedResource(Form, AbstractAsyncContextManager[R]):
     """A lock, lease, announcement or mirror that you can hold: in an ``async with`` block, or from
     `acquire` to `release`.
 

@@ -11,6 +11,7 @@ from typing import Any, Final, TypeVar
 from kvorum.client.aio.transport import Transport
 from kvorum.client.backoff import OutageBackoff
 from kvorum.client.errors import OutcomeUnknown, Unavailable
+from kvorum.client.plan import Plan
 from kvorum.client.session import SUPPRESS_TRACING
 
 log: Final = logging.getLogger("kvorum.client")
@@ -35,10 +36,15 @@ async def cancel_and_wait(tasks: list[asyncio.Task[None]]) -> None:
         await asyncio.wait(others)
 
 
-async def run_plan_with_retries(transport: Transport, make_plan: Any, description: str) -> Any:
+async def run_plan_with_retries(
+    transport: Transport,
+    make_plan: Callable[[], Plan[T]],
+    description: str,
+    deadline: float | None = None,
+) -> T:
     """Run the plan that ``make_plan`` returns, and retry it until a server responds. Only for plans
     that can safely be run twice."""
-    return await retry_while_unavailable(lambda: transport.run(make_plan()), description)
+    return await retry_while_unavailable(lambda: transport.run(make_plan()), description, deadline)
 
 
 async def retry_while_unavailable(

@@ -7,6 +7,7 @@ from collections.abc import AsyncIterator
 from time import monotonic
 from typing import Any, Generic, Protocol, Self, TypeVar
 
+from kvorum.client.aio.forms import Form
 from kvorum.client.operations.watch import PROGRESS_MARKER, WatchBatch
 from kvorum.client.plan import DeadlineExceeded
 from kvorum.client.validation import check_seconds
@@ -33,7 +34,7 @@ class WatchSource(Protocol):
         """Stop. Anyone waiting in `read` gets an empty result."""
 
 
-class AsyncWatch(AsyncIterator[T_co], Generic[T_co]):
+class AsyncWatch(Form, AsyncIterator[T_co], Generic[T_co]):
     """An iterator over changes, or over the leaders of an election. It continues through outages
     until you close it, without missing or repeating anything.
 

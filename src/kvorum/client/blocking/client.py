@@ -13,6 +13,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Concatenate, Generic, ParamSpec, Self, TypeVar, cast, overload
 
 from kvorum.client.blocking.admin import Auth, Cluster
+from kvorum.client.blocking.forms import Form
 from kvorum.client.blocking.transport import Transport
 from kvorum.client.errors import Compacted
 from kvorum.client.lease import Lease
@@ -120,7 +121,7 @@ class Transaction(Generic[V]):
         return bool(self._transport.run(transactions.commit(self._view, ops, guards, ())))
 
 
-class Client(Generic[V]):
+class Client(Form, Generic[V]):
     """A client for etcd and Kvorum servers.
 
     `endpoints` are the servers, such as ``"10.0.0.1:2379"``, or a single URL with all settings.
@@ -653,7 +654,8 @@ class Client(Generic[V]):
 
         Stopping the job or closing the client signals the function, and releases the leadership
         after it has returned. The function can use the client until then. After `stop_timeout`
-        seconds, the lease is left to expire instead.
+        seconds, the lease is left to expire instead. If you use the handle in a ``with``
+        block, its end stops the job.
 
         The function runs in its own thread. The job also stops when the application exits.
 

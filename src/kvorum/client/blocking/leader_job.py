@@ -10,14 +10,16 @@ from contextlib import suppress
 from contextvars import ContextVar
 from datetime import UTC, datetime, timedelta
 from functools import partial
-from typing import Final
+from typing import Final, Self
 
 from kvorum.client.aio.campaign import Campaign, FunctionCall
 from kvorum.client.aio.keeper import RELEASE_TIMEOUT_SECONDS
 from kvorum.client.aio.lock_resource import LockResource, LockSpec
 from kvorum.client.aio.resource_lifecycle import current_task_or_thread
 from kvorum.client.aio.retry_tasks import log
+from kvorum.client.blocking.forms import Form
 from kvorum.client.blocking.leader_primitives import (
+    call_at_exit,
     check_function,
     close_django_connections,
     isolate_django,
@@ -195,8 +197,9 @@ class Leadership(Lock):
         return None
 
 
-class LeaderJob:
-    """The handle that `run_as_leader` returns. The job continues if you discard it."""
+class LeaderJob(Form):
+    """The handle that `run_as_leader` returns. The job continues if you discard it. In a
+    ``with`` block, it runs until the block ends."""
 
     def __init__(
         self,
@@ -234,6 +237,12 @@ class LeaderJob:
         forked process, it does nothing.
         """
         _stop_together([self])
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *exc: object) -> None:
+        self.stop()
 
     def _on_done(self) -> None:
         _running_jobs.discard(self)
@@ -282,3 +291,6 @@ def _stop_together(jobs: list[LeaderJob]) -> None:
         elif job._background.can_wait:
             # The campaign enforces the deadline, unless a callback blocks its event loop.
             wait_for_flag(job._done, job._stop_timeout + 2 * RELEASE_TIMEOUT_SECONDS)
+
+
+call_at_exit(stop_jobs)

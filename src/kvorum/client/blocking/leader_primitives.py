@@ -12,6 +12,7 @@ from contextlib import nullcontext, suppress
 from functools import cache
 from importlib import import_module
 from inspect import iscoroutinefunction
+from typing import Final
 
 from kvorum.client import django_support
 from kvorum.client.aio.retry_tasks import log
@@ -22,6 +23,8 @@ from kvorum.client.validation import check_callback
 # forked at that moment, the child would inherit the module's lock, and could never import it.
 import_module("encodings.idna")
 import_module("urllib.parse")
+
+_job_stoppers: Final[list[Callable[[], bool]]] = []
 
 
 def wait_for_stop(flag: threading.Event, timeout: float) -> bool:
@@ -78,11 +81,14 @@ def start_function(
     return result, lambda: None
 
 
-def _stop_jobs_at_exit() -> None:
-    from kvorum.client.blocking.leader_job import stop_jobs
+def call_at_exit(stop_jobs: Callable[[], bool]) -> None:
+    """``stop_jobs`` returns whether there were any."""
+    _job_stoppers.append(stop_jobs)
 
+
+def _stop_jobs_at_exit() -> None:
     pool_threads = {*thread_pools._threads_queues, *process_pools._threads_wakeups}
-    if stop_jobs():
+    if any(stop_jobs() for stop_jobs in _job_stoppers):
         for thread in set(threading.enumerate()) - pool_threads - {threading.main_thread()}:
             if not thread.daemon:
                 log.warning(

@@ -16,6 +16,7 @@ from kvorum.client.aio.lock_resource import LocalQueues, LockResource, LockSpec,
 from kvorum.client.aio.resource_lifecycle import ResourceHandle, current_task_or_thread
 from kvorum.client.aio.retry_tasks import log
 from kvorum.client.blocking.background_runner import BackgroundRunner, LeaseLossScope
+from kvorum.client.blocking.forms import Form
 from kvorum.client.blocking.transport import Transport
 from kvorum.client.errors import Error, OutcomeUnknown, Unavailable, WaitTimeout
 from kvorum.client.lease import Lock
@@ -32,7 +33,7 @@ class _Acquisition(NamedTuple):
     scope: LeaseLossScope
 
 
-class ManagedResource(AbstractContextManager[R]):
+class ManagedResource(Form, AbstractContextManager[R]):
     """A lock, lease, announcement or mirror that you can hold: in a ``with`` block, or from
     `acquire` to `release`.
 

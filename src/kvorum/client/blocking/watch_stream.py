@@ -44,7 +44,11 @@ _RECONNECT_DELAYS_SECONDS: Final = (0.05, 0.1, 0.2, 0.4, 0.8)
 
 
 class WatchStream(WatchPositionTracker):
-    """A stream of changes to a key range. Only one caller may `read`, but any may `close`."""
+    """A stream of changes to a key range. Only one caller may `read`, but any may `close`.
+
+    With ``reports_reconnects``, `read` also returns nothing after a new connection. The caller can
+    then read its keys again, because a restore goes unnoticed if the revision has caught up.
+    """
 
     def __init__(
         self,
@@ -55,12 +59,14 @@ class WatchStream(WatchPositionTracker):
         after: int | None = None,
         previous: bool = False,
         timeline: Timeline | None = None,
+        reports_reconnects: bool = False,
     ) -> None:
         # This comes first because `__del__` reads it, even if an invalid ``after`` raises
         # ValueError below.
         self._call: StreamHandle | None = None
         super().__init__(view, key_range, after=after, previous=previous, timeline=timeline)
         self._transport = transport
+        self._reports_reconnects = reports_reconnects
         self._closed = Flag()
         self._pid = os.getpid()
 
@@ -82,7 +88,10 @@ class WatchStream(WatchPositionTracker):
             while not self._closed.is_set():
                 self.check_not_restored()
                 if self._call is None:
+                    was_connected = self._last_response_at > 0
                     self._reconnect(deadline)
+                    if was_connected and self._reports_reconnects:
+                        break
                     continue
                 result = self._read_response(self._call, deadline)
                 if isinstance(result, list):

@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+import asyncio
 import shutil
+import threading
 from collections.abc import Iterator
+from pathlib import Path
 from typing import Any
 
 import pytest
 
 from kvorum import Client, Restored
+from kvorum.client.aio.watch_stream import WatchStream
 from kvorum.client.operations import watch as watch_operations
 from kvorum.client.operations.kv import SessionWithOptions
 from kvorum.client.operations.watch import WatchPositionTracker, has_reliable_progress
@@ -49,6 +53,45 @@ def test_watch_ends_after_restore(member: Member, client: ClientRunner) -> None:
     for ended in (watch, watch, client.db.watch("key", after=revision)):
         with pytest.raises(Restored, match="gone back"):
             client.call(ended.wait, 30)
+
+
+@pytest.mark.realtime
+def test_holders_notice_a_restore_that_the_revision_hides(
+    member: Member, client: ClientRunner, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def restart(source: Path, target: Path) -> None:
+        member.kill()
+        shutil.rmtree(target, ignore_errors=True)
+        shutil.copytree(source, target)
+        member.restart()
+
+    async def open_when_allowed(self: WatchStream, deadline: float | None) -> None:
+        await asyncio.to_thread(may_reconnect.wait, HANG_SECONDS)
+        await reconnect(self, deadline)
+        watched.add(self._key_range[0])
+
+    data, backup = member._directory / "data", tmp_path / "backup"
+    may_reconnect, reconnect = threading.Event(), WatchStream._reconnect
+    watched: set[bytes] = set()
+    may_reconnect.set()
+    monkeypatch.setattr(WatchStream, "_reconnect", open_when_allowed)
+    with Client(member.endpoint, timeout=HANG_SECONDS) as other:
+        announcement = client.call(client.db.announce("service", "old", ttl=600).acquire)
+        (first := other.lock("lock", ttl=600)).acquire()
+        waiter = client.submit(client.db.lock("lock", ttl=600).acquire)
+        wait_for(lambda: len(first.contenders()) == 2, "the waiter")
+        restart(data, backup)
+        first.release()
+        lock = waiter.result(HANG_SECONDS)
+        client.call(announcement.update, "new")
+        wait_for(lambda: {b"service", lock.raw_key} <= watched, "the holders' watches")
+        may_reconnect.clear()
+        restart(backup, data)
+        for _ in range(5):
+            other.put("other", "", retry=True)
+        may_reconnect.set()
+        wait_for(lambda: not lock.held, "the loss of the lock")
+        wait_for(lambda: other.get("service").text == "new", "the announcement")
 
 
 @pytest.mark.realtime
