@@ -1,0 +1,129 @@
+"""Tries every fault at every request of the features in `table`. See `tests.harness.faults`.
+
+``FAULTS=FEATURE/SCENARIO/FORM/REQUEST/FAULT`` selects combinations for the long tests. With
+``FAULTS_TRACE=1`` and ``-s``, those that pass are printed too.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterable, Iterator
+from contextlib import closing
+from pathlib import Path
+from random import Random
+from typing import Final
+
+import pytest
+
+from tests.harness.faults.enumeration import draw_sample, list_all, take_control, try_each
+from tests.harness.faults.store import Store
+from tests.harness.faults.trial import Combination
+from tests.harness.member_process import MemberFactory
+from tests.harness.server_binaries import EtcdBinaries
+from tests.integration.faults.table import MODULES, load_features
+
+pytestmark = pytest.mark.realtime
+
+PATH: Final = "tests/integration/faults/test_faults.py"
+SAMPLE_SIZE: Final = 40
+"""Combinations per module."""
+MAX_VIOLATIONS: Final = 30
+MAX_TRACES: Final = 3
+
+each_module = pytest.mark.parametrize("module", MODULES)
+
+
+@pytest.fixture(scope="module")
+def on_kvorum(module_members: MemberFactory, kvorum: Path) -> Iterator[Store]:
+    with closing(Store(module_members, kvorum)) as store:
+        yield store
+
+
+@pytest.fixture(scope="module")
+def on_etcd35(module_members: MemberFactory, etcd35: EtcdBinaries) -> Iterator[Store]:
+    with closing(Store(module_members, etcd35.etcd)) as store:
+        yield store
+
+
+@pytest.fixture(scope="module")
+def on_etcd37(module_members: MemberFactory, etcd37_binary: Path) -> Iterator[Store]:
+    with closing(Store(module_members, etcd37_binary)) as store:
+        yield store
+
+
+def check(store: Store, module: str, combinations: Iterable[Combination]) -> int:
+    """Return how many combinations have passed."""
+    passed, violations = 0, []
+    with take_control():
+        for violation in try_each(store, combinations):
+            passed += violation is None
+            violations += [str(violation)] * (violation is not None)
+            if len(violations) == MAX_VIOLATIONS:
+                break
+    if violations:
+        test = f"{PATH}::test_every_fault{'_on_etcd' * store.is_etcd}[{module}]"
+        name = violations[0].partition(":")[0]
+        summary = [
+            *(violation.partition("\n")[0] for violation in violations),
+            f"{len(violations)} combinations have failed, and {passed} have passed. To repeat one:",
+            f"FAULTS='{name}' pytest --long '{test}'",
+        ]
+        pytest.fail("\n\n".join([*violations[:MAX_TRACES], "\n".join(summary)]), pytrace=False)
+    return passed
+
+
+def check_sample(store: Store, module: str, seed: int) -> None:
+    features = load_features(module)
+    for feature in features:
+        size = SAMPLE_SIZE // len(features)
+        check(store, module, draw_sample(store, feature, Random(seed), size))
+
+
+def check_all(store: Store, module: str, capsys: pytest.CaptureFixture[str]) -> None:
+    for feature in load_features(module):
+        if passed := check(store, module, list_all(store, feature, os.environ.get("FAULTS", ""))):
+            with capsys.disabled():
+                os.write(2, f"\n{module}: {feature.__name__} has {passed} combinations\n".encode())
+
+
+@each_module
+def test_a_sample_of_faults(on_kvorum: Store, module: str, seed: int) -> None:
+    check_sample(on_kvorum, module, seed)
+
+
+@each_module
+def test_a_sample_of_faults_on_etcd35(on_etcd35: Store, module: str, seed: int) -> None:
+    check_sample(on_etcd35, module, seed)
+
+
+@each_module
+def test_a_sample_of_faults_on_etcd37(on_etcd37: Store, module: str, seed: int) -> None:
+    check_sample(on_etcd37, module, seed)
+
+
+@pytest.mark.long
+@pytest.mark.timeout(7200)
+@each_module
+def test_every_fault(on_kvorum: Store, module: str, capsys: pytest.CaptureFixture[str]) -> None:
+    check_all(on_kvorum, module, capsys)
+
+
+@pytest.mark.long
+@pytest.mark.timeout(7200)
+@each_module
+def test_every_fault_on_etcd(
+    on_etcd37: Store, module: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    check_all(on_etcd37, module, capsys)
+
+
+@pytest.mark.slow
+@pytest.mark.interpreted_only
+@each_module
+def test_planted_bugs_are_found(on_kvorum: Store, module: str) -> None:
+    for feature in load_features(module):
+        for bug in feature.bugs:
+            with take_control():
+                combinations = list_all(on_kvorum, feature, bug.found_by)
+                with bug.plant():
+                    assert any(try_each(on_kvorum, combinations)), f"not found: {bug.name}"
