@@ -6,8 +6,20 @@ real clients and a real member. `faults` lists what can go wrong, `network` stan
 clients and the member, `clock` skips all waiting, and `model` judges the results.
 """
 
-from tests.harness.faults.feature import Feature, Scenario, me, other, resolve, third
+from tests.harness.faults.feature import Feature, Scenario, enter, me, other, resolve, third
 from tests.harness.faults.model import ANY, Call, Model
 from tests.harness.faults.planted_bugs import Bug
 
-__all__ = ["ANY", "Bug", "Call", "Feature", "Model", "Scenario", "me", "other", "resolve", "third"]
+__all__ = [
+    "ANY",
+    "Bug",
+    "Call",
+    "Feature",
+    "Model",
+    "Scenario",
+    "enter",
+    "me",
+    "other",
+    "resolve",
+    "third",
+]

@@ -8,22 +8,24 @@ blocking client's sockets. Linux says whether those threads and the member have 
 from __future__ import annotations
 
 import os
-import re
 import select
 import sys
 import threading
 import time
 from asyncio.selector_events import BaseSelectorEventLoop
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from functools import partial
+from datetime import datetime, tzinfo
+from functools import lru_cache, partial
 from math import inf
 from types import ModuleType, SimpleNamespace
 from typing import Any, Final
 
 import pytest
 
+from kvorum.client.aio import leader_job
 from kvorum.client.blocking import background_runner
+from kvorum.client.blocking import leader_job as blocking_leader_job
 from kvorum.client.blocking.connection import Connection
 from tests.harness.polling import HANG_SECONDS
 
@@ -36,7 +38,6 @@ _REAL: Final = SimpleNamespace(
     init_loop=BaseSelectorEventLoop.__init__,
     receive=Connection._receive,
 )
-_THREAD_STATUS: Final = re.compile(rb"State:\t(.).*\n(voluntary_ctxt.*)", re.DOTALL)
 
 
 class Clock:
@@ -64,6 +65,8 @@ class Clock:
                     for name, value in list(vars(module).items()):
                         if id(value) in by_id:
                             patch.setattr(module, name, by_id[id(value)])
+            for module in (leader_job, blocking_leader_job):
+                patch.setattr(module, "datetime", _Datetime)
             patch.setattr(time, "clock_gettime", self._clock_gettime)
             patch.setattr(threading.Condition, "wait", _wait_for_condition)
             patch.setattr(BaseSelectorEventLoop, "__init__", _init_loop)
@@ -77,9 +80,10 @@ class Clock:
                 yield
             finally:
                 self._is_installed = False
+                _open_status.cache_clear()
 
     def reset_date(self) -> None:
-        """Let `time.time` agree with `datetime.now`, which is not patched."""
+        """Let `time.time` agree with `datetime.now`, which is patched only for leader jobs."""
         self._wall_offset = _REAL.time() - self.now
 
     # --- for the test's thread ------------------------------------------------------------------
@@ -91,33 +95,31 @@ class Clock:
         """Keep the threads that a failed trial has left from failing the next ones."""
         self._real_threads.update(threading.enumerate())
 
-    def wait_until_idle(self, member_pid: int) -> None:
+    def wait_until_idle(self, member_threads: Sequence[int]) -> None:
         """Return when nothing will happen until time passes."""
-        started_at, earlier = _REAL.monotonic(), None
+        started_at = _REAL.monotonic()
         while (now := _REAL.monotonic()) < started_at + HANG_SECONDS:
-            is_busy = any(now < until for until in self._busy_until.copy().values())
-            activity = None if is_busy else self._read_activity(member_pid)
-            if activity is None:
-                _REAL.sleep(min(0.0003 + (now - started_at) / 4, 0.02))
-            elif activity == earlier:
+            _REAL.sleep(min(0.0002 + (now - started_at) / 3, 0.02))
+            if any(now < until for until in self._busy_until.copy().values()):
+                continue
+            # Twice, because a thread may wake one that was just looked at, and then go to sleep.
+            activity = self._read_activity(member_threads)
+            if activity is not None and activity == self._read_activity(member_threads):
                 return
-            earlier = activity
         raise AssertionError("the clients or the member never come to rest")
 
-    def _read_activity(self, member_pid: int) -> list[bytes] | None:
+    def _read_activity(self, member_threads: Sequence[int]) -> list[bytes] | None:
         """Return how often each thread has run, or None if one is running."""
-        paths = [f"/proc/self/task/{thread.native_id}" for thread in self.list_threads()]
-        tasks = f"/proc/{member_pid}/task"
         counts = []
-        for path in *paths, *(f"{tasks}/{task}" for task in os.listdir(tasks)):
+        for thread_id in *(thread.native_id for thread in self.list_threads()), *member_threads:
             try:
-                with open(f"{path}/status", "rb", buffering=0) as file:
-                    status = _THREAD_STATUS.search(file.read(8192))
+                status = os.pread(_open_status(thread_id), 4096, 0)
             except OSError:  # it is starting or ending
+                _open_status.cache_clear()
                 return None
-            if status is None or status[1] != b"S":
+            if b"\nState:\tS" not in status:
                 return None
-            counts.append(status[2])
+            counts.append(status[status.rindex(b"\nvoluntary_ctxt_switches") :])
         return counts
 
     def advance(self, limit: float) -> None:
@@ -188,6 +190,22 @@ class Clock:
 
 
 clock: Final = Clock()
+
+
+class _Datetime(datetime):
+    @classmethod
+    def now(cls, tz: tzinfo | None = None) -> Any:
+        return datetime.fromtimestamp(time.time(), tz)
+
+
+class _Descriptor(int):
+    def __del__(self) -> None:
+        os.close(self)
+
+
+@lru_cache(maxsize=64)
+def _open_status(thread_id: int | None) -> int:
+    return _Descriptor(os.open(f"/proc/{thread_id}/task/{thread_id}/status", os.O_RDONLY))
 
 
 def _wait_for_condition(condition: Any, timeout: float | None = None) -> bool:

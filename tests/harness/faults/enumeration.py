@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from random import Random
 from typing import Final
@@ -35,10 +35,11 @@ def list_dry_runs(feature: type[Feature]) -> list[Combination]:
     ]
 
 
-def add_faults(store: Store, dry_run: Combination) -> list[Combination]:
-    """Run a scenario without a fault, and return its other combinations. Raises Violation."""
+def add_faults(store: Store, dry_run: Combination) -> Sequence[Combination | Violation]:
+    """Run a scenario without a fault, and return its other combinations, or why it has failed."""
     trial, scenario = Trial(store, dry_run), dry_run.scenario
-    trial.run()
+    if violation := trial.run():
+        return [violation]
     combinations = [
         dry_run._replace(fault=fault, index=index)
         for index, request in enumerate(trial.requests)
@@ -49,24 +50,26 @@ def add_faults(store: Store, dry_run: Combination) -> list[Combination]:
     return combinations
 
 
-def list_all(store: Store, feature: type[Feature], pattern: str = "") -> Iterator[Combination]:
+def list_all(
+    store: Store, feature: type[Feature], pattern: str = ""
+) -> Iterator[Combination | Violation]:
     """Yield the combinations that match ``FEATURE/SCENARIO/FORM/REQUEST/FAULT``. Each part is a
     regular expression. Those that are empty or left out match anything."""
     for dry_run in list_dry_runs(feature):
-        if _matches(pattern, str(dry_run).split("/")[:3]):
+        if _matches(pattern, str(dry_run).removesuffix("/none")):
             for combination in add_faults(store, dry_run):
-                if _matches(pattern, str(combination).split("/")):
+                if isinstance(combination, Violation) or _matches(pattern, str(combination)):
                     yield combination
 
 
-def _matches(pattern: str, parts: list[str]) -> bool:
-    pairs = zip(pattern.split("/"), parts, strict=False)
+def _matches(pattern: str, name: str) -> bool:
+    pairs = zip(pattern.split("/"), name.split("/"), strict=False)
     return all(one in ("", part) or re.fullmatch(one, part) for one, part in pairs)
 
 
 def draw_sample(
     store: Store, feature: type[Feature], random: Random, size: int
-) -> Iterator[Combination]:
+) -> Iterator[Combination | Violation]:
     dry_runs = list_dry_runs(feature)
     chosen = random.sample(dry_runs, min(len(dry_runs), max(size // _SAMPLE_PER_DRY_RUN, 1)))
     for dry_run in chosen:
@@ -74,11 +77,8 @@ def draw_sample(
         yield from random.sample(combinations, min(len(combinations), size // len(chosen)))
 
 
-def try_each(store: Store, combinations: Iterable[Combination]) -> Iterator[Violation | None]:
-    for combination in combinations:
-        try:
-            Trial(store, combination).run()
-        except Violation as violation:
-            yield violation
-        else:
-            yield None
+def try_each(
+    store: Store, combinations: Iterable[Combination | Violation]
+) -> Iterator[Violation | None]:
+    for one in combinations:
+        yield one if isinstance(one, Violation) else Trial(store, one).run()

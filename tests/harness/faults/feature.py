@@ -5,7 +5,8 @@ from __future__ import annotations
 import asyncio
 import inspect
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from contextlib import asynccontextmanager
 from functools import cached_property
 from typing import Any, ClassVar, Final, NamedTuple
 
@@ -113,3 +114,14 @@ class Feature:
 async def resolve(result: Any) -> Any:
     """Return the result of a call of either form."""
     return await result if inspect.isawaitable(result) else result
+
+
+@asynccontextmanager
+async def enter(manager: Any) -> AsyncIterator[Any]:
+    """Enter a context manager of either form."""
+    if asyncio._get_running_loop():
+        async with manager as value:
+            yield value
+    else:
+        with manager as value:
+            yield value

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import Any, Final
@@ -50,6 +51,10 @@ class Store:
     def _log_in(self, user: str) -> Metadata:
         request = pb.AuthenticateRequest(name=user, password=user)
         return (("token", self.call(rpc.AUTHENTICATE, request).token),)
+
+    def list_threads(self) -> list[int]:
+        """Return the IDs of the threads that may be sending something that no request waits for."""
+        return list(map(int, os.listdir(f"/proc/{self.pid}/task"))) if self.is_etcd else [self.pid]
 
     def close(self) -> None:
         self._db.close()

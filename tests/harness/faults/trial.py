@@ -16,6 +16,7 @@ from typing import Any, Final, NamedTuple
 
 from kvorum import Error
 from kvorum.client.plan import Plan
+from kvorum.common.reserved_names import UNTIL_RESTORE_TTL
 from kvorum.http2.core.grpc_headers import RpcError
 from tests.harness.faults.clock import clock
 from tests.harness.faults.faults import NEXT_REQUEST, Fault
@@ -78,8 +79,8 @@ class Trial:
         self._lines: list[str] = []
         self._lock = threading.RLock()
 
-    def run(self) -> None:
-        """Raises Violation, with a trace of the calls and requests."""
+    def run(self) -> Violation | None:
+        """Return what is wrong, with a trace of the calls and requests."""
         role = [f"{self._prefix}{prefix}".encode() for prefix in self._feature.role or ()]
         self.store.permit(role)
         clock.reset_date()
@@ -91,12 +92,13 @@ class Trial:
                 self._check_leftovers()
         except Violation as violation:
             name, trace = self._combination, "\n".join(self._lines[-300:])
-            raise Violation(f"{name}: {violation}\n{trace}") from None
+            return Violation(f"{name}: {violation}\n{trace}")
         finally:
             if os.environ.get("FAULTS_TRACE"):
                 print(f"\n{self._combination}", *self._lines, sep="\n")
             self._clean_up()
             self.store.forbid(role)
+        return None
 
     def _run_scenario(self) -> None:
         scenario = self._scenario
@@ -191,7 +193,7 @@ class Trial:
     def _wait(self, is_done: Callable[[], bool], seconds: float) -> bool:
         deadline = clock.now + seconds
         while True:
-            clock.wait_until_idle(self.store.pid)
+            clock.wait_until_idle(self.store.list_threads())
             if self.leases.next_expiry <= clock.now:
                 self.leases.end(lambda grant: grant.expires_at <= clock.now)
             elif is_done() or clock.now >= deadline:
@@ -279,6 +281,7 @@ class Trial:
         self._record("restored")
         self.leases.restore(leases)
         self.store.restore(self._prefix.encode(), keys)
+        self.leases.end(lambda grant: grant.ttl == UNTIL_RESTORE_TTL)
 
     def _on_lease_end(self, who: str, keys: list[bytes]) -> None:
         self._record("lease_ended", who, tuple(map(self._to_name, keys)))

@@ -17,7 +17,7 @@ import pytest
 
 from tests.harness.faults.enumeration import draw_sample, list_all, take_control, try_each
 from tests.harness.faults.store import Store
-from tests.harness.faults.trial import Combination
+from tests.harness.faults.trial import Combination, Violation
 from tests.harness.member_process import MemberFactory
 from tests.harness.server_binaries import EtcdBinaries
 from tests.integration.faults.table import MODULES, load_features
@@ -51,7 +51,7 @@ def on_etcd37(module_members: MemberFactory, etcd37_binary: Path) -> Iterator[St
         yield store
 
 
-def check(store: Store, module: str, combinations: Iterable[Combination]) -> int:
+def check(store: Store, module: str, combinations: Iterable[Combination | Violation]) -> int:
     """Return how many combinations have passed."""
     passed, violations = 0, []
     with take_control():
@@ -122,8 +122,7 @@ def test_every_fault_on_etcd(
 @each_module
 def test_planted_bugs_are_found(on_kvorum: Store, module: str) -> None:
     for feature in load_features(module):
-        for bug in feature.bugs:
-            with take_control():
+        for bug in vars(feature).get("bugs", ()):
+            with take_control(), bug.plant():
                 combinations = list_all(on_kvorum, feature, bug.found_by)
-                with bug.plant():
-                    assert any(try_each(on_kvorum, combinations)), f"not found: {bug.name}"
+                assert any(try_each(on_kvorum, combinations)), f"not found: {bug.name}"
