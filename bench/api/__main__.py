@@ -43,20 +43,21 @@ class Store:
         self._servers = [server] if server else []
         self._apps: list[Any] = []
 
-    def measure(self, feature: Feature, seconds: float) -> Cost:
+    def measure(self, feature: Feature, seconds: float, pause: float) -> Cost:
         while len(self._apps) < feature.processes:
             pipes: Any = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
             app = subprocess.Popen(self._command, cwd=ROOT, bufsize=1, **pipes)
             self._apps.append(self._stack.enter_context(app))
         apps = self._apps[: feature.processes]
         pids = [*self._servers, *(app.pid for app in self._apps)]
-        _ask(apps, json.dumps(feature))
+        _ask(apps, json.dumps([feature, pause]))
         wait_until_idle(pids)
         cpu_before, started_at = _sum_cpu_seconds(pids), perf_counter()
-        calls = sum(map(int, _ask(apps, str(seconds))))
-        wall = perf_counter() - started_at
+        counts, medians = zip(*map(json.loads, _ask(apps, str(seconds))), strict=True)
+        calls = sum(counts)
+        wall = median(medians) if pause else (perf_counter() - started_at) / calls
         wait_until_idle(pids)
-        return Cost(wall / calls * 1e6, (_sum_cpu_seconds(pids) - cpu_before) / calls * 1e6)
+        return Cost(wall * 1e6, (_sum_cpu_seconds(pids) - cpu_before) / calls * 1e6)
 
 
 def _ask(apps: list[Any], line: str) -> list[str]:
@@ -89,17 +90,18 @@ def _open_store(kind: str, python: str, directory: Path) -> Iterator[Store]:
         yield Store([python, "-m", "bench.api.worker", kind, location], server, stack)
 
 
-def _compare(stores: list[Store], feature: Feature, rounds: int, seconds: float) -> list[Cost]:
+def _compare(stores: list[Store], feature: Feature, options: argparse.Namespace) -> list[Cost]:
     """Return the medians of each store."""
     costs: dict[Store, list[Cost]] = {store: [] for store in stores}
-    for number in range(rounds):
+    for number in range(options.rounds):
         for store in stores[:: -1 if number % 2 else 1]:
-            costs[store].append(store.measure(feature, seconds))
+            costs[store].append(store.measure(feature, options.seconds, options.pause))
     return [Cost(*map(median, zip(*costs[store], strict=True))) for store in stores]
 
 
 def _build_report(options: argparse.Namespace, results: dict[str, list[Cost]]) -> dict[str, Any]:
-    settings = {name: getattr(options, name) for name in ("rounds", "seconds", "scale", "etcd")}
+    names = "rounds", "seconds", "pause", "scale", "etcd"
+    settings = {name: getattr(options, name) for name in names}
     context = {"settings": settings, "versions": {}, "compiled": is_compiled()}
     features = [
         {
@@ -120,6 +122,7 @@ def _parse_options() -> argparse.Namespace:
     add("--headline", action="store_true", help="only the features of the geometric mean")
     add("--rounds", type=int, default=5)
     add("--seconds", type=float, default=0.5, help="for each round (0.5)")
+    add("--pause", type=float, default=0.0, help="seconds before each call, which are not counted")
     add("--scale", type=float, default=1.0, help="factor for the sizes of values and ranges")
     add("--baseline", metavar="PYTHON", help="compare with the Kvorum of this Python, not Redis")
     add("--etcd", action="store_true", help="use Kvorum's client with etcd, not embed.local")
@@ -146,7 +149,7 @@ def main() -> None:
         for feature in HEADLINE if options.headline else HEADLINE + FURTHER:
             if any(fnmatch(feature.name, pattern) for pattern in options.only):
                 scaled = feature.scale(options.scale)
-                own, peer = _compare(stores, scaled, options.rounds, options.seconds)
+                own, peer = _compare(stores, scaled, options)
                 results[feature.name] = [own, peer]
                 ratios = f"{own.wall / peer.wall:8.2f}{own.cpu / peer.cpu:11.2f}"
                 print(f"{feature.name:28}{own.wall:10.0f}{peer.wall:10.0f}{ratios}", flush=True)

@@ -1,7 +1,8 @@
 """An application that uses one store: ``python -m bench.api.worker KIND LOCATION``.
 
-It reads a feature from each line of its input, and says when it is prepared. The next line has the
-seconds for which to repeat the call, and the response is the number of calls.
+It reads a feature and the pause before each call from a line of its input, and says when it is
+prepared. The next line has the seconds for which to repeat the call. The response is the number of
+calls, and after a pause, the median of their seconds.
 """
 
 from __future__ import annotations
@@ -13,7 +14,8 @@ from collections.abc import Awaitable, Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AsyncExitStack, ExitStack
 from functools import partial
-from time import monotonic
+from statistics import median
+from time import monotonic, perf_counter, sleep
 from typing import Any
 
 from bench.api import kvorum_calls, redis_calls
@@ -50,6 +52,24 @@ def _run_tasks(call: Any, tasks: int, runner: asyncio.Runner, ends_at: float) ->
     return runner.run(gather())
 
 
+def _add_pause(call: Any, pause: float, durations: list[float], *, is_async: bool) -> Any:
+    def paused() -> None:
+        sleep(pause)
+        started_at = perf_counter()
+        call()
+        durations.append(perf_counter() - started_at)
+
+    async def paused_async() -> None:
+        await asyncio.sleep(pause)
+        started_at = perf_counter()
+        await call()
+        durations.append(perf_counter() - started_at)
+
+    if not pause:
+        return call
+    return paused_async if is_async else paused
+
+
 def _connect(kind: str, location: str) -> tuple[Any, Any]:
     """Return a blocking client, and the context manager of an async one."""
     if kind == "redis":
@@ -72,18 +92,23 @@ def main(kind: str, location: str) -> None:
         async_stack = AsyncExitStack()
         async_db = runner.run(async_stack.enter_async_context(async_context))
         for line in sys.stdin:
-            feature = Feature(*json.loads(line))
+            fields, pause = json.loads(line)
+            feature, durations = Feature(*fields), list[float]()
             workload = Workload.of(feature)
             with ExitStack() as stack:
                 call = getattr(module.Calls(db, workload, stack), feature.call)()
-                run = partial(_run_threads, call, feature.threads, pool)
                 if feature.tasks:
                     call = getattr(module.AsyncCalls(async_db, workload), feature.call)
+                call = _add_pause(call, pause, durations, is_async=bool(feature.tasks))
+                run = partial(_run_threads, call, feature.threads, pool)
+                if feature.tasks:
                     run = partial(_run_tasks, call, feature.tasks, runner)
                 run(0.0)
+                durations.clear()
                 print(flush=True)
                 seconds = float(sys.stdin.readline())
-                print(run(monotonic() + seconds), flush=True)
+                calls = run(monotonic() + seconds)
+                print(json.dumps([calls, median(durations or [0.0])]), flush=True)
         runner.run(async_stack.aclose())
 
 
