@@ -21,7 +21,8 @@ from time import monotonic
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from weakref import WeakKeyDictionary
 
-from kvorum.client.errors import Error, QuotaExceeded
+from kvorum.client.backoff import log
+from kvorum.client.errors import AccessDenied, Error, QuotaExceeded
 from kvorum.client.internal import get_view, run_plan, run_plan_async
 from kvorum.client.operations import kv, transactions
 from kvorum.client.plan import Endpoint, Plan, SleepStep
@@ -36,7 +37,12 @@ if TYPE_CHECKING:
 OVERHEAD_BYTES: Final = 400
 """What a value needs in the store besides its own bytes: its keys, and their revisions."""
 _ETCD_QUOTA_BYTES: Final = 2 << 30
-"""The default of etcd 3.5, which does not report its quota."""
+"""etcd's default, for servers that do not report their quota."""
+_NO_STATUS_MESSAGE: Final = (
+    "this etcd gives its status only to root, so its size is unknown. Queues and caches keep to"
+    " their shares of the quota, but cannot tell if history or other data fills the store: compact"
+    " it regularly, or upgrade etcd"
+)
 _LAG_SECONDS: Final = 0.25
 """How long it takes until the reported size includes a write. etcd reports it after its next
 commit, which comes every 0.1 seconds."""
@@ -178,16 +184,26 @@ def _get_gauge(view: SessionWithOptions) -> Gauge:
 
 def _read(view: SessionWithOptions, gauge: Gauge) -> Plan[None]:
     read_at = monotonic()
-    usage = _parse_usage((yield from view.call(STATUS, pb.StatusRequest())), read_at)
+    quota = view.session.settings.quota or _ETCD_QUOTA_BYTES
+    try:
+        status = yield from view.call(STATUS, pb.StatusRequest())
+    except AccessDenied as error:
+        if error.code != "PERMISSION_DENIED":
+            raise
+        if gauge.usage.is_reported:
+            log.warning(_NO_STATUS_MESSAGE)
+        gauge.update(Usage(0, quota, read_at, is_reported=False))
+        return
+    usage = _parse_usage(status, quota, read_at)
     if usage.used > _ALL_MEMBERS_SHARE * usage.quota:
         others = yield from _ask_other_members(view, gauge)
-        usages = usage, *(_parse_usage(status, read_at) for status in others)
+        usages = usage, *(_parse_usage(status, quota, read_at) for status in others)
         usage = min(usages, key=lambda one: one.get_room(Level.RESERVE))
     gauge.update(usage)
 
 
-def _parse_usage(status: pb.StatusResponse, read_at: float) -> Usage:
-    quota = inf if status.dbSizeQuota < 0 else status.dbSizeQuota or _ETCD_QUOTA_BYTES
+def _parse_usage(status: pb.StatusResponse, default_quota: int, read_at: float) -> Usage:
+    quota = inf if status.dbSizeQuota < 0 else status.dbSizeQuota or default_quota
     used = status.dbSizeInUse
     return Usage(used, quota, read_at, free=max(status.dbSize - used, 0))
 

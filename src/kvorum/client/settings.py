@@ -34,6 +34,7 @@ DEFAULT_TIMEOUT_SECONDS: Final = 5.0
 CONNECT_TIMEOUT_SECONDS: Final = 2.0
 MAX_RESPONSE_BYTES: Final = 2**31 - 1
 """The same limit as in etcd's client."""
+QUOTA_OPTION: Final = "quota-backend-bytes"
 _DEFAULT_ENDPOINT: Final = f"127.0.0.1:{DEFAULT_PORT}"
 _TLS_FILE_FIELDS: Final = {"cacert": "ca_file", "cert": "cert_file", "key": "key_file"}
 """The settings that name files, and the corresponding fields of `TlsConfig`."""
@@ -70,6 +71,8 @@ class ClientSettings(NamedTuple):
     max_response_bytes: int = MAX_RESPONSE_BYTES
     metadata: tuple[tuple[str, str], ...] = ()
     """Additional gRPC metadata for the calls of a client that has logged in."""
+    quota: int = 0
+    """The servers' quota in bytes, for servers that do not report it. 0 if it was not given."""
     run_dir: str = ""
     """If the server is a store of ``embed.local``: the directory of its socket."""
 
@@ -150,8 +153,9 @@ def resolve_settings(
             f"{urls[0]} does not use TLS, so certificates have no effect: use https://"
         )
     prefix = _get_unique_value("prefix", (spec.prefix for spec in specs))
+    quota = _parse_quota(options[QUOTA_OPTION]) if QUOTA_OPTION in options else 0
     settings = ClientSettings(
-        urls, user, password or "", credentials, timeout, token, prefix=prefix
+        urls, user, password or "", credentials, timeout, token, prefix=prefix, quota=quota
     )
     return _adapt_to_local_store(settings)
 
@@ -285,7 +289,7 @@ def _parse_connection_string(text: str) -> _ParsedConnectionString:
     rest, _, prefix = rest.partition("/")
     userinfo, _, addresses = rest.rpartition("@")
     options = dict(pair.partition("=")[::2] for pair in query.split("&") if pair)
-    if unknown := options.keys() - {"timeout", *_TLS_FILE_FIELDS}:
+    if unknown := options.keys() - {"timeout", QUOTA_OPTION, *_TLS_FILE_FIELDS}:
         raise ValueError(f"unknown settings in the URL: {', '.join(sorted(unknown))}")
     tls = "https://" if scheme == "etcds" else ""
     return _ParsedConnectionString(
@@ -301,6 +305,12 @@ def _parse_timeout(text: str) -> float:
         return float(text)
     except ValueError:
         raise ValueError(f"timeout must be a number of seconds, not {text!r}") from None
+
+
+def _parse_quota(text: str) -> int:
+    if not text.isdecimal():
+        raise ValueError(f"{QUOTA_OPTION} must be a number of bytes, as for etcd, not {text!r}")
+    return int(text)
 
 
 def _percent_decode(text: str) -> str:
