@@ -20,13 +20,12 @@ from kvorum.cli.ctl.connection import Connection, encode_arg, require_args
 from kvorum.cli.ctl.error_messages import to_command_error, to_partial_write_error
 from kvorum.cli.ctl.import_file import describe_key, parse_import_file
 from kvorum.cli.ctl.pagination import iter_range_pages
-from kvorum.cli.ctl.txn_batching import DEFAULT_MAX_TXN_OPS, batch_into_txns
 from kvorum.cli.framework.argparser import Invocation
 from kvorum.cli.framework.errors import EXIT_BAD_ARGS, CommandError, escape_braces
 from kvorum.cli.framework.key_export import check_export_format, export_key_values
 from kvorum.cli.framework.progress_bar import ProgressBar
 from kvorum.client.errors import AccessDenied, Error, InvalidRequest
-from kvorum.client.operations.batches import is_oversized
+from kvorum.client.operations.batches import Batches, is_oversized
 from kvorum.client.rpc_methods import IDEMPOTENT_TXN, RETRYABLE_TXN, STATUS
 from kvorum.common.errors import PermissionDenied
 from kvorum.common.gocompat.text_format import format_byte_size
@@ -120,8 +119,10 @@ def _check_batches(
     Only the server knows its limits and the user's permissions. It checks them for both branches of
     a transaction, and without a condition, it never executes the second one.
     """
-    puts = ([pb.RequestOp(request_put=pb.PutRequest(key=key, value=value))] for key, value in pairs)
-    pending = deque(batch_into_txns(puts, DEFAULT_MAX_TXN_OPS))
+    puts = (pb.RequestOp(request_put=pb.PutRequest(key=key, value=value)) for key, value in pairs)
+    pending = deque(
+        Batches(puts, size_of=pb.RequestOp.ByteSize, key_of=lambda op: op.request_put.key)
+    )
     accepted = []
     with closing(ProgressBar("keys checked", "")) as bar:
         while pending:

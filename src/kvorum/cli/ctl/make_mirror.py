@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import sys
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from typing import Final
 
 from kvorum.cli.ctl.async_helpers import ClusterConnections, run_with_connections
@@ -14,15 +14,13 @@ from kvorum.cli.ctl.connection import (
     make_client_settings,
     require_args,
 )
-from kvorum.cli.ctl.txn_batching import batch_into_txns
 from kvorum.cli.framework.argparser import Invocation
 from kvorum.cli.framework.errors import EXIT_BAD_ARGS, CommandError
 from kvorum.cli.framework.progress_bar import ProgressBar
 from kvorum.client.aio.retry_tasks import run_plan_with_retries
 from kvorum.client.aio.watch_stream import WatchStream
-from kvorum.client.errors import InvalidRequest
 from kvorum.client.namespace import RequestRange, key_to_bytes
-from kvorum.client.operations.kv import shrink_refused_batch
+from kvorum.client.operations.batches import MAX_BATCH_BYTES, Batches
 from kvorum.client.operations.ranges import RangePaginator
 from kvorum.client.operations.watch import PROGRESS_MARKER
 from kvorum.client.results import Entry, WatchEvent
@@ -124,23 +122,22 @@ class ClusterMirror:
         return self._dest_prefix + key_to_bytes(key)[len(self._prefix) :]
 
     async def _write_batches(self, groups: Iterable[list[pb.RequestOp]]) -> None:
-        for ops in batch_into_txns(groups, self._max_txn_ops):
-            await self._write_batch(ops)
+        for ops in _join_groups(groups, self._max_txn_ops):
+            batches = Batches(ops)
+            batches.max_items = self._max_txn_ops
+            for batch in batches:
+                with batches.shrink_if_refused(batch):
+                    await self._write_batch(batch)
             self.bar.advance(len(ops))
 
     async def _write_batch(self, ops: list[pb.RequestOp]) -> None:
         request = pb.TxnRequest(success=ops)
-        try:
-            # Retry until the server responds, because writing the same values twice is harmless.
-            await run_plan_with_retries(
-                self._destination.transport,
-                lambda: self._destination.view.call(IDEMPOTENT_TXN, request),
-                "the mirror",
-            )
-        except InvalidRequest as error:
-            middle = shrink_refused_batch(error, len(ops))
-            await self._write_batch(ops[:middle])
-            await self._write_batch(ops[middle:])
+        # Retry until the server responds, because writing the same values twice is harmless.
+        await run_plan_with_retries(
+            self._destination.transport,
+            lambda: self._destination.view.call(IDEMPOTENT_TXN, request),
+            "the mirror",
+        )
 
     async def _report_progress(self) -> None:
         while True:
@@ -148,3 +145,24 @@ class ClusterMirror:
             # Like etcdctl, print the number of keys so far.
             sys.stdout.write(f"{self.bar.done}\n")
             sys.stdout.flush()
+
+
+def _join_groups(
+    groups: Iterable[list[pb.RequestOp]], max_ops: int
+) -> Iterator[list[pb.RequestOp]]:
+    """Join whole groups of writes as long as they fit into one transaction."""
+    ops: list[pb.RequestOp] = []
+    keys: set[bytes] = set()
+    size = 0
+    for group in groups:
+        group_keys = {op.request_put.key or op.request_delete_range.key for op in group}
+        group_size = sum(op.ByteSize() for op in group)
+        # A transaction cannot write a key twice.
+        fits = len(ops) + len(group) <= max_ops and size + group_size <= MAX_BATCH_BYTES
+        if not (fits and keys.isdisjoint(group_keys)):
+            yield ops
+            ops, keys, size = [], set(), 0
+        ops = ops + group
+        keys |= group_keys
+        size += group_size
+    yield ops

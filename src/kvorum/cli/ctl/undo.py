@@ -15,11 +15,10 @@ from kvorum.cli.ctl.error_messages import to_partial_write_error
 from kvorum.cli.ctl.history import MAX_KEYS_PER_LINE, fetch_revision_at_time
 from kvorum.cli.ctl.pagination import iter_range_pages
 from kvorum.cli.ctl.printer import write_stdout
-from kvorum.cli.ctl.txn_batching import DEFAULT_MAX_TXN_OPS, MAX_TXN_BYTES
 from kvorum.cli.framework.argparser import Invocation
 from kvorum.cli.framework.errors import EXIT_BAD_ARGS, EXIT_ERROR, EXIT_INTERRUPTED, CommandError
-from kvorum.client.errors import Error, InvalidRequest
-from kvorum.client.operations.kv import shrink_refused_batch
+from kvorum.client.errors import Error
+from kvorum.client.operations.batches import Batches
 from kvorum.client.rpc_methods import TXN
 from kvorum.common.stdio import escape_for_terminal
 from kvorum.pb import etcdserverpb as pb
@@ -195,27 +194,18 @@ def _apply_diffs(invocation: Invocation, connection: Connection, diffs: Sequence
     """Restore keys, and return how many were restored."""
     restored = 0
     try:
-        for batch in _batch_diffs(diffs):
-            for _ in _revert_keys(connection, batch):
-                restored += 1
+        for batch in (batches := Batches(diffs, size_of=_get_request_bytes)):
+            with batches.shrink_if_refused(batch):
+                for _ in _revert_keys(connection, batch):
+                    restored += 1
     except Error as error:
         raise to_partial_write_error(error, invocation, restored, len(diffs)) from None
     return restored
 
 
-def _batch_diffs(diffs: Sequence[KeyDiff]) -> Iterator[list[KeyDiff]]:
-    batch: list[KeyDiff] = []
-    size = 0
-    for diff in diffs:
-        # The key is also in the condition.
-        diff_size = len(diff.key) * 2 + (len(diff.old.value) if diff.old is not None else 0)
-        if batch and (len(batch) == DEFAULT_MAX_TXN_OPS or size + diff_size > MAX_TXN_BYTES):
-            yield batch
-            batch, size = [], 0
-        batch.append(diff)
-        size += diff_size
-    if batch:
-        yield batch
+def _get_request_bytes(diff: KeyDiff) -> int:
+    """The key is also in the condition."""
+    return len(diff.key) * 2 + (len(diff.old.value) if diff.old is not None else 0)
 
 
 def _revert_keys(connection: Connection, diffs: list[KeyDiff]) -> Iterator[KeyDiff]:
@@ -223,15 +213,10 @@ def _revert_keys(connection: Connection, diffs: list[KeyDiff]) -> Iterator[KeyDi
     request = pb.TxnRequest(
         compare=map(_make_unchanged_compare, diffs), success=map(_make_revert_op, diffs)
     )
-    try:
-        if connection.request(TXN, request).succeeded:
-            yield from diffs
-            return
+    if connection.request(TXN, request).succeeded:
+        yield from diffs
+    elif middle := len(diffs) // 2:
         # A single changed key fails the whole transaction, so split it to find that key.
-        middle = len(diffs) // 2
-    except InvalidRequest as error:
-        middle = shrink_refused_batch(error, len(diffs))
-    if middle:
         yield from _revert_keys(connection, diffs[:middle])
         yield from _revert_keys(connection, diffs[middle:])
 

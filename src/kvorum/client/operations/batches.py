@@ -80,14 +80,17 @@ class Batches(Generic[T]):
         """Make these the next items."""
         self._pending.extendleft(reversed(batch))
 
+    def shrink(self, batch: list[T], error: InvalidRequest) -> None:
+        """Continue with the items of a refused batch in smaller ones, because servers do not
+        publish their limits. Raises ``error`` if that would not help."""
+        if len(batch) == 1 or not is_oversized(error):
+            raise error
+        self.max_items = len(batch) // 2
+        self.put_back(batch)
+
     @contextmanager
     def shrink_if_refused(self, batch: list[T]) -> Iterator[None]:
-        """If a server finds the batch too large, continue with its items in smaller batches.
-        Servers do not publish their limits."""
         try:
             yield
         except InvalidRequest as error:
-            if len(batch) == 1 or not is_oversized(error):
-                raise
-            self.max_items = len(batch) // 2
-            self.put_back(batch)
+            self.shrink(batch, error)

@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
-from collections import deque
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
+from functools import partial
 from itertools import islice
+from operator import itemgetter
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from kvorum.client.errors import Error, InvalidRequest
-from kvorum.client.operations.kv import SessionWithOptions, shrink_refused_batch
+from kvorum.client.operations.batches import MAX_TXN_OPS, Batches, is_oversized
+from kvorum.client.operations.kv import SessionWithOptions
 from kvorum.client.operations.shared_leases import resolve_lease_id
 from kvorum.client.plan import OverlappedWork, Plan
 from kvorum.client.results import StrOrBytes
@@ -19,16 +21,12 @@ from kvorum.pb import etcdserverpb as pb
 if TYPE_CHECKING:
     from kvorum.client.lease import Lease
 
-_MAX_TXN_OPS: Final = 128
-"""etcd's default for --max-txn-ops. It limits the sum of a transaction's operations and those of
-one that is nested in it."""
 _MAX_NESTED_TXNS: Final = 16
-"""More would save few syncs, and make other clients wait longer."""
-_MAX_NESTED_OPS: Final = _MAX_TXN_OPS - _MAX_NESTED_TXNS - 1
+"""More would save few syncs, and make other clients wait longer. The limit on operations applies to
+the sum of a transaction's own and those of one that is nested in it."""
+_MAX_NESTED_OPS: Final = MAX_TXN_OPS - _MAX_NESTED_TXNS - 1
 """One operation is left for a put at the top level."""
 _FIRST_NESTING_VERSION: Final = (3, 7)
-_MAX_BATCH_BYTES: Final = 1 << 20
-"""etcd accepts requests of up to 1.5 MiB."""
 _PUT_OVERHEAD_BYTES: Final = 32
 """The maximum size of a write in a request, without its key and value."""
 _NON_PAIR_TYPES: Final = (str, dict, set)
@@ -36,7 +34,7 @@ _NON_PAIR_TYPES: Final = (str, dict, set)
 
 
 class _Batch(NamedTuple):
-    pairs: dict[bytes, bytes]
+    pairs: list[tuple[bytes, bytes]]
     request: pb.TxnRequest
 
 
@@ -50,13 +48,16 @@ class BatchPutWriter:
         lease: Lease | int | None,
     ) -> None:
         self._view = view
-        self._pairs = iter(pairs.items() if isinstance(pairs, Mapping) else pairs)
+        self._batches = Batches(
+            map(
+                partial(_encode_pair, view), pairs.items() if isinstance(pairs, Mapping) else pairs
+            ),
+            size_of=lambda pair: len(pair[0]) + len(pair[1]) + _PUT_OVERHEAD_BYTES,
+            key_of=itemgetter(0),
+        )
         self._can_read_ahead = isinstance(pairs, dict | list | tuple)
         """A generator may take any time, which would count against the request in flight."""
-        self._pending: deque[tuple[bytes, bytes]] = deque()
-        """Pairs that were taken from the caller, but are in no batch."""
         self._lease = lease
-        self._max_keys = _MAX_TXN_OPS
 
     def write_all(self) -> Plan[int]:
         """Return how many pairs were written."""
@@ -68,13 +69,12 @@ class BatchPutWriter:
             try:
                 yield from self._view.call(TXN, batch.request, following if overlaps else None)
             except InvalidRequest as error:
-                self._max_keys = shrink_refused_batch(error, len(batch.pairs))
-                if overlaps:
-                    self._pending.extendleft(reversed(following.get_result().pairs.items()))
-                self._pending.extendleft(reversed(batch.pairs.items()))
+                if overlaps and is_oversized(error):
+                    self._batches.put_back(following.get_result().pairs)
+                self._batches.shrink(batch.pairs, error)
                 batch = self._build_batch()
             else:
-                if not written and len(batch.pairs) == _MAX_TXN_OPS:
+                if not written and len(batch.pairs) == MAX_TXN_OPS:
                     yield from self._enable_nesting()
                 written += len(batch.pairs)
                 batch = following.get_result()
@@ -86,12 +86,12 @@ class BatchPutWriter:
         with suppress(Error, ValueError):  # the status may be reserved for administrators
             status = yield from self._view.call(STATUS, pb.StatusRequest())
             if tuple(map(int, status.storageVersion.split(".")[:2])) >= _FIRST_NESTING_VERSION:
-                self._max_keys = 1 + _MAX_NESTED_TXNS * _MAX_NESTED_OPS
+                self._batches.max_items = 1 + _MAX_NESTED_TXNS * _MAX_NESTED_OPS
 
     def _build_batch(self) -> _Batch:
-        pairs, request = self._collect_pairs(), pb.TxnRequest()
-        items = iter(pairs.items())
-        if len(pairs) > _MAX_TXN_OPS:
+        pairs, request = self._batches.take(), pb.TxnRequest()
+        items = iter(pairs)
+        if len(pairs) > MAX_TXN_OPS:
             # Without a put at the top level, etcd 3.7.0 would ignore the NOSPACE alarm.
             self._add_puts(request, islice(items, 1))
             for _ in range(1, len(pairs), _MAX_NESTED_OPS):
@@ -106,25 +106,10 @@ class BatchPutWriter:
             put = add_op().request_put
             put.key, put.value, put.lease = key, value, lease
 
-    def _collect_pairs(self) -> dict[bytes, bytes]:
-        """Return as many pairs as fit into one transaction, which cannot have the same key
-        twice."""
-        pairs: dict[bytes, bytes] = {}
-        size = 0
-        for key, value in islice(self._iter_encoded(), self._max_keys):
-            size += len(key) + len(value) + _PUT_OVERHEAD_BYTES
-            if pairs and (key in pairs or size > _MAX_BATCH_BYTES):
-                self._pending.appendleft((key, value))
-                break
-            pairs[key] = value
-        return pairs
 
-    def _iter_encoded(self) -> Iterator[tuple[bytes, bytes]]:
-        while self._pending:
-            yield self._pending.popleft()
-        for pair in self._pairs:
-            try:
-                key, value = () if isinstance(pair, _NON_PAIR_TYPES) else pair
-            except (TypeError, ValueError):
-                raise TypeError(f"expected a (key, value) pair, not {pair!r}") from None
-            yield self._view.encode_writable_key(key), self._view.encode_value(value)
+def _encode_pair(view: SessionWithOptions, pair: Any) -> tuple[bytes, bytes]:
+    try:
+        key, value = () if isinstance(pair, _NON_PAIR_TYPES) else pair
+    except (TypeError, ValueError):
+        raise TypeError(f"expected a (key, value) pair, not {pair!r}") from None
+    return view.encode_writable_key(key), view.encode_value(value)
