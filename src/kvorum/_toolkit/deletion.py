@@ -7,10 +7,10 @@ So it can be repeated, and it needs no put, which a full store would refuse.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import replace
 from itertools import groupby
 from typing import Final
 
+from kvorum._toolkit.once import HistoryLost
 from kvorum.client.errors import Error, OutcomeUnknown, Unavailable, convert_error
 from kvorum.client.namespace import key_to_bytes, key_to_str
 from kvorum.client.operations import transactions
@@ -35,7 +35,7 @@ def plan_deletion(
     reads: Sequence[Get] = (),
 ) -> Plan[CommitResult]:
     """Delete keys, and return what ``reads`` have found just before. The result is false if a
-    condition in ``when`` is, which must then stay false.
+    condition in ``when`` is, which must then stay false, and must not be about these keys.
 
     This is one transaction, unless others create keys among these in the meantime. Any error except
     OutcomeUnknown means that nothing was deleted, or will be.
@@ -62,11 +62,13 @@ def plan_deletion(
     may_have_acted = isinstance(failure, OutcomeUnknown)
     try:
         if result := (yield from _commit_repeatedly(view, ops, conditions)):
-            return state if may_have_acted else result
+            return result if result.deleted else state  # an earlier request may have done it
         may_have_acted = True
         for one in deletes:
             if not (yield from _delete_in_pages(view, one, state.revision, when)):
-                return replace(state, succeeded=False)
+                raise HistoryLost("a condition has changed while keys were being deleted")
+    except HistoryLost:
+        raise
     except Error as error:
         raise convert_error(error, OutcomeUnknown) if may_have_acted else error from None
     return state

@@ -38,8 +38,8 @@ _MAX_REVISION_AGE_SECONDS: Final = 10.0
 
 
 class HistoryLost(OutcomeUnknown):
-    """Raised when nobody can find out any more whether a write has happened, because the history
-    was compacted or the store was restored."""
+    """Raised when nobody can find out any more whether a write has happened, for example because
+    the history was compacted or the store was restored."""
 
 
 class Fence:
@@ -91,7 +91,7 @@ class Once:
         witness: Put | None = None,
     ) -> None:
         if witness is None:
-            witness = Put(f"{fence.key}-receipt", token_hex(8))
+            witness = Put(f"{fence.key}-receipt", token_hex(8), ttl=fence.put.ttl)
             ops = (witness, *ops)
         assert witness in ops
         self._fence, self._witness, self._ops = fence, witness, ops
