@@ -25,9 +25,10 @@ def take_control() -> Iterator[None]:
         yield
 
 
-def list_dry_runs(feature: type[Feature]) -> list[Combination]:
+def list_dry_runs(features: Sequence[type[Feature]]) -> list[Combination]:
     return [
         Combination(feature, scenario, form, is_crowded)
+        for feature in features
         for scenario in feature.scenarios
         for form in feature.forms
         if form in scenario.forms
@@ -51,11 +52,11 @@ def add_faults(store: Store, dry_run: Combination) -> Sequence[Combination | Vio
 
 
 def list_all(
-    store: Store, feature: type[Feature], pattern: str = ""
+    store: Store, features: Sequence[type[Feature]], pattern: str = ""
 ) -> Iterator[Combination | Violation]:
     """Yield the combinations that match ``FEATURE/SCENARIO/FORM/REQUEST/FAULT``. Each part is a
     regular expression. Those that are empty or left out match anything."""
-    for dry_run in list_dry_runs(feature):
+    for dry_run in list_dry_runs(features):
         if _matches(pattern, str(dry_run).removesuffix("/none")):
             for combination in add_faults(store, dry_run):
                 if isinstance(combination, Violation) or _matches(pattern, str(combination)):
@@ -68,9 +69,9 @@ def _matches(pattern: str, name: str) -> bool:
 
 
 def draw_sample(
-    store: Store, feature: type[Feature], random: Random, size: int
+    store: Store, features: Sequence[type[Feature]], random: Random, size: int
 ) -> Iterator[Combination | Violation]:
-    dry_runs = list_dry_runs(feature)
+    dry_runs = list_dry_runs(features)
     chosen = random.sample(dry_runs, min(len(dry_runs), max(size // _SAMPLE_PER_DRY_RUN, 1)))
     for dry_run in chosen:
         combinations = add_faults(store, dry_run)

@@ -7,6 +7,7 @@
 from __future__ import annotations
 
 import os
+import sys
 from collections.abc import Iterable, Iterator
 from contextlib import closing
 from pathlib import Path
@@ -56,9 +57,9 @@ def check(store: Store, module: str, combinations: Iterable[Combination | Violat
     passed, violations = 0, []
     with take_control():
         for violation in try_each(store, combinations):
-            passed += violation is None
-            violations += [str(violation)] * (violation is not None)
-            if len(violations) == MAX_VIOLATIONS:
+            if violation is None:
+                passed += 1
+            elif len(violations := [*violations, str(violation)]) == MAX_VIOLATIONS:
                 break
     if violations:
         test = f"{PATH}::test_every_fault{'_on_etcd' * store.is_etcd}[{module}]"
@@ -73,17 +74,14 @@ def check(store: Store, module: str, combinations: Iterable[Combination | Violat
 
 
 def check_sample(store: Store, module: str, seed: int) -> None:
-    features = load_features(module)
-    for feature in features:
-        size = SAMPLE_SIZE // len(features)
-        check(store, module, draw_sample(store, feature, Random(seed), size))
+    check(store, module, draw_sample(store, load_features(module), Random(seed), SAMPLE_SIZE))
 
 
 def check_all(store: Store, module: str, capsys: pytest.CaptureFixture[str]) -> None:
-    for feature in load_features(module):
-        if passed := check(store, module, list_all(store, feature, os.environ.get("FAULTS", ""))):
-            with capsys.disabled():
-                os.write(2, f"\n{module}: {feature.__name__} has {passed} combinations\n".encode())
+    pattern = os.environ.get("FAULTS", "")
+    passed = check(store, module, list_all(store, load_features(module), pattern))
+    with capsys.disabled():  # to standard error, which pytest's workers share with it
+        print(f"\n{module}: {passed} combinations", file=sys.stderr)
 
 
 @each_module
@@ -124,5 +122,5 @@ def test_planted_bugs_are_found(on_kvorum: Store, module: str) -> None:
     for feature in load_features(module):
         for bug in vars(feature).get("bugs", ()):
             with take_control(), bug.plant():
-                combinations = list_all(on_kvorum, feature, bug.found_by)
+                combinations = list_all(on_kvorum, [feature], bug.found_by)
                 assert any(try_each(on_kvorum, combinations)), f"not found: {bug.name}"
