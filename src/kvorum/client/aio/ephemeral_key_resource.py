@@ -80,10 +80,20 @@ class EphemeralKeyResource(Resource["EphemeralKeyResource"]):
         await self._lease_resource.close()
 
     async def _write_key(self) -> None:
-        self._put_request.lease = self._lease_resource.lease.id
-        request = pb.TxnRequest(success=[pb.RequestOp(request_put=self._put_request)])
-        response = await self._transport.run(self._view.call(IDEMPOTENT_TXN, request))
-        self._revision = response.header.revision
+        """Each request requires that the key has not changed since the last response, so one that
+        arrives late cannot bring back an earlier value."""
+        put, seen = self._put_request, self._revision
+        while True:
+            put.lease = self._lease_resource.lease.id
+            request = pb.TxnRequest(success=[pb.RequestOp(request_put=put)])
+            request.compare.add(
+                key=put.key, target=pb.Compare.MOD, result=pb.Compare.LESS, mod_revision=seen + 1
+            )
+            response = await self._transport.run(self._view.call(IDEMPOTENT_TXN, request))
+            seen = response.header.revision
+            if response.succeeded:
+                self._revision = seen
+                return
 
     async def _rewrite_loop(self) -> None:
         """Write the key again whenever necessary."""
