@@ -11,6 +11,7 @@ from typing import Any, Final, NamedTuple
 from kvorum import LeaseLost, WaitTimeout, client
 from tests.harness.faults import (
     ANY,
+    Bug,
     Call,
     Feature,
     Model,
@@ -192,7 +193,22 @@ class Lock(_Holder):
             "leaves it to the caller to find out what has become of a request",
         ),
     }
-    bugs = ()
+    bugs = (
+        Bug(
+            "a repeated request is taken to mean that the lock is free",
+            "kvorum.client.aio.lock_resource",
+            "is_known = response.succeeded and bool(",
+            "is_known = bool(",
+            "Lock/taken/async/0/response-lost",
+        ),
+        Bug(
+            "a release that has failed is not repeated",
+            "kvorum.client.aio.lease_resource",
+            "            yield from self._view.session.call(LEASE_REVOKE",
+            "            self._may_exist = False; yield from self._view.session.call(LEASE_REVOKE",
+            "Lock/release/blocking/0/outage",
+        ),
+    )
 
     async def open(self) -> None:
         await super().open()
