@@ -8,7 +8,17 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
 from functools import partial
-from typing import TYPE_CHECKING, Concatenate, Generic, ParamSpec, Self, TypeVar, cast, overload
+from typing import (
+    TYPE_CHECKING,
+    Any,
+    Concatenate,
+    Generic,
+    ParamSpec,
+    Self,
+    TypeVar,
+    cast,
+    overload,
+)
 
 from kvorum.client.aio.admin import AsyncAuth, AsyncCluster
 from kvorum.client.aio.forms import Form
@@ -238,7 +248,7 @@ class AsyncClient(Form, Generic[V]):
 
         return cast("AsyncClient[M]", self._derive(model=require_model_library(model)))
 
-    def _derive(self, view: SessionWithOptions | None = None, **settings: object) -> Self:
+    def _derive(self, view: Any = None, **settings: object) -> Self:
         client = object.__new__(type(self))  # `copy` takes five times as long
         client.__dict__.update(self.__dict__)
         client._view = (view or self._view).replace(**settings)

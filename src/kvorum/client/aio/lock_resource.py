@@ -308,9 +308,9 @@ class LockResource(LeaseBackedResource[Lock]):
             async with asyncio.timeout(None) as loss_timeout:
                 self.on_lost = lambda: loss_timeout.reschedule(0)
                 position, self._position = self._position, None
-                lock, is_known, predecessor = position or await self._call_patiently(
-                    self._join_queue
-                )
+                if position is None:
+                    position = await self._call_patiently(self._join_queue)
+                lock, is_known, predecessor = position
                 if not is_known:
                     predecessor = await self._find_predecessor(lock)
                 while predecessor:

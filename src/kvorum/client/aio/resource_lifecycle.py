@@ -62,7 +62,7 @@ class ResourceHandle(Generic[T]):
                 await asyncio.wait([task])
             if hold.releasing is not None or task.cancelled():
                 raise RuntimeError("the client was closed in the meantime")
-            result = task.result()
+            result: T = task.result()
             self.set_on_lost(on_lost)
             return result
         except BaseException:

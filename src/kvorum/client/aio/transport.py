@@ -173,9 +173,8 @@ class Transport:
         companion, options = step.companion, (step.timeout, step.metadata)
         pipelined = None
         if isinstance(companion, PipelinedCall) and companion.response is None:
-            pipelined = channel.try_start_unary(companion.path, companion.message, *options)
-            if pipelined is not None:
-                pipelined.future.add_done_callback(partial(_keep_response, companion))
+            pipelined = await channel.start_unary(companion.path, companion.message, *options)
+            pipelined.future.add_done_callback(partial(_keep_response, companion))
         call = await channel.start_unary(step.path, step.message, *options)
         if isinstance(companion, OverlappedWork):
             asyncio.get_running_loop().call_soon(companion.run)  # after the request is flushed

@@ -10,7 +10,17 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import partial
-from typing import TYPE_CHECKING, Concatenate, Generic, ParamSpec, Self, TypeVar, cast, overload
+from typing import (
+    TYPE_CHECKING,
+    Any,
+    Concatenate,
+    Generic,
+    ParamSpec,
+    Self,
+    TypeVar,
+    cast,
+    overload,
+)
 
 from kvorum.client.blocking.admin import Auth, Cluster
 from kvorum.client.blocking.forms import Form
@@ -241,7 +251,7 @@ class Client(Form, Generic[V]):
 
         return cast("Client[M]", self._derive(model=require_model_library(model)))
 
-    def _derive(self, view: SessionWithOptions | None = None, **settings: object) -> Self:
+    def _derive(self, view: Any = None, **settings: object) -> Self:
         client = object.__new__(type(self))  # `copy` takes five times as long
         client.__dict__.update(self.__dict__)
         client._view = (view or self._view).replace(**settings)
