@@ -48,6 +48,7 @@ class Clock:
         self._wall_offset = 0.0
         self._real_threads: set[threading.Thread] = set()
         """Those that are older than the clock, such as the test's own. They wait in real time."""
+        self._real_thread_ids: set[str] = set()
         self._waits: dict[threading.Thread, tuple[float, Callable[[], object]]] = {}
         """Until when each thread waits, and how to wake it."""
         self._interrupted: set[threading.Thread] = set()
@@ -56,7 +57,7 @@ class Clock:
     @contextmanager
     def install(self) -> Iterator[None]:
         self.now = max(self.now, _REAL.monotonic())
-        self._real_threads = set(threading.enumerate())
+        self.disown_threads()
         fakes = {name: getattr(self, f"_{name}") for name in ("monotonic", "time", "sleep")}
         by_id = {id(getattr(_REAL, name)): fake for name, fake in fakes.items()}
         with pytest.MonkeyPatch.context() as patch:
@@ -92,10 +93,11 @@ class Clock:
         return [thread for thread in threading.enumerate() if thread not in self._real_threads]
 
     def disown_threads(self) -> None:
-        """Keep the threads that a failed trial has left from failing the next ones."""
-        self._real_threads.update(threading.enumerate())
+        """Ignore the threads that exist now, such as those that a failed trial has left."""
+        self._real_threads = set(threading.enumerate())
+        self._real_thread_ids = set(os.listdir("/proc/self/task"))
 
-    def wait_until_idle(self, member_threads: Sequence[int]) -> None:
+    def wait_until_idle(self, member_threads: Sequence[str]) -> None:
         """Return when nothing will happen until time passes."""
         started_at = _REAL.monotonic()
         while (now := _REAL.monotonic()) < started_at + HANG_SECONDS:
@@ -108,13 +110,15 @@ class Clock:
                 return
         raise AssertionError("the clients or the member never come to rest")
 
-    def _read_activity(self, member_threads: Sequence[int]) -> list[bytes] | None:
+    def _read_activity(self, member_threads: Sequence[str]) -> list[bytes] | None:
         """Return how often each thread has run, or None if one is running."""
         counts = []
-        for thread_id in *(thread.native_id for thread in self.list_threads()), *member_threads:
+        # Python stops listing a thread before it wakes those that wait for its end.
+        own_threads = sorted(set(os.listdir("/proc/self/task")) - self._real_thread_ids)
+        for thread_id in *own_threads, *member_threads:
             try:
                 status = os.pread(_open_status(thread_id), 4096, 0)
-            except OSError:  # it is starting or ending
+            except OSError:  # it has ended
                 _open_status.cache_clear()
                 return None
             if b"\nState:\tS" not in status:
@@ -199,12 +203,14 @@ class _Datetime(datetime):
 
 
 class _Descriptor(int):
+    """Unlike a file object, this can be left to the garbage collector without a warning."""
+
     def __del__(self) -> None:
         os.close(self)
 
 
 @lru_cache(maxsize=64)
-def _open_status(thread_id: int | None) -> int:
+def _open_status(thread_id: str) -> int:
     return _Descriptor(os.open(f"/proc/{thread_id}/task/{thread_id}/status", os.O_RDONLY))
 
 

@@ -9,12 +9,11 @@ from copy import copy
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, NoReturn
 
-from kvorum.client import rpc_methods as rpc
 from kvorum.client.plan import Plan, SleepStep
 from kvorum.common.status_codes import Code
 from kvorum.http2.core.grpc_headers import RpcError
 from tests.harness.faults.feature import Scenario
-from tests.harness.faults.network import MOMENT, Message, Request
+from tests.harness.faults.network import MOMENT, Request
 
 if TYPE_CHECKING:
     from tests.harness.faults.trial import Trial
@@ -25,6 +24,8 @@ NEXT_REQUEST: Final = -1
 """When a late request arrives. Otherwise, that is after this many steps have followed the call."""
 _SLOW_SHARE: Final = 0.8
 """Of its timeout, which a slow response takes."""
+_DENIED: Final = Code.PERMISSION_DENIED, "etcdserver: permission denied"
+_FULL: Final = Code.RESOURCE_EXHAUSTED, "etcdserver: mvcc: database space exceeded"
 
 
 class Fault(NamedTuple):
@@ -42,11 +43,11 @@ def list_faults(scenario: Scenario, request: Request, *, is_crowded: bool) -> It
     if is_crowded:
         return
     yield from _at_both_times("killed", request, _kill)
-    yield Fault("outage", (partial(_refuse, _as_unreachable), _reset))
-    yield Fault("denied", (partial(_refuse, _as_denied),))
+    yield Fault("outage", (_cut_off, _reset))
+    yield Fault("denied", (_deny,))
     if request.needs_space:
-        yield Fault("no-space", (partial(_refuse, _as_full),))
-        yield Fault("crosses-quota", (_deliver, partial(_refuse, _as_full), _report_full))
+        yield Fault("no-space", (_fill_store,))
+        yield Fault("crosses-quota", (_deliver, _fill_store, _report_full))
     changes = [Fault("compacted", (_compact,)), Fault("leases-end", (_end_leases,))]
     changes += [Fault("rival", (_run_rival,))] * bool(scenario.rival)
     changes += [Fault("restored", (_restore,), 0)]
@@ -88,8 +89,8 @@ def _list_late_arrivals(scenario: Scenario, request: Request) -> Iterator[Fault]
 
 def _list_second_faults(scenario: Scenario, changes: list[Fault]) -> Iterator[Fault]:
     """These make it hard to find out what has become of a request."""
-    refusals = {"outage": _as_unreachable, "denied": _as_denied, "no-space": _as_full}
-    for fault in *changes, *(Fault(n, (partial(_refuse, one),)) for n, one in refusals.items()):
+    refusals = {"outage": _cut_off, "denied": _deny, "no-space": _fill_store}
+    for fault in *changes, *(Fault(name, (stage,)) for name, stage in refusals.items()):
         stages = (*fault.stages, _reset)
         yield fault._replace(name=f"response-lost+{fault.name}", stages=(_deliver, *stages))
         if fault.name in ("compacted", "rival", "denied", "no-space"):
@@ -142,33 +143,23 @@ def _delay(trial: Trial, request: Request) -> Plan[None]:
 # --- the store ----------------------------------------------------------------------------------
 
 
-def _refuse(get_error: Callable[[Message], RpcError | None], trial: Trial, _: Request) -> None:
-    trial.network.refuse = get_error
+def _cut_off(trial: Trial, request: Request) -> None:
+    trial.network.refuse = lambda _: RpcError(Code.UNAVAILABLE, "refused", unprocessed=True)
 
 
-def _as_unreachable(message: Message) -> RpcError:
-    return RpcError(Code.UNAVAILABLE, "connection refused", unprocessed=True)
+def _deny(trial: Trial, request: Request) -> None:
+    trial.network.refuse = lambda message: RpcError(*_DENIED) if message.needs_role else None
 
 
-def _as_denied(message: Message) -> RpcError | None:
-    """Only requests for keys need a permission. So does revoking a lease that has any."""
-    is_checked = "KV/" in message.path or message.path == rpc.LEASE_REVOKE.path
-    return RpcError(Code.PERMISSION_DENIED, "etcdserver: permission denied") if is_checked else None
-
-
-def _as_full(message: Message) -> RpcError | None:
-    return _make_full_error() if message.needs_space else None
+def _fill_store(trial: Trial, request: Request) -> None:
+    trial.network.refuse = lambda message: RpcError(*_FULL) if message.needs_space else None
 
 
 def _report_full(trial: Trial, request: Request) -> NoReturn:
-    raise _make_full_error()
+    raise RpcError(*_FULL)
 
 
-def _make_full_error() -> RpcError:
-    return RpcError(Code.RESOURCE_EXHAUSTED, "etcdserver: mvcc: database space exceeded")
-
-
-FULL_STORE: Final = Fault("full-store", (partial(_refuse, _as_full),), must_succeed=True)
+FULL_STORE: Final = Fault("full-store", (_fill_store,), must_succeed=True)
 
 
 def _compact(trial: Trial, request: Request) -> None:

@@ -58,6 +58,11 @@ class Message:
     def needs_space(self) -> bool:
         return any(kind in _PUTS for kind, _ in self.actions)
 
+    @property
+    def needs_role(self) -> bool:
+        """Only keys need a permission, which includes those that a revocation deletes."""
+        return "KV/" in self.path or self.path == rpc.LEASE_REVOKE.path
+
 
 def _list_actions(txn: pb.TxnRequest) -> Iterator[tuple[str, bytes]]:
     for op in (*txn.success, *txn.failure):

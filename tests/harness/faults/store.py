@@ -38,7 +38,7 @@ class Store:
         member.flags.append(f"--listen-client-urls={','.join(urls)}")
         member.start()
         assert member.process is not None
-        self.pid = member.process.pid
+        self._pid = member.process.pid
         self._db = db = Client(member.endpoint, timeout=HANG_SECONDS)
         for user in ("root", "app"):
             db.auth.add_user(user, password=user)
@@ -52,9 +52,9 @@ class Store:
         request = pb.AuthenticateRequest(name=user, password=user)
         return (("token", self.call(rpc.AUTHENTICATE, request).token),)
 
-    def list_threads(self) -> list[int]:
+    def list_threads(self) -> list[str]:
         """Return the IDs of the threads that may be sending something that no request waits for."""
-        return list(map(int, os.listdir(f"/proc/{self.pid}/task"))) if self.is_etcd else [self.pid]
+        return os.listdir(f"/proc/{self._pid}/task") if self.is_etcd else [str(self._pid)]
 
     def close(self) -> None:
         self._db.close()

@@ -15,13 +15,13 @@ from math import inf
 from typing import Any, Final, NamedTuple
 
 from kvorum import Error
-from kvorum.client.plan import Plan
+from kvorum.client.plan import Plan, SleepStep
 from kvorum.common.reserved_names import UNTIL_RESTORE_TTL
 from kvorum.http2.core.grpc_headers import RpcError
 from tests.harness.faults.clock import clock
 from tests.harness.faults.faults import NEXT_REQUEST, Fault
 from tests.harness.faults.feature import Feature, Scenario, Step
-from tests.harness.faults.leases import Leases
+from tests.harness.faults.leases import Grant, Leases
 from tests.harness.faults.model import Call, Event, Killed, is_explained
 from tests.harness.faults.network import MOMENT, Network, Request
 from tests.harness.faults.process import Process
@@ -72,6 +72,7 @@ class Trial:
         self._events: list[Event] = []
         self._exposed: list[Call] = []
         """The call and those behind it, while faults may happen."""
+        self._backup: tuple[Sequence[Any], dict[int, Grant]] = (), {}
         self._rival_steps = list(self._scenario.rival)
         self._is_in_fault = False
         self._request_count = 0
@@ -194,6 +195,8 @@ class Trial:
         deadline = clock.now + seconds
         while True:
             clock.wait_until_idle(self.store.list_threads())
+            if self._request_count > _MAX_REQUESTS and self.network.senders:
+                raise Violation("the requests do not end")
             if self.leases.next_expiry <= clock.now:
                 self.leases.end(lambda grant: grant.expires_at <= clock.now)
             elif is_done() or clock.now >= deadline:
@@ -220,7 +223,7 @@ class Trial:
             if is_exposed:
                 self.requests.append(request)
         if self._request_count > _MAX_REQUESTS:
-            raise Violation("too many requests")
+            yield SleepStep(_HANG_SECONDS)  # so that the test's thread gets to report it
         self._note(f"    {request.who}{f' #{index}' * is_exposed}: {request}")
         if is_exposed and index == 0 and self._combination.is_crowded:
             for step in self._scenario.behind:

@@ -27,7 +27,8 @@ pytestmark = pytest.mark.realtime
 
 PATH: Final = "tests/integration/faults/test_faults.py"
 SAMPLE_SIZE: Final = 40
-"""Combinations per module."""
+ETCD_SAMPLE_SIZE: Final = 15
+"""Combinations per module. On etcd, each takes longer, because watches catch up in real time."""
 MAX_VIOLATIONS: Final = 30
 MAX_TRACES: Final = 3
 
@@ -74,7 +75,8 @@ def check(store: Store, module: str, combinations: Iterable[Combination | Violat
 
 
 def check_sample(store: Store, module: str, seed: int) -> None:
-    check(store, module, draw_sample(store, load_features(module), Random(seed), SAMPLE_SIZE))
+    size = ETCD_SAMPLE_SIZE if store.is_etcd else SAMPLE_SIZE
+    check(store, module, draw_sample(store, load_features(module), Random(seed), size))
 
 
 def check_all(store: Store, module: str, capsys: pytest.CaptureFixture[str]) -> None:
