@@ -30,25 +30,33 @@ class Bug(NamedTuple):
 
     @contextmanager
     def plant(self) -> Iterator[None]:
-        """Replace the code of functions, so that it does not matter who has imported them."""
+        """Replace the function's code, so that it does not matter who has imported it."""
         namespace = vars(import_module(self.module))
-        old, new = (
-            dict(_list_functions(compile(source, namespace["__file__"], "exec")))
-            for source in self.edit_source()
+        source, edited = self.edit_source()
+        line = source[: source.index(self.old) + len(self.old.rstrip())].count("\n") + 1
+        old, new = (compile(one, namespace["__file__"], "exec") for one in (source, edited))
+        start = max(
+            one.co_firstlineno for one in _list_functions(old) if one.co_firstlineno <= line
         )
+        [code] = (one for one in _list_functions(new) if one.co_firstlineno == start)
         gc.unfreeze()  # frozen objects are not listed
-        functions = [one for one in gc.get_referrers(namespace) if isinstance(one, FunctionType)]
+        functions = [
+            one
+            for one in gc.get_referrers(namespace)
+            if isinstance(one, FunctionType) and one.__code__.co_qualname == code.co_qualname
+            if one.__code__.co_firstlineno == start
+        ]
         gc.freeze()
+        assert functions, f"{self.name}: {code.co_qualname} is not a function of {self.module}"
         with pytest.MonkeyPatch.context() as patch:
             for function in functions:
-                name = function.__code__.co_qualname
-                if function.__code__ == old.get(name) and name in new:
-                    patch.setattr(function, "__code__", new[name])
+                patch.setattr(function, "__code__", code)
             yield
 
 
-def _list_functions(code: CodeType) -> Iterator[tuple[str, CodeType]]:
+def _list_functions(code: CodeType) -> Iterator[CodeType]:
+    """Leave out nested functions, because their code is part of the outer function's."""
     for constant in code.co_consts:
         if isinstance(constant, CodeType) and "<" not in constant.co_qualname:
-            yield constant.co_qualname, constant
+            yield constant
             yield from _list_functions(constant)
