@@ -43,6 +43,8 @@ FEATURE_TESTS: Final = {
     "pyproject.toml": "e2e/packaging/",
     "setup.py": "e2e/packaging/",
     "sim/": "selftests/sim/",
+    "tests/harness/faults/": "integration/faults/",
+    "tests/integration/faults/features/": "integration/faults/",
 }
 """For the start of a path, the starts of test files below tests/. Those in ``unit`` and
 ``integration`` need no entry, because they mirror the packages."""
