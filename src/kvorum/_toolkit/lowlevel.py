@@ -7,6 +7,7 @@ from typing import Any, TypeVar
 
 from kvorum.client import AsyncClient, Client, Lease
 from kvorum.client.backoff import MAX_RETRY_DELAY_SECONDS, get_retry_delay
+from kvorum.client.blocking.forms import contextmanager
 from kvorum.client.blocking.transport import Transport
 from kvorum.client.errors import convert_error
 from kvorum.client.format_marker import FORMAT_KEY, LaterFormat, refuse_if_later
@@ -48,6 +49,7 @@ __all__ = [
     "check_int",
     "check_nonempty_str",
     "check_seconds",
+    "contextmanager",
     "convert_error",
     "derive",
     "get_background",

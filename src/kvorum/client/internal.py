@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from google.protobuf.message import Message
 
     from kvorum.client.aio.client import AsyncClient
-    from kvorum.client.aio.resource_lifecycle import Resource
+    from kvorum.client.aio.keeper import Resource
     from kvorum.client.blocking.background_runner import BackgroundRunner
     from kvorum.client.blocking.client import Client
     from kvorum.client.plan import Plan

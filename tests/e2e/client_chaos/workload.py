@@ -23,7 +23,7 @@ from kvorum import (
     StaleMirror,
     Unavailable,
 )
-from kvorum.client.aio.resource_lifecycle import RELEASE_TIMEOUT_SECONDS
+from kvorum.client.aio.keeper import RELEASE_TIMEOUT_SECONDS
 from kvorum.client.settings import CONNECT_TIMEOUT_SECONDS
 from kvorum.testing import history
 from tests.e2e.client_chaos.faulty_cluster import REVISION_BUMP

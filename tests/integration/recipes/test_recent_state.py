@@ -15,7 +15,7 @@ import pytest
 
 from kvorum import AsyncClient, Client, Delete, LeaseLost, RateLimited, WaitTimeout
 from kvorum._toolkit import recent_state
-from kvorum.client.aio import resource_lifecycle, spare_leases
+from kvorum.client.aio import keeper
 from kvorum.client.rpc_methods import TXN
 from kvorum.recipes import AsyncRateLimiter, Counter, Queue, RateLimiter
 from kvorum.recipes.blocking.queue_hints import Hints
@@ -29,8 +29,7 @@ pytestmark = pytest.mark.realtime
 @pytest.fixture(autouse=True)
 def fast_machine(monkeypatch):
     monkeypatch.setattr(recent_state, "_MAX_AGE_SECONDS", 600)
-    monkeypatch.setattr(spare_leases, "_MAX_AGE_SECONDS", 600)
-    monkeypatch.setattr(resource_lifecycle, "_SHORT_HOLD_SECONDS", 600)
+    monkeypatch.setattr(keeper, "_SHORT_HOLD_SECONDS", 600)
 
 
 @pytest.fixture

@@ -15,7 +15,6 @@ from kvorum.client.errors import (
     Restored,
     Unavailable,
 )
-from kvorum.client.lock_keys import check_has_lease
 from kvorum.client.namespace import KeyNamespace, RequestRange, key_to_bytes, key_to_str
 from kvorum.client.operations.batches import is_oversized
 from kvorum.client.operations.shared_leases import (
@@ -199,17 +198,6 @@ def get(
     for pair in response.kvs:
         return view.to_entry(pair)
     return default_entry
-
-
-def list_contenders(view: SessionWithOptions, name: StrOrBytes) -> Plan[list[str]]:
-    """Return the values in the queue of a lock or an election, starting with the oldest. Raises
-    InvalidRequest if a key there has no lease."""
-    key, end = view.namespace.lock_queue_range(name)
-    response = yield from view.read_range(pb.RangeRequest(key=key, range_end=end))
-    queue = sorted(view.to_entries(response.kvs), key=lambda entry: entry.create_revision)
-    for entry in queue:
-        check_has_lease(entry, name)
-    return [entry.raw.decode(errors="replace") for entry in queue]
 
 
 def put(
