@@ -21,7 +21,7 @@ from celery.schedules import BaseSchedule, schedstate
 
 from kvorum import Client, OutcomeUnknown, Put
 from kvorum.integrations.celery import Entries, Scheduler, configure
-from kvorum.integrations.celery.beat.ownership import Candidate, Peers, sends_stored_entry
+from kvorum.integrations.celery.beat.ownership import Candidate, sends_stored_entry
 from kvorum.integrations.celery.beat.records import RunRecord
 from kvorum.integrations.celery.store import get_shared_client
 from kvorum.testing import Factory
@@ -167,28 +167,18 @@ def test_who_sends_a_stored_entry(
     author: str | None, owner: str | None, running: str, knows_task: bool, expected: bool
 ) -> None:
     record = RunRecord(1, 60.0, app=owner, fingerprint="other") if owner else None
-    candidate, peers = Candidate("shop", "own", knows_task), Peers(frozenset(running.split()))
+    candidate, peers = Candidate("shop", "own", knows_task), set(running.split())
     assert sends_stored_entry(candidate, author, record, peers) is expected
 
 
 @pytest.mark.realtime
-def test_legacy_beat_keeps_its_entries_until_it_stops(site: Site) -> None:
-    start = round(time() * 1000)
-    site.db.put("beat/runs/shared", json.dumps({"due": start, "rule": INTERVAL_MS / 1000}))
-    site.open_entries("shop")["stored"] = every_interval("stored")
-    with site.db.lead("beat/leader"):
-        entries = {name: every_interval(name) for name in ("shared", "added")}
-        site.start(site.create_app("shop", **entries))
-        site.wait_for_runs("added")
-        assert site.list_runs("shared") == site.list_runs("stored") == []
-        # A legacy leader would rewrite a record with any other rule, and repeat an earlier run.
-        last_run, record = site.list_runs("added")[-1], site.db.get("beat/runs/added").json()
-        assert (record["rule"], record["due"] >= last_run) == ("disabled", True)
-    for task in ("shared", "stored", "added"):
-        site.wait_for_runs(task)
-        site.assert_each_run_once(task)
-    assert site.list_runs("shared")[0] == start + INTERVAL_MS
-    assert site.db.get("beat/runs/added").json()["rule"] == INTERVAL_MS / 1000
+def test_record_that_was_hidden_from_older_beats_is_continued(site: Site) -> None:
+    run = {"due": round(time() * 1000) - 10 * INTERVAL_MS, "rule": INTERVAL_MS / 1000}
+    disguise = {"due": run["due"] + 1, "rule": "disabled", "app": "shop", "version": 2}
+    site.db.put("beat/runs/tick", json.dumps(disguise | {"hidden": run}))
+    site.start(site.create_app("shop", tick=every_interval("tick")))
+    site.wait_for_runs("tick")
+    assert site.list_runs("tick")[0] == run["due"] + INTERVAL_MS
 
 
 @pytest.mark.realtime

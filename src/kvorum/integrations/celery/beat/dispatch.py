@@ -26,7 +26,7 @@ def build_options(plan: Plan, due: int) -> dict[str, Any]:
     """Return the options of a run's message. Its ID is the same, whichever machine sends it, but
     differs from that of another application's entry with the same name."""
     entry, options = plan.calendar.entry, plan.calendar.celery_options
-    name = plan.key.removeprefix("runs/")  # for the first record, as with legacy beats
+    name = plan.key.removeprefix("runs/")  # all releases must derive the same ID
     due_text = datetime.fromtimestamp(due / 1000, UTC).isoformat()
     return options | {
         "task_id": str(uuid5(NAMESPACE_URL, f"{entry.task} {name} {due_text}")),

@@ -7,33 +7,17 @@ when an application is renamed, so they share a record, and only one leader send
 from __future__ import annotations
 
 import json
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from hashlib import sha256
 from typing import NamedTuple
 
 from kvorum.integrations.celery.beat.calendars import Calendar
-from kvorum.integrations.celery.beat.records import (
-    ELECTIONS,
-    LEGACY_ELECTION,
-    RunRecord,
-    get_candidate_app,
-)
+from kvorum.integrations.celery.beat.records import RunRecord
 
 Records = Sequence[RunRecord | None]
 """All records with one name, by number. Only the first can be missing."""
-
-
-class Peers(NamedTuple):
-    """The beats that are running."""
-
-    apps: frozenset[str] = frozenset()
-    has_legacy_beat: bool = False
-
-    @classmethod
-    def from_keys(cls, keys: Iterable[str]) -> Peers:
-        elections = [key for key in keys if key.startswith((ELECTIONS, LEGACY_ELECTION))]
-        apps = frozenset(get_candidate_app(key) for key in elections if key.startswith(ELECTIONS))
-        return cls(apps, any(key.startswith(LEGACY_ELECTION) for key in elections))
+Peers = set[str]
+"""The applications whose beats are running."""
 
 
 class Candidate(NamedTuple):
@@ -57,20 +41,17 @@ def compute_fingerprint(calendar: Calendar) -> str:
 def choose_record(candidate: Candidate, records: Records, peers: Peers) -> int | None:
     """Return the number of the record for an entry of ``beat_schedule``, which may be a new one, or
     None if another leader sends the entry."""
-    first = records[0]
-    if peers.has_legacy_beat and first and first.is_active_for_legacy_beats:
-        return None
     existing = {number: record for number, record in enumerate(records) if record}
     for number, record in existing.items():
         if record.app == candidate.app:
             return number
     for number, record in existing.items():
         if record.fingerprint == candidate.fingerprint:
-            return None if record.app in peers.apps else number
+            return None if record.app in peers else number
     for number, record in existing.items():
         if record.fingerprint is None:
             return number
-    return len(records) if first else 0
+    return len(records) if records[0] else 0
 
 
 def sends_stored_entry(
@@ -80,13 +61,11 @@ def sends_stored_entry(
 
     Its author is only a preference, because a web process may have a different name than beat.
     """
-    if peers.has_legacy_beat:
-        return False
-    if author in peers.apps:
+    if author in peers:
         return author == candidate.app
     if record is None or record.fingerprint is None or record.app == candidate.app:
         return True
-    if record.app in peers.apps:
+    if record.app in peers:
         return False
     # The other application may only be restarting, and have its own queue or time zone.
     return record.fingerprint == candidate.fingerprint or candidate.knows_task

@@ -63,11 +63,9 @@ class _View:
             records.append(None if raw is None else RunRecord.parse(raw))
         return records
 
-    def get_revisions(self, name: str, number: int, peers: Peers) -> Revisions:
+    def get_revisions(self, name: str, number: int) -> Revisions:
         """The records of other applications change with each of their runs, and do not matter."""
         keys = {f"entries/{name}", f"disabled/{name}", get_record_key(name, number)}
-        if peers.has_legacy_beat:
-            keys.add(get_record_key(name, 0))
         return {key: self._revisions[key] for key in keys}
 
 
@@ -86,7 +84,7 @@ class Planner:
         is_disabled = view.read(f"disabled/{name}") is not None
         records = view.read_records(name)
         if stored is None and name not in self._scheduler.schedule:
-            self._retire(name, view, records, peers)
+            self._retire(name, view, records)
             return None
         if any(record and record.version > VERSION for record in records):
             log.error("beat: Not sending %r: %s", name, describe_later("the record of its runs"))
@@ -103,9 +101,9 @@ class Planner:
         except Exception as error:
             log.error("beat: Skipping the invalid entry %r: %r", name, error)
             return None
-        record = record._replace(is_hidden=peers.has_legacy_beat)
-        revisions = view.get_revisions(name, number, peers)
-        plan = Plan(calendar, get_record_key(name, number), record, revisions)
+        plan = Plan(
+            calendar, get_record_key(name, number), record, view.get_revisions(name, number)
+        )
         if record != previous:
             self._recorder.record(plan, record.due, pending=record.pending)
         return plan
@@ -146,17 +144,17 @@ class Planner:
             return 0
         return int(entry.schedule.maybe_make_aware(entry.last_run_at).timestamp() * 1000)
 
-    def _retire(self, name: str, view: _View, records: Records, peers: Peers) -> None:
+    def _retire(self, name: str, view: _View, records: Records) -> None:
         """Mark this application's record of a removed entry. If the entry returns, the runs in
         between were not missed."""
         now = now_ms()
         for number, record in enumerate(records):
             if record is None or record.app != self._app_name:
                 continue
-            key, revisions = get_record_key(name, number), view.get_revisions(name, number, peers)
+            key, revisions = get_record_key(name, number), view.get_revisions(name, number)
             if record.fingerprint is not None:
                 retired = RunRecord(max(record.due, now), DISABLED, app=self._app_name)
-                self._recorder.try_once(Put(key, retired.encode(now)), revisions)
+                self._recorder.try_once(Put(key, retired.encode()), revisions)
             # Only the first, because a gap would hide the later ones.
             elif number == 0 and record.due < now - _KEEP_REMOVED_MS:
                 self._recorder.try_once(Delete(key), revisions)

@@ -21,7 +21,7 @@ from kvorum.client import (
     TxnOp,
     Unavailable,
 )
-from kvorum.integrations.celery.beat.calendars import NEVER, Calendar, now_ms
+from kvorum.integrations.celery.beat.calendars import NEVER, Calendar
 from kvorum.integrations.celery.beat.records import PREFIX, RunRecord
 from kvorum.integrations.celery.broker.publishing import Outbox, PublishingChannel
 from kvorum.integrations.celery.store import log
@@ -46,7 +46,7 @@ class Plan(NamedTuple):
         return str(self.calendar.entry.name)
 
     def encode_run(self, due: int, pending: int = 0) -> str:
-        return self.record._replace(due=due, pending=pending).encode(now_ms())
+        return self.record._replace(due=due, pending=pending).encode()
 
 
 class Recorder:

@@ -1,8 +1,6 @@
 """The keys below ``celery/beat/``, which all applications in a store share.
 
 - ``leaders/APP/``: the election of an application.
-- ``leader/``: the election of *legacy* beats, which know only one application. Their leader sends
-  all stored entries, and marks each record whose name it does not know as disabled.
 - ``entries/NAME``, ``authors/NAME``: a stored entry, and the application that has stored it.
 - ``disabled/NAME``: exists while entries with this name are disabled.
 - ``runs/NAME``: the `RunRecord` of an entry.
@@ -13,6 +11,7 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Iterable
 from typing import Any, Final, NamedTuple
 from urllib.parse import quote, unquote
 from uuid import uuid4
@@ -28,7 +27,6 @@ STORED_SCHEDULE: Final = "the stored schedule"
 VERSION: Final = BEAT.version
 """Records of version 1 have no version, application or fingerprint."""
 ELECTIONS: Final = "leaders/"
-LEGACY_ELECTION: Final = "leader/"
 
 
 class RunRecord(NamedTuple):
@@ -41,9 +39,6 @@ class RunRecord(NamedTuple):
     """The application that sends the entry, or did so last."""
     fingerprint: str | None = None
     """Identifies the entry apart from its application. None once it has been removed."""
-    is_hidden: bool = False
-    """Whether legacy beats see the record as disabled. Then they leave it alone, or if they have
-    the entry, start it from the present."""
     version: int = VERSION
 
     @classmethod
@@ -53,31 +48,24 @@ class RunRecord(NamedTuple):
             version = int(fields.get("version", 1))
             if version > VERSION:
                 return cls(version=version)
-            run = fields.get("hidden", fields)
+            run = fields.get("hidden", fields)  # as 1.0.0rc1 has stored it beside older beats
             return cls(
                 due=int(run["due"]),
                 rule=run["rule"],
                 pending=int(run.get("pending", 0)),
                 app=fields.get("app"),
                 fingerprint=fields.get("fingerprint"),
-                is_hidden="hidden" in fields,
             )
         except Exception:
             return cls()
 
-    def encode(self, now: int) -> str:
+    def encode(self) -> str:
         run: dict[str, Any] = {"due": self.due, "rule": self.rule}
         if self.pending:
             run["pending"] = self.pending
-        if self.is_hidden:
-            run = {"due": max(self.due, now), "rule": DISABLED, "hidden": run}
         owner = {"app": self.app, "fingerprint": self.fingerprint}
         # The random part identifies this write, if its response is lost.
         return json.dumps(run | owner | {"version": VERSION, "write": uuid4().hex})
-
-    @property
-    def is_active_for_legacy_beats(self) -> bool:
-        return self.rule != DISABLED and not self.is_hidden
 
 
 def get_app_name(app: Any) -> str:
@@ -88,9 +76,9 @@ def get_election(app_name: str) -> str:
     return ELECTIONS + quote(app_name, safe="")
 
 
-def get_candidate_app(key: str) -> str:
-    """Return the application to whose election a key belongs."""
-    return unquote(key.split("/")[1])
+def find_running_apps(keys: Iterable[str]) -> set[str]:
+    """Return the applications that have a beat in their election."""
+    return {unquote(key.split("/")[1]) for key in keys if key.startswith(ELECTIONS)}
 
 
 def get_record_key(name: str, number: int) -> str:

@@ -17,8 +17,8 @@ from kvorum.integrations.celery.beat.planning import Planner
 from kvorum.integrations.celery.beat.recorder import Plan, Recorder
 from kvorum.integrations.celery.beat.records import (
     ELECTIONS,
-    LEGACY_ELECTION,
     STORED_SCHEDULE,
+    find_running_apps,
     get_entry_name,
 )
 from kvorum.integrations.celery.store import log
@@ -81,11 +81,9 @@ class Term:
         return keys
 
     def _find_affected_entries(self, changed_keys: list[str]) -> set[str]:
-        if any(key.startswith((ELECTIONS, LEGACY_ELECTION)) for key in changed_keys):
+        if any(key.startswith(ELECTIONS) for key in changed_keys):
             all_keys = list(self._mirror)
-            if (peers := Peers.from_keys(all_keys)) != self._peers:
-                if peers.has_legacy_beat and not self._peers.has_legacy_beat:
-                    log.info("beat: A beat of an earlier version is running, and keeps its entries")
+            if (peers := find_running_apps(all_keys)) != self._peers:
                 self._peers = peers
                 return _get_entry_names(all_keys + changed_keys) | self._configured.keys()
         return _get_entry_names(changed_keys)
