@@ -17,8 +17,9 @@ from celery.exceptions import ImproperlyConfigured
 from kvorum import Client
 from kvorum.integrations.celery import Scheduler, configure
 from kvorum.integrations.celery.broker.late_acks import make_tasks_ack_late
+from kvorum.integrations.celery.conf import get_beat_ttl, get_worker_ttl
 from kvorum.integrations.celery.configuration import is_our_scheduler
-from kvorum.integrations.celery.store import find_store, get_beat_ttl, get_worker_ttl, pin_urls
+from kvorum.integrations.celery.store_names import find_store, pin_urls
 from kvorum.integrations.celery.store_url import StoreUrl
 
 URL = "kvorum://127.0.0.1:1/shop/"

@@ -9,7 +9,7 @@ from __future__ import annotations
 import click
 
 from kvorum.integrations.celery.configuration import exit_on_invalid_settings
-from kvorum.integrations.celery.store import find_store
+from kvorum.integrations.celery.store_names import find_store
 from kvorum.integrations.stores import describe_store
 
 

@@ -6,9 +6,14 @@ Celery, and its ``add_defaults`` overrides a configuration module.
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, Final
 
 from celery.app.utils import _new_key_to_old
+
+DEFAULT_WORKER_TTL: Final = 60
+"""In seconds. A task may block the interpreter, and with it the lease's renewal, for half a minute.
+A renewal is due after a third of the TTL, which leaves 40 seconds."""
+_DEFAULT_BEAT_TTL: Final = 10
 
 
 def _list_keys(conf: Any, name: str) -> list[str]:
@@ -41,3 +46,20 @@ def override(conf: Any, name: str, value: object) -> None:
         conf[key] = value
         if conf.get(name) is value:
             return
+
+
+def get_worker_ttl(app: Any) -> int:
+    """Return the seconds after which others take over the tasks of an unresponsive worker."""
+    return _get_ttl(app, DEFAULT_WORKER_TTL)
+
+
+def get_beat_ttl(app: Any) -> int:
+    """Return the seconds after which an unresponsive leader of beat is replaced."""
+    return _get_ttl(app, _DEFAULT_BEAT_TTL)
+
+
+def _get_ttl(app: Any, default: int) -> int:
+    value = app.conf.get("kvorum_ttl", default)  # text, if it comes from an environment variable
+    if not str(value).isdigit() or not int(value):
+        raise ValueError(f"kvorum_ttl must be a positive whole number of seconds, not {value!r}")
+    return int(value)

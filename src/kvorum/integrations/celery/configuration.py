@@ -17,7 +17,7 @@ from kvorum.integrations.celery.broker.late_acks import default_to_late_acks
 from kvorum.integrations.celery.broker.setup import check_connections
 from kvorum.integrations.celery.broker.transport import Transport
 from kvorum.integrations.celery.conf import is_set, override
-from kvorum.integrations.celery.store import BROKER_URLS, read_store
+from kvorum.integrations.celery.store_names import BROKER_URLS, read_store
 from kvorum.integrations.celery.store_url import StoreUrl
 from kvorum.integrations.stores import (
     UNNAMED,

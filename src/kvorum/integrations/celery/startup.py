@@ -23,7 +23,7 @@ from kvorum.integrations.celery.configuration import (
     get_choice,
     is_our_scheduler,
 )
-from kvorum.integrations.celery.store import check_store_names, pin_store, pin_urls
+from kvorum.integrations.celery.store_names import check_store_names, pin_store, pin_urls
 from kvorum.integrations.stores import is_kvorum_url
 
 

@@ -20,7 +20,8 @@ from kvorum.integrations.celery.beat.records import (
     get_election,
 )
 from kvorum.integrations.celery.beat.term import Campaign, Term
-from kvorum.integrations.celery.store import create_client, get_beat_ttl, log
+from kvorum.integrations.celery.conf import get_beat_ttl
+from kvorum.integrations.celery.store import create_client, log
 
 _MAX_BACKOFF_SECONDS: Final = 600
 _UNUSED_HOOKS: Final = ("apply_entry", "is_due", "populate_heap", "reserve")
