@@ -21,6 +21,7 @@ from kombu.exceptions import EncodeError
 
 from kvorum import Client, OutcomeUnknown, QuotaExceeded, Unavailable
 from kvorum._toolkit import large_values
+from kvorum.client.operations import transactions
 from kvorum.integrations.celery import accepted_work, configure
 from kvorum.integrations.celery.store import get_shared_client
 from kvorum.testing import Factory
@@ -154,24 +155,25 @@ def test_too_large_state_becomes_a_small_failure(
 def test_only_a_worker_waits_through_an_outage(
     app: Celery, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    commit, errors = Client.commit, list[Exception]()
+    commit, errors = transactions.commit, list[Exception]()
 
-    def commit_or_fail(db: Client, *ops: Any, **options: Any) -> Any:
+    def commit_or_fail(*arguments: Any, **options: Any) -> Any:
         if errors:
             raise errors.pop()
-        return commit(db, *ops, **options)
+        return commit(*arguments, **options)
 
     @app.task(shared=False)
     def mark_as_sent() -> None:
         app.backend.store_result("a", None, "SENT")
 
-    monkeypatch.setattr(Client, "commit", commit_or_fail)
+    monkeypatch.setattr(transactions, "commit", commit_or_fail)
     for call in (mark_as_sent, lambda: mark_as_sent.apply(throw=True)):
-        errors.append(Unavailable("down"))
+        errors += [Unavailable("down")] * 2
         with pytest.raises(Unavailable):
             call()
+        errors.clear()
     act_as_worker(monkeypatch)
-    errors += [Unavailable("down"), OutcomeUnknown("lost")]
+    errors += [Unavailable("down"), OutcomeUnknown("lost")] * 3
     app.backend.mark_as_revoked("a")
     assert (errors, app.AsyncResult("a").state) == ([], "REVOKED")
 
@@ -236,7 +238,7 @@ def test_writes_stop_at_their_level(
         ]
         for writer in writers:
             writer.start()
-        wait_for(lambda: caplog.text.count("waiting for space") >= 2, "both to wait")
+        wait_for(lambda: caplog.text.count("has no space") >= 2, "both to wait")
         assert (db.get("results/b"), db.count(prefix="chords/")) == (None, 0)
         db.delete(prefix="ballast/")
         db.cluster.compact(db.revision())
@@ -265,7 +267,7 @@ def test_then_calls_back_once_without_get(app: Celery) -> None:
     assert called.get(timeout=HANG_SECONDS).failed()
     app.backend.mark_as_done("member", 2)
     assert called.get(timeout=HANG_SECONDS).get(HANG_SECONDS) == [1, [2]]
-    wait_for(lambda: not app.backend.notifier._is_running, "the thread to end")
+    wait_for(lambda: not app.backend.get_notifier()._is_running, "the thread to end")
     assert called.empty()
 
 
@@ -282,4 +284,4 @@ def test_then_reports_what_it_cannot_wait_for(app: Celery) -> None:
 @pytest.mark.realtime
 def test_group_alone_starts_no_wait(app: Celery) -> None:
     group(app.signature("a"), app.signature("a"), app=app).delay()
-    assert not app.backend.notifier._is_running
+    assert not app.backend.get_notifier()._is_running

@@ -6,7 +6,6 @@ Celery alone would do so only during a later ``get``. It does tell the backend a
 
 from __future__ import annotations
 
-import os
 from collections.abc import Callable
 from contextlib import suppress
 from functools import wraps
@@ -53,17 +52,11 @@ class Notifier:
     """Waits for the subscriptions of one backend, in a thread that runs while there are any."""
 
     def __init__(self, backend: Any) -> None:
-        self._backend = backend
-        self._reset()
-
-    def _reset(self) -> None:
-        self._pid, self._lock = os.getpid(), Lock()
+        self._backend, self._lock = backend, Lock()
         self._added: list[Subscription] = []
         self._is_running = False
 
     def add(self, subscription: Subscription) -> None:
-        if self._pid != os.getpid():  # a fork has no threads, and the parent calls back
-            self._reset()
         with self._lock:
             self._added.append(subscription)
             if not self._is_running:
@@ -113,7 +106,7 @@ def _subscribe(result: Any, callback: Any, on_error: Any) -> Any:
     chained = subscription.promise.then(callback, on_error)
     if subscription.unfinished:
         result.on_ready.then(subscription.fulfill)  # so that a `get` returns after the callback
-        result.backend.notifier.add(subscription)
+        result.backend.get_notifier().add(subscription)
     else:
         subscription.fulfill()
     return chained

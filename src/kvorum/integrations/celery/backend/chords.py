@@ -18,14 +18,16 @@ from celery.result import GroupResult, ResultSet, allow_join_result
 from kombu.exceptions import EncodeError
 from kombu.utils.encoding import ensure_bytes
 
-from kvorum._toolkit.large_values import Staged
-from kvorum.client import CommitResult, Entry, Get, Key, Put
+from kvorum._toolkit.large_values import Staged, delete_parts_below
+from kvorum._toolkit.once import Fence, Once
+from kvorum.client import CommitResult, Delete, Entry, Get, Key, Put
 from kvorum.integrations.celery.backend.storage import Storage, read_whole
 from kvorum.integrations.celery.backend.waiting import list_unfinished
 from kvorum.integrations.celery.store import log
 
 _MIN_TTL: Final = 7 * 86_400
 """How long the parts are kept at least, in seconds, because they must outlast the slowest one."""
+_FENCE: Final = Fence("chords-fence")
 
 
 class Part(NamedTuple):
@@ -82,7 +84,7 @@ class Chord:
 
         def commit(staged: Staged) -> CommitResult:
             ops = staged.put, self._increment("extra")
-            return self._db.commit(*ops, when=key.missing, retry=True)
+            return self._storage.commit(Once(_FENCE, *ops, when=[key.missing], witness=staged.put))
 
         self._storage.write(key, b"", self._ttl, commit)
 
@@ -97,8 +99,15 @@ class Chord:
         callback = maybe_signature(request.chord, app=self._backend.app)
         outcome = self._send_callback(callback, progress.finished)
         # Only now, so that a last part that is interrupted before sends the callback again.
-        self._storage.delete_below(self._prefix)
+        assert progress.done is not None
+        self._storage.delete_with(progress.done, *self._list_deletes())
         return outcome
+
+    def _list_deletes(self) -> list[Delete]:
+        """The whole prefix could include another chord, whose ID starts with this one's."""
+        parts, added = self._key("parts/"), self._key("added/")
+        ranges = [Delete(prefix=parts), delete_parts_below(parts), Delete(prefix=added)]
+        return [*ranges, Delete(self._key("size")), Delete(self._key("extra"))]
 
     def _store_part(self, request: Any, state: str, result: Any) -> Progress:
         backend, key = self._backend, self._key(f"parts/{request.id}")
@@ -115,13 +124,14 @@ class Chord:
     def _commit_part(self, key: Key, is_success: bool, staged: Staged) -> CommitResult:
         counters = [Get(counter) for counter in self._list_counters()]
         rereads = [*counters, Get(key)]
-        commit = partial(self._db.commit, otherwise=[*rereads, *staged.probes], retry=True)
+        prepare = partial(Once, _FENCE, otherwise=[*rereads, *staged.probes], witness=staged.put)
         first_time = [staged.put, *staged.keep, self._increment("done"), *counters]
-        result = commit(*first_time, when=[key.missing, *staged.conditions])
+        result = self._storage.commit(prepare(*first_time, when=[key.missing, *staged.conditions]))
         if result or not is_success or staged.is_lost(result):
             return result
         # A success replaces the failure of an earlier run.
-        return commit(*staged.ops, *rereads, when=[key.exists, *staged.conditions])
+        replacement = prepare(*staged.ops, *rereads, when=[key.exists, *staged.conditions])
+        return self._storage.commit(replacement)
 
     def _send_callback(self, callback: Any, count: int) -> Any:
         try:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import UserList
 from collections.abc import Iterator, Sequence
 from datetime import timedelta
-from functools import cached_property
+from functools import cached_property, partial
 from math import ceil, nan
 from typing import Any, Final
 
@@ -17,6 +17,7 @@ from kombu.exceptions import EncodeError
 from kombu.utils.encoding import ensure_bytes
 
 from kvorum.client import Key
+from kvorum.common.per_process import PerProcess
 from kvorum.integrations.celery.backend.callbacks import Notifier, extend_then
 from kvorum.integrations.celery.backend.chords import Chord
 from kvorum.integrations.celery.backend.storage import Storage
@@ -102,7 +103,8 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
     def _store_meta(self, meta: Meta) -> None:
         """A success is final. Otherwise, a task that runs again could take it back."""
         key, value = Key(self.get_key_for_task(meta["task_id"])), ensure_bytes(self.encode(meta))
-        self._storage.put_unless(key, value, self._ttl, self._is_success)
+        is_unique = meta["date_done"] is not None
+        self._storage.put(key, value, self._ttl, is_final=self._is_success, is_unique=is_unique)
 
     def _is_success(self, value: bytes) -> bool:
         return bool(self.decode(value)["status"] == states.SUCCESS)
@@ -135,8 +137,9 @@ class Backend(KeyValueStoreBackend):  # type: ignore[misc]
         return result.maybe_throw(options.get("propagate", True), options.get("callback"))
 
     @cached_property
-    def notifier(self) -> Notifier:
-        return Notifier(self)
+    def get_notifier(self) -> PerProcess[Notifier]:
+        """A fork has no threads, and the parent calls back."""
+        return PerProcess(partial(Notifier, self))
 
     # Chords
 

@@ -13,29 +13,40 @@ from typing import Final, TypeVar
 from kombu.exceptions import EncodeError
 
 from kvorum._toolkit import large_values
+from kvorum._toolkit.blocking.call_context import RecipeCallContext
+from kvorum._toolkit.blocking.outages import keep_trying
 from kvorum._toolkit.large_values import Staged, ValueTooLarge
+from kvorum._toolkit.lowlevel import Batches, Scan, is_oversized, run
+from kvorum._toolkit.once import Fence, HistoryLost, Once
 from kvorum._toolkit.space import Level
-from kvorum._toolkit.task_queue.publisher import wait_for_space
-from kvorum.client import Client, CommitResult, Delete, Entry, Get, InvalidRequest, Key
+from kvorum.client import Client, CommitResult, Delete, Entry, Error, Get, Key, QuotaExceeded
 from kvorum.integrations.celery.accepted_work import is_accepted_work
-from kvorum.integrations.celery.store import check_format, is_too_large, keep_trying
+from kvorum.integrations.celery.store_format import check_format
 from kvorum.integrations.celery.time_limits import outlast_time_limits
 
 T = TypeVar("T")
 
 _MAX_READS: Final = 32
 """Per transaction, which limits the size of its response."""
+_FENCE: Final = Fence("results-fence")
+"""Next to the results, because a lost response means a search of the keys in between."""
+_DESCRIPTION: Final = "the result backend"
+_WAITED_OUT: Final = (QuotaExceeded, HistoryLost)
+"""Without the history, a worker would rather store a state twice than lose it."""
 
 
-def read_values(db: Client, keys: Sequence[str]) -> dict[str, bytes]:
-    """Return the values of the keys that exist. Raises the client's errors."""
-    values = {}
-    for start in range(0, len(keys), _MAX_READS):
-        found = db.commit(*map(Get, keys[start : start + _MAX_READS]), retry=True).found
-        for key, entry in found.items():
-            if (value := read_whole(db, entry)) is not None:
-                values[key] = value
-    return values
+def read_values(db: Client, keys: Sequence[str]) -> tuple[int, dict[str, bytes]]:
+    """Return the revision of the first read, and the values of the keys that exist. Raises the
+    client's errors."""
+    revision, values = 0, {}
+    batches = Batches(keys)
+    batches.max_items = _MAX_READS
+    for batch in batches:
+        with batches.shrink_if_refused(batch):
+            result = db.commit(*map(Get, batch))
+            revision = revision or result.revision
+            values |= {key: read_whole(db, entry) for key, entry in result.found.items()}
+    return revision, {key: value for key, value in values.items() if value is not None}
 
 
 def read_whole(db: Client, entry: Entry) -> bytes | None:
@@ -61,78 +72,88 @@ class Storage:
 
         if not is_accepted_work():
             return checked()
-        return outlast_time_limits(partial(wait_for_space, partial(keep_trying, checked)))
+        return outlast_time_limits(partial(keep_trying, checked, _DESCRIPTION, also=_WAITED_OUT))
+
+    def commit(self, once: Once) -> CommitResult:
+        return self.run(partial(run, self.db, once.commit))
 
     def read(self, keys: Sequence[str]) -> dict[str, bytes]:
-        return self.run(partial(read_values, self.db, keys))
+        return self.run(partial(read_values, self.db, keys))[1]
 
     def write(
         self, key: str, value: bytes, ttl: int | None, commit: Callable[[Staged], CommitResult]
     ) -> CommitResult:
         """Prepare a value, and call `commit` to store it. Raises EncodeError if it is too large."""
         level = Level.RESERVE if is_accepted_work() else Level.NEW_WORK
-
-        def attempt() -> CommitResult:
+        stage = partial(large_values.stage, self.db, key, value, ttl=ttl, level=level)
+        try:
             while True:
-                staged = large_values.stage(self.db, key, value, ttl=ttl, level=level)
+                staged = self.run(stage)
                 if not staged.is_lost(result := commit(staged)):
                     return result
-
-        try:
-            return self.run(attempt)
-        except InvalidRequest as error:
-            if not isinstance(error, ValueTooLarge) and not is_too_large(error):
+        except Error as error:
+            if not isinstance(error, ValueTooLarge) and not is_oversized(error):
                 raise
             raise EncodeError(_describe_size(len(value), error)) from None
 
-    def put(self, key: str, value: bytes, ttl: int | None) -> None:
-        def commit(staged: Staged) -> CommitResult:
-            return self.db.commit(
-                *staged.ops, when=staged.conditions, otherwise=staged.probes, retry=True
-            )
-
-        self.write(key, value, ttl, commit)
-
-    def put_unless(
-        self, key: Key, value: bytes, ttl: int | None, is_final: Callable[[bytes], bool]
+    def put(
+        self,
+        key: Key,
+        value: bytes,
+        ttl: int | None,
+        *,
+        is_final: Callable[[bytes], bool] | None = None,
+        is_unique: bool = False,
     ) -> None:
-        """Write a value, unless the key's current one `is_final`."""
+        """Write a value, unless the key's current one `is_final`. If the value `is_unique`, no
+        other call writes it, so it needs no receipt."""
 
         def commit(staged: Staged) -> CommitResult:
             current = None
             while True:
-                result = self._replace(key, current, staged)
+                result = self.commit(_replace(key, current, staged, is_unique))
                 if result or staged.is_lost(result):
                     return result
-                current = result.found.get(key)
-                existing = large_values.read(self.db, current) if current else None
-                if existing is not None and is_final(existing):
-                    return result
+                if (current := result.found.get(key)) and is_final:
+                    existing = self.run(partial(large_values.read, self.db, current))
+                    if existing is not None and is_final(existing):
+                        return result
 
         self.write(key, value, ttl, commit)
 
-    def _replace(self, key: Key, current: Entry | None, staged: Staged) -> CommitResult:
-        has_parts = current is not None and large_values.is_head(current.raw)
-        return self.db.commit(
-            *(staged.ops if has_parts else (staged.put, *staged.keep)),
-            when=[current or key.missing, *staged.conditions],
-            otherwise=[Get(key), *staged.probes],
-            retry=True,
-        )
-
     def delete(self, key: str) -> None:
-        ops = Delete(key), large_values.delete_parts(key)
-        self.run(partial(self.db.commit, *ops, retry=True))
+        without_value = Scan(key, end=f"{key}\0")
+        if entry := self.run(partial(self.db.commit, without_value)).found.get(key):
+            self.delete_with(entry, large_values.delete_parts(key))
 
-    def delete_below(self, prefix: str) -> None:
-        ops = Delete(prefix=prefix), large_values.delete_parts_below(prefix)
-        self.run(partial(self.db.commit, *ops, retry=True))
+    def delete_with(self, entry: Entry, *deletes: Delete) -> None:
+        """Delete an entry and other keys, unless the entry has been deleted since it was read. So
+        a late request cannot delete their successors."""
+        is_same = Key(entry.key).create_revision == entry.create_revision
+
+        def attempt() -> None:
+            context = RecipeCallContext.without_waiting(self.db, _DESCRIPTION, None)
+            context.commit(Delete(entry.key), *deletes, when=is_same)
+
+        self.run(attempt)
 
 
-def _describe_size(size: int, error: InvalidRequest) -> str:
-    limit = "32 MiB" if isinstance(error, ValueTooLarge) else "its max-request-bytes"
+def _replace(key: Key, current: Entry | None, staged: Staged, is_unique: bool) -> Once:
+    has_parts = current is not None and large_values.is_head(current.raw)
+    return Once(
+        _FENCE,
+        *(staged.ops if has_parts else (staged.put, *staged.keep)),
+        when=[current or key.missing, *staged.conditions],
+        otherwise=[Get(key), *staged.probes],
+        # After this call has read the key, an equal write by another one is as good as its own.
+        witness=staged.put if is_unique or current else None,
+    )
+
+
+def _describe_size(size: int, error: Error) -> str:
+    cause = "the limit is 32 MiB" if isinstance(error, ValueTooLarge) else error.message
     return (
         f"a result of {size:,} bytes, including the IDs of the tasks that it refers to, is too"
-        f" large for the store: the limit is {limit}. Save the data elsewhere and return its name,"
-        " or start fewer tasks from one task"
+        f" large for the store: {cause}. Save the data elsewhere and return its name, or start"
+        " fewer tasks from one task"
     )

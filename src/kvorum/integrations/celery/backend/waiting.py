@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Generator, Iterator
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from math import inf
 from os.path import commonprefix
@@ -13,10 +13,10 @@ from celery import VERSION, states
 from celery.exceptions import TimeoutError as ResultTimeoutError
 from celery.result import ResultSet
 
-from kvorum.client import Client, Compacted, Get, OutcomeUnknown, Unavailable
-from kvorum.client.backoff import OutageBackoff
+from kvorum._toolkit.blocking.outages import keep_trying
+from kvorum.client import Client, Compacted, OutcomeUnknown, Unavailable
 from kvorum.integrations.celery.backend.storage import read_values, read_whole
-from kvorum.integrations.celery.store import check_format
+from kvorum.integrations.celery.store_format import check_format
 
 Meta = dict[str, Any]
 
@@ -41,7 +41,7 @@ class Timer:
     ) -> None:
         if timeout is None or (timeout == 0 and _ZERO_MEANS_NO_TIMEOUT):
             timeout = inf
-        self._deadline = time.monotonic() + timeout
+        self.deadline = time.monotonic() + timeout
         self._interval, self._on_interval = interval, on_interval
         self._next_tick = 0.0
 
@@ -51,9 +51,9 @@ class Timer:
             if self._on_interval:
                 with suppress(OutcomeUnknown, Unavailable):  # Celery's own reads other results
                     self._on_interval()
-            if time.monotonic() >= self._deadline:
+            if time.monotonic() >= self.deadline:
                 raise ResultTimeoutError("The operation timed out.")
-            self._next_tick = min(time.monotonic() + self._interval, self._deadline)
+            self._next_tick = min(time.monotonic() + self._interval, self.deadline)
         return max(self._next_tick - time.monotonic(), 0)
 
 
@@ -65,28 +65,25 @@ class Wait:
         self, db: Client, task_ids: dict[str, str], receive: Callable[[bytes], Meta], timer: Timer
     ) -> None:
         self._db, self._pending, self._receive, self._timer = db, task_ids, receive, timer
+        self._is_first_read = True
 
     def __iter__(self) -> Iterator[tuple[str, Meta]]:
         """Yield the ID and the final state of each task."""
-        backoff = OutageBackoff("get()")
         while self._pending:
-            try:
-                revision = yield from self._read()
+            with suppress(Compacted, Unavailable):
+                revision, values = keep_trying(self._read, "get()", deadline=self._timer.deadline)
+                for key, value in values.items():
+                    yield from self._accept(key, value)
                 if self._pending:
                     yield from self._watch(revision)
-            except (Compacted, OutcomeUnknown, Unavailable) as error:
-                time.sleep(min(backoff.next_delay(error), self._timer.tick()))
 
-    def _read(self) -> Generator[tuple[str, Meta], None, int]:
-        """Return the revision after which a watch misses nothing."""
+    def _read(self) -> tuple[int, dict[str, bytes]]:
+        """Return the revision after which a watch misses nothing, and the states."""
+        if not self._is_first_read:
+            self._timer.tick()
+        self._is_first_read = False
         check_format(self._db)
-        first_key, *other_keys = self._pending
-        first = self._db.commit(Get(first_key), retry=True)
-        if entry := first.found.get(first_key):
-            yield from self._accept(first_key, read_whole(self._db, entry))
-        for key, value in read_values(self._db, other_keys).items():
-            yield from self._accept(key, value)
-        return first.revision
+        return read_values(self._db, list(self._pending))
 
     def _watch(self, revision: int) -> Iterator[tuple[str, Meta]]:
         prefix = commonprefix(list(self._pending))  # noqa: RUF071 - keys are not paths
