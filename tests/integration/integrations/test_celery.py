@@ -24,7 +24,8 @@ from celery import VERSION, Celery, Task, beat
 from celery.exceptions import Reject
 from celery.schedules import BaseSchedule, crontab, schedstate, schedule, solar
 
-from kvorum import AsyncClient, Client, OutcomeUnknown
+from kvorum import AsyncClient, Client, OutcomeUnknown, Put
+from kvorum.client.operations import transactions
 from kvorum.integrations.celery import Entries, Once, Scheduler
 from kvorum.integrations.celery.beat.calendars import Calendar
 from tests.harness.free_ports import free_port
@@ -459,67 +460,74 @@ def test_url_setting_accepts_client(harness: CeleryBeatHarness, client_class: An
             assert client.count()
 
 
-def intercept_commits(scheduler: Scheduler, wrapper: Callable[[Callable[[], Any]], Any]) -> None:
-    commit = scheduler._db.commit
-    scheduler._db.commit = lambda *steps, **options: wrapper(lambda: commit(*steps, **options))
+def intercept_records(monkeypatch: pytest.MonkeyPatch, wrapper: Callable[[Any], Any]) -> None:
+    """The wrapper is a plan, and gets that of a transaction which records a run."""
+    commit = transactions.commit
+
+    def choose_plan(view: Any, ops: Any, *others: Any, **options: Any) -> Any:
+        plan = commit(view, ops, *others, **options)
+        is_record = any(isinstance(op, Put) and op.key.startswith("runs/") for op in ops)
+        return wrapper(plan) if is_record else plan
+
+    monkeypatch.setattr(transactions, "commit", choose_plan)
 
 
 @pytest.mark.realtime
 @pytest.mark.parametrize("at_least_once", [False, True])
 def test_lost_responses_neither_duplicate_nor_drop_runs(
-    harness: CeleryBeatHarness, at_least_once: bool
+    harness: CeleryBeatHarness, at_least_once: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     calls = iter(range(10**6))
 
-    def unreliable_commit(commit: Callable[[], Any]) -> Any:
+    def unreliable_commit(commit: Any) -> Any:
         step = next(calls) % 3  # 0: lose the request, 1: lose the response, 2: succeed
-        result = commit() if step else None
+        result = (yield from commit) if step else None
         if step < 2:
             raise OutcomeUnknown("lost")
         return result
 
-    intercept_commits(
-        harness.start_beat(
-            harness.create_app(a=make_frequent_entry("a", at_least_once=at_least_once))
-        ),
-        unreliable_commit,
-    )
+    intercept_records(monkeypatch, unreliable_commit)
+    harness.start_beat(harness.create_app(a=make_frequent_entry("a", at_least_once=at_least_once)))
     harness.wait_for_runs("a", 6)
     assert harness.get_run_intervals("a") == {50}
 
 
 @pytest.mark.realtime
-def test_former_leader_cannot_record_runs(harness: CeleryBeatHarness) -> None:
+def test_former_leader_cannot_record_runs(
+    harness: CeleryBeatHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """A former leader cannot record a run, even if it still believes that it is the leader and no
     other scheduler has recorded that run."""
     results = []
 
-    def commit_after_losing_leadership(commit: Callable[[], Any]) -> Any:
+    def commit_after_losing_leadership(commit: Any) -> Any:
         harness.db.delete(prefix="leaders/")
         results.append(False)
-        results[-1] = result = commit()
+        results[-1] = result = yield from commit
         return result
 
-    leader = harness.start_beat(harness.create_app(a=make_frequent_entry("a")))
+    harness.start_beat(harness.create_app(a=make_frequent_entry("a")))
     harness.wait_for_runs("a")
-    intercept_commits(leader, commit_after_losing_leadership)
+    intercept_records(monkeypatch, commit_after_losing_leadership)
     wait_for(lambda: len(results) > 1, "a second term")
     assert not any(results)
 
 
 @pytest.mark.realtime
-def test_shutdown_sends_recorded_run(harness: CeleryBeatHarness) -> None:
+def test_shutdown_sends_recorded_run(
+    harness: CeleryBeatHarness, monkeypatch: pytest.MonkeyPatch
+) -> None:
     recorded = Event()
 
-    def commit_and_wait_for_close(commit: Callable[[], Any]) -> Any:
-        result = commit()
+    def commit_and_wait_for_close(commit: Any) -> Any:
+        result = yield from commit
         recorded.set()
         assert leader._closed.wait(60)
         return result
 
     leader = harness.start_beat(harness.create_app(a=make_frequent_entry("a")))
     harness.wait_for_runs("a")
-    intercept_commits(leader, commit_and_wait_for_close)
+    intercept_records(monkeypatch, commit_and_wait_for_close)
     assert recorded.wait(60)
     leader.close()
     assert (

@@ -20,6 +20,7 @@ from celery import Celery
 from celery.schedules import BaseSchedule, schedstate
 
 from kvorum import Client, OutcomeUnknown, Put
+from kvorum.client.operations import transactions
 from kvorum.integrations.celery import Entries, Scheduler, configure
 from kvorum.integrations.celery.beat.ownership import Candidate, sends_stored_entry
 from kvorum.integrations.celery.beat.records import RunRecord
@@ -214,28 +215,28 @@ class OwnProducer(Scheduler):
 def test_each_run_is_queued_once_under_faults(
     site: Site, seed: int, kind: type[Scheduler], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    rng, commit, faults = Random(seed), Client.commit, Counter[str]()
+    rng, commit, faults = Random(seed), transactions.commit, Counter[str]()
     kinds = ("request", "response", "crash before", "crash after", "deposed", "none")
 
-    def commit_unreliably(db: Client, *ops: Any, **options: Any) -> Any:
+    def commit_unreliably(view: Any, ops: Any, *others: Any, **options: Any) -> Any:
         keys = [str(op.key) for op in ops if isinstance(op, Put)]
         if not any("runs/" in key or key.startswith("bodies/") for key in keys):
-            return commit(db, *ops, **options)
+            return (yield from commit(view, ops, *others, **options))
         fault = rng.choice([one for one in kinds if not faults[one]] or ["none"])
         faults[fault] += 1
         if fault == "deposed":
             site.db.delete(prefix="beat/leaders/")
         if fault in ("none", "deposed"):
-            return commit(db, *ops, **options)
+            return (yield from commit(view, ops, *others, **options))
         if fault in ("response", "crash after"):
-            commit(db, *ops, **options)
+            yield from commit(view, ops, *others, **options)
         raise RuntimeError(fault) if fault.startswith("crash") else OutcomeUnknown(fault)
 
     at_least_once = rng.random() < 0.5
     app = site.create_app("shop", tick=every_interval("tick", at_least_once=at_least_once))
     leaders = [site.start(app, kind) for _ in range(2)]
     site.wait_for_runs("tick", 1)
-    monkeypatch.setattr(Client, "commit", commit_unreliably)
+    monkeypatch.setattr(transactions, "commit", commit_unreliably)
     wait_for(lambda: len(faults) == len(kinds), "all faults")
     site.wait_for_runs("tick")
     for leader in leaders:

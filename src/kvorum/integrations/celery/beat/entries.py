@@ -10,14 +10,15 @@ from typing import Any, Final
 
 from celery import beat, schedules
 
-from kvorum._toolkit.lowlevel import FORMAT_KEY, Scan, parse_json, refuse_if_later
-from kvorum.client import CommitResult, Delete, Entry, Get, Key, Put, TxnOp
+from kvorum._toolkit.blocking.call_context import RecipeCallContext
+from kvorum._toolkit.lowlevel import FORMAT_KEY, LaterFormat, Scan, parse_json, refuse_if_later, run
+from kvorum._toolkit.once import Once
+from kvorum.client import CommitResult, Delete, Entry, Get, Key, Put
 from kvorum.integrations._scheduler_utils import check_json_round_trip
 from kvorum.integrations.celery.beat.calendars import Calendar, encode_schedule
-from kvorum.integrations.celery.beat.records import PREFIX, STORED_SCHEDULE, get_app_name
+from kvorum.integrations.celery.beat.records import FENCE, PREFIX, STORED_SCHEDULE, get_app_name
 from kvorum.integrations.celery.store import create_client
 
-_KEY_KINDS: Final = ("entries", "authors", "disabled", "runs")
 _IGNORED_OPTIONS: Final = ("task_id", "retry", "retry_policy")
 
 
@@ -76,28 +77,45 @@ class Entries(MutableMapping[str, dict[str, Any]]):
     """The entries in the store, in the format of ``beat_schedule``. Changes apply immediately."""
 
     def __init__(self, app: Any) -> None:
-        self._app, self._db = app, create_client(app)
+        self._app, self._db = app, create_client(app).namespace(PREFIX)
 
-    def _commit(self, *ops: TxnOp) -> CommitResult:
-        """Raises InvalidRequest if a later release has taken over the schedule."""
-        result = self._db.commit(*ops, when=Key(PREFIX + FORMAT_KEY).missing, retry=True)
-        return refuse_if_later(result, STORED_SCHEDULE)
+    # These raise InvalidRequest if a later release has taken over the schedule.
 
-    def _get(self, name: object) -> Entry | None:
-        return next(iter(self._commit(Get(f"beat/entries/{name}")).found.values()), None)
+    def _read(self, op: Get) -> CommitResult:
+        return refuse_if_later(self._db.commit(op, when=FORMAT_KEY.missing), STORED_SCHEDULE)
+
+    def _write(self, *puts: Put) -> None:
+        once = Once(FENCE, *puts, when=[FORMAT_KEY.missing])
+        refuse_if_later(run(self._db, once.commit), STORED_SCHEDULE)
+
+    def _delete(self, stored: Entry, *other_keys: str) -> None:
+        """Do nothing if ``stored`` has been deleted since it was read. So a late request cannot
+        delete its successor."""
+        deletes = map(Delete, (stored.key, *other_keys))
+        when = [FORMAT_KEY.missing, Key(stored.key).create_revision == stored.create_revision]
+        context = RecipeCallContext.without_waiting(self._db, STORED_SCHEDULE, None)
+        if context.commit(*deletes, when=when, otherwise=Get(FORMAT_KEY)).found:
+            raise LaterFormat.of(STORED_SCHEDULE)
+
+    def _delete_entry(self, stored: Entry) -> None:
+        name = stored.key.removeprefix("entries/")
+        self._delete(stored, f"authors/{name}", f"disabled/{name}", f"runs/{name}")
+
+    def _get(self, key: str) -> Entry | None:
+        return next(iter(self._read(Get(key)).found.values()), None)
 
     def _list_names(self, prefix: str) -> list[str]:
-        return [key.removeprefix(prefix) for key in self._commit(Scan(prefix)).found]
+        return [key.removeprefix(prefix) for key in self._read(Scan(prefix)).found]
 
     def __setitem__(self, name: str, value: dict[str, Any]) -> None:
         entry = beat.ScheduleEntry(name, app=self._app, **value)
-        self._commit(
-            Put(f"beat/entries/{name}", _encode_entry(entry)),
-            Put(f"beat/authors/{name}", get_app_name(self._app)),
+        self._write(
+            Put(f"entries/{name}", _encode_entry(entry)),
+            Put(f"authors/{name}", get_app_name(self._app)),
         )
 
     def __getitem__(self, name: str) -> dict[str, Any]:
-        if (stored := self._get(name)) is None:
+        if (stored := self._get(f"entries/{name}")) is None:
             raise KeyError(name)
         try:
             entry = decode_entry(stored.value)
@@ -107,34 +125,35 @@ class Entries(MutableMapping[str, dict[str, Any]]):
         return entry
 
     def __contains__(self, name: object) -> bool:
-        return self._get(name) is not None
+        return self._get(f"entries/{name}") is not None
 
     def clear(self) -> None:
-        for name in list(self):  # without reading them, because they may be invalid
-            del self[name]
+        for stored in self._read(Scan("entries/")).found.values():  # their values may be invalid
+            self._delete_entry(stored)
 
     def __delitem__(self, name: str) -> None:
-        if name not in self:
+        if (stored := self._get(f"entries/{name}")) is None:
             raise KeyError(name)
-        self._commit(*(Delete(f"beat/{kind}/{name}") for kind in _KEY_KINDS))
+        self._delete_entry(stored)
 
     def __iter__(self) -> Iterator[str]:
-        return iter(self._list_names("beat/entries/"))
+        return iter(self._list_names("entries/"))
 
     def __len__(self) -> int:
-        return self._commit(Scan("beat/entries/", 1)).counts[0]
+        return self._read(Scan("entries/", 1)).counts[0]
 
     def disable(self, name: str) -> None:
         """Stop sending an entry, which may also be one from ``beat_schedule``."""
-        self._commit(Put(f"beat/disabled/{name}", ""))
+        self._write(Put(f"disabled/{name}", ""))
 
     def enable(self, name: str) -> None:
         """Send an entry again, from now on."""
-        self._commit(Delete(f"beat/disabled/{name}"))
+        if marker := self._get(f"disabled/{name}"):
+            self._delete(marker)
 
     def disabled(self) -> list[str]:
         """Return the names of all disabled entries."""
-        return self._list_names("beat/disabled/")
+        return self._list_names("disabled/")
 
     def close(self) -> None:
         self._db.close()

@@ -6,14 +6,19 @@ import sys
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
 from functools import cached_property, partial
-from typing import Any
+from typing import Any, Final
 
 from celery import Task
 from celery.exceptions import Ignore, Reject
 
-from kvorum.client import Client, Error, LeaseLost, OutcomeUnknown, Unavailable
+from kvorum._toolkit import lowlevel, once
+from kvorum._toolkit.blocking.outages import keep_trying
+from kvorum.client import Client, Error, LeaseLost, Put, QuotaExceeded
 from kvorum.integrations.celery.beat.calendars import DAY_SECONDS
-from kvorum.integrations.celery.store import create_client, get_worker_ttl, log
+from kvorum.integrations.celery.conf import get_worker_ttl
+from kvorum.integrations.celery.store import create_client
+
+_FENCE: Final = once.Fence("done/fence")
 
 
 class Once(Task):  # type: ignore[misc]
@@ -44,7 +49,8 @@ class Once(Task):  # type: ignore[misc]
 
     def _run_once(self, run: Callable[[], Any]) -> Any:
         key = f"done/{self.request.id}.{self.request.retries}"
-        lock, is_done = self._lock_and_read(key)
+        attempt, description = partial(self._lock_and_read, key), f"the task {self.request.id}"
+        lock, is_done = keep_trying(attempt, description, also=(LeaseLost, QuotaExceeded))
         try:
             if is_done:
                 raise Ignore("repetition")
@@ -53,14 +59,13 @@ class Once(Task):  # type: ignore[misc]
             is_interrupted = isinstance(sys.exception(), SystemExit | Reject)
             with suppress(Error), lock:
                 if not is_done and not is_interrupted:
-                    self._db.put(key, "", ttl=self.remember, retry=True)
+                    put = Put(key, b"", ttl=self.remember)
+                    lowlevel.run(self._db, once.Once(_FENCE, put, witness=put).commit)
 
     def _lock_and_read(self, key: str) -> tuple[ExitStack, bool]:
-        """Return what releases the lock, and whether the run is done. Wait through outages."""
-        while True:
-            with suppress(LeaseLost, Unavailable, OutcomeUnknown), ExitStack() as stack:
-                # If a worker dies in the task, its lock expires, and the next message runs.
-                stack.enter_context(self._db.lock(key, ttl=get_worker_ttl(self.app)))
-                is_done = self._db.get(key) is not None
-                return stack.pop_all(), is_done
-            log.warning("Task %s is waiting for the store", self.request.id)
+        """Return what releases the lock, and whether the run is done."""
+        with ExitStack() as stack:
+            # If a worker dies in the task, its lock expires, and the next message runs.
+            stack.enter_context(self._db.lock(key, ttl=get_worker_ttl(self.app)))
+            is_done = self._db.get(key) is not None
+            return stack.pop_all(), is_done

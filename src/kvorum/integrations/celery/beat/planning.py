@@ -154,10 +154,10 @@ class Planner:
             key, revisions = get_record_key(name, number), view.get_revisions(name, number)
             if record.fingerprint is not None:
                 retired = RunRecord(max(record.due, now), DISABLED, app=self._app_name)
-                self._recorder.try_once(Put(key, retired.encode()), revisions)
+                self._recorder.retire(Put(key, retired.encode()), revisions)
             # Only the first, because a gap would hide the later ones.
             elif number == 0 and record.due < now - _KEEP_REMOVED_MS:
-                self._recorder.try_once(Delete(key), revisions)
+                self._recorder.retire(Delete(key), revisions)
 
 
 def _resume(calendar: Calendar, previous: RunRecord, is_disabled: bool) -> None:

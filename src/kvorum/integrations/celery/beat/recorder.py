@@ -5,28 +5,15 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
-from typing import NamedTuple, TypeAlias, TypeVar
+from typing import NamedTuple, TypeAlias
 
-from kvorum._toolkit.lowlevel import FORMAT_KEY, get_view
-from kvorum.client import (
-    AccessDenied,
-    Client,
-    Get,
-    Key,
-    LeaseLost,
-    Lock,
-    OutcomeUnknown,
-    Put,
-    TxnGuard,
-    TxnOp,
-    Unavailable,
-)
+from kvorum._toolkit.blocking.call_context import RecipeCallContext
+from kvorum._toolkit.lowlevel import FORMAT_KEY, get_view, run
+from kvorum._toolkit.once import Once
+from kvorum.client import AccessDenied, Client, Get, Key, LeaseLost, Lock, Put, TxnGuard, TxnOp
 from kvorum.integrations.celery.beat.calendars import NEVER, Calendar
-from kvorum.integrations.celery.beat.records import PREFIX, RunRecord
+from kvorum.integrations.celery.beat.records import FENCE, PREFIX, RunRecord
 from kvorum.integrations.celery.broker.publishing import Outbox, PublishingChannel
-from kvorum.integrations.celery.store import log
-
-T = TypeVar("T")
 
 Revisions: TypeAlias = dict[str, int]
 """The keys that a write requires to be unchanged. 0 stands for a missing key."""
@@ -54,17 +41,13 @@ class Recorder:
 
     def __init__(self, db: Client, lock: Lock, on_conflict: Callable[[str], None]) -> None:
         self._db, self._lock, self._on_conflict = db, lock, on_conflict
+        self._context = RecipeCallContext(db, "beat", None, lock)
 
     def record(self, plan: Plan, due: int, *, pending: int = 0) -> bool:
         """Return whether the run was recorded. Either way, the entry is planned again."""
-        value = plan.encode_run(due, pending)
-        guards = self._list_guards(plan.revisions)
-        put, get = Put(plan.key, value), Get(plan.key)
-        result = self._write(
-            plan, partial(self._db.commit, put, when=guards, otherwise=get, retry=True)
-        )
-        current = result.found.get(plan.key)  # possibly from an attempt whose response was lost
-        return bool(result) or (current is not None and current.raw == value.encode())
+        put = Put(plan.key, plan.encode_run(due, pending))
+        once = Once(FENCE, put, when=self._list_guards(plan.revisions), witness=put)
+        return self._write(plan, partial(run, self._db, once.commit))
 
     def record_with_messages(
         self, plan: Plan, due: int, channel: PublishingChannel, messages: Outbox
@@ -74,23 +57,16 @@ class Recorder:
         guards = self._list_guards(plan.revisions, PREFIX)
         self._write(plan, partial(channel.commit_messages, messages, put, when=guards))
 
-    def _write(self, plan: Plan, commit: Callable[[], T]) -> T:
+    def _write(self, plan: Plan, commit: Callable[[], object]) -> bool:
         """Wait through outages, until that raises LeaseLost."""
         plan.calendar.wake_at = NEVER
-        while self._lock.held:
-            try:
-                result = commit()
-            except (OutcomeUnknown, Unavailable) as error:
-                log.warning("beat: Cannot record %r yet: %s", plan.name, error)
-                continue
-            if not result:
-                self._on_conflict(plan.key)
-            return result
-        raise LeaseLost("the leadership was lost")
+        if not (is_written := bool(self._context.retry_while_unavailable(commit))):
+            self._on_conflict(plan.key)
+        return is_written
 
-    def try_once(self, op: TxnOp, revisions: Revisions) -> None:
-        """After an error, the next leader does the same."""
-        self._db.commit(op, when=self._list_guards(revisions), retry=True)
+    def retire(self, op: TxnOp, revisions: Revisions) -> None:
+        """Replace or delete the existing record of an entry that was removed."""
+        self._context.commit(op, when=self._list_guards(revisions))
 
     def _list_guards(self, revisions: Revisions, prefix: str = "") -> list[TxnGuard]:
         unchanged = (Key(prefix + key).mod_revision == one for key, one in revisions.items())
@@ -102,9 +78,10 @@ class Recorder:
         broker_prefix = get_view(broker_db.namespace(PREFIX)).namespace.prefix
         if broker_prefix != get_view(self._db).namespace.prefix:
             return False
+        # Without a read, a member could respond from a state that is out of date.
         with suppress(AccessDenied):
-            if broker_db.commit(when=self._lock, retry=True):
+            if broker_db.commit(Get(PREFIX + FORMAT_KEY), when=self._lock):
                 return True
-        if not self._db.commit(when=self._lock, retry=True):
+        if not self._db.commit(Get(FORMAT_KEY), when=self._lock):
             raise LeaseLost("the leadership was lost")
         return False

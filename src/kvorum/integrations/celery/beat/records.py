@@ -5,6 +5,7 @@
 - ``disabled/NAME``: exists while entries with this name are disabled.
 - ``runs/NAME``: the `RunRecord` of an entry.
 - ``more_runs/NAME/NUMBER``: the same, if applications have different entries with one name.
+- ``fence``, ``fence-receipt``: see `kvorum._toolkit.once`. They belong to no entry.
 - ``format``: see `kvorum.client.format_marker`.
 """
 
@@ -17,6 +18,7 @@ from urllib.parse import quote, unquote
 from uuid import uuid4
 
 from kvorum._toolkit.lowlevel import parse_json
+from kvorum._toolkit.once import Fence
 from kvorum.common.stored_formats import BEAT
 
 PREFIX: Final = "beat/"
@@ -27,6 +29,7 @@ STORED_SCHEDULE: Final = "the stored schedule"
 VERSION: Final = BEAT.version
 """Records of version 1 have no version, application or fingerprint."""
 ELECTIONS: Final = "leaders/"
+FENCE: Final = Fence("fence")
 
 
 class RunRecord(NamedTuple):
