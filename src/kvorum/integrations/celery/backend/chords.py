@@ -47,17 +47,13 @@ class Progress(NamedTuple):
     """Only if the part had been counted before."""
 
     @property
-    def finished(self) -> int:
-        return self.done.version if self.done else 0
-
-    @property
     def must_send_callback(self) -> bool:
         """Whether this part is the last one. If it is repeated, it may have been interrupted."""
         if self.done is None or self.size is None:
             return False
         total = int(self.size.raw) + (self.extra.version if self.extra else 0)
         is_last = self.own_part is None or self.own_part.create_revision >= self.done.mod_revision
-        return self.finished == total and is_last
+        return self.done.version == total and is_last
 
 
 class Chord:
@@ -94,12 +90,11 @@ class Chord:
             progress = self._store_part(request, state, result)
         except EncodeError as error:
             progress = self._store_part(request, states.FAILURE, error)
-        if not progress.must_send_callback:
+        if progress.done is None or not progress.must_send_callback:
             return None
         callback = maybe_signature(request.chord, app=self._backend.app)
-        outcome = self._send_callback(callback, progress.finished)
+        outcome = self._send_callback(callback, progress.done)
         # Only now, so that a last part that is interrupted before sends the callback again.
-        assert progress.done is not None
         self._storage.delete_with(progress.done, *self._list_deletes())
         return outcome
 
@@ -133,21 +128,22 @@ class Chord:
         replacement = prepare(*staged.ops, *rereads, when=[key.exists, *staged.conditions])
         return self._storage.commit(replacement)
 
-    def _send_callback(self, callback: Any, count: int) -> Any:
+    def _send_callback(self, callback: Any, done: Entry) -> Any:
         try:
-            if (results := self._collect_results(count)) is not None:
+            if (results := self._collect_results(done)) is not None:
                 callback.delay(results)
         except Exception as error:
             log.exception("Chord %r raised: %r", self._group_id, error)
             return self._backend.chord_error_from_stack(callback, _to_chord_error(error))
         return None
 
-    def _collect_results(self, count: int) -> list[Any] | None:
-        """Return None if a repetition of the last part was faster. Raises ChordError."""
+    def _collect_results(self, done: Entry) -> list[Any] | None:
+        """Return None if a repetition of the last part was faster, or if the store was restored,
+        so that the part runs again. Raises ChordError."""
         values = self._storage.run(self._read_parts)
-        if not values:
-            return None
-        if len(values) < count:
+        if len(values) < done.version:
+            if not self._storage.run(partial(self._db.commit, Get(done.key), when=done)):
+                return None
             raise ChordError("the results of some parts have expired")
         parts = [Part(*self._backend.decode(value)) for value in values]
         parts.sort(key=lambda part: inf if part.group_index is None else part.group_index)

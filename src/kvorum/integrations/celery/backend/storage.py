@@ -127,13 +127,12 @@ class Storage:
             self.delete_with(entry, large_values.delete_parts(key))
 
     def delete_with(self, entry: Entry, *deletes: Delete) -> None:
-        """Delete an entry and other keys, unless the entry has been deleted since it was read. So
-        a late request cannot delete their successors."""
-        is_same = Key(entry.key).create_revision == entry.create_revision
+        """Delete an entry and other keys, unless the entry has changed since it was read. So a
+        late request cannot undo a later write."""
 
         def attempt() -> None:
             context = RecipeCallContext.without_waiting(self.db, _DESCRIPTION, None)
-            context.commit(Delete(entry.key), *deletes, when=is_same)
+            context.commit(Delete(entry.key), *deletes, when=entry)
 
         self.run(attempt)
 
