@@ -238,7 +238,7 @@ def test_writes_stop_at_their_level(
         ]
         for writer in writers:
             writer.start()
-        wait_for(lambda: caplog.text.count("has no space") >= 2, "both to wait")
+        wait_for(lambda: caplog.text.count("no space") >= 2, "both to wait")
         assert (db.get("results/b"), db.count(prefix="chords/")) == (None, 0)
         db.delete(prefix="ballast/")
         db.cluster.compact(db.revision())

@@ -12,6 +12,7 @@ from celery import Task
 from celery.exceptions import Ignore, Reject
 
 from kvorum._toolkit import lowlevel, once
+from kvorum._toolkit.blocking.call_context import RecipeCallContext
 from kvorum._toolkit.blocking.outages import keep_trying
 from kvorum.client import Client, Error, LeaseLost, Put, QuotaExceeded
 from kvorum.integrations.celery.beat.calendars import DAY_SECONDS
@@ -59,8 +60,14 @@ class Once(Task):  # type: ignore[misc]
             is_interrupted = isinstance(sys.exception(), SystemExit | Reject)
             with suppress(Error), lock:
                 if not is_done and not is_interrupted:
-                    put = Put(key, b"", ttl=self.remember)
-                    lowlevel.run(self._db, once.Once(_FENCE, put, witness=put).commit)
+                    self._mark_done(key, description)
+
+    def _mark_done(self, key: str, description: str) -> None:
+        """Without the history, writing the key twice is better than forgetting the run."""
+        put = Put(key, b"", ttl=self.remember)
+        context = RecipeCallContext.without_waiting(self._db, description, None)
+        write = partial(lowlevel.run, context.db, once.Once(_FENCE, put, witness=put).commit)
+        context.retry_while_unavailable(write, once.HistoryLost)
 
     def _lock_and_read(self, key: str) -> tuple[ExitStack, bool]:
         """Return what releases the lock, and whether the run is done."""
