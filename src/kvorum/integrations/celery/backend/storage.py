@@ -38,7 +38,7 @@ _WAITED_OUT: Final = (QuotaExceeded, HistoryLost)
 def read_values(db: Client, keys: Sequence[str]) -> tuple[int, dict[str, bytes]]:
     """Return the revision of the first read, and the values of the keys that exist. Raises the
     client's errors."""
-    revision, values = 0, {}
+    revision, values = 0, dict[str, bytes | None]()
     batches = Batches(keys)
     batches.max_items = _MAX_READS
     for batch in batches:

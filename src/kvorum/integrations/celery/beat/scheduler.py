@@ -12,6 +12,7 @@ from celery import beat
 
 from kvorum._toolkit.lowlevel import FORMAT_KEY, LaterFormat
 from kvorum.client import Lock
+from kvorum.common.backoff import Backoff
 from kvorum.integrations.celery.beat.calendars import Calendar
 from kvorum.integrations.celery.beat.records import (
     PREFIX,
@@ -90,7 +91,7 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
         # A new queue, because an abandoned thread may still take changes from its own.
         changes = self._changed_keys = SimpleQueue[str]()
         campaign = Campaign(self, self._db, self._ttl, self._closed, changes, self._next_poll_times)
-        backoff = 0.0
+        backoff = Backoff(0.5, 5)
         while not self._closed.is_set() and current_thread() is self._thread:
             started_at = time.monotonic()
             try:
@@ -98,8 +99,9 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
             except Exception as error:  # such as a broker that another machine may reach
                 if current_thread() is self._thread:
                     self._leader_lock = None
-                backoff = _get_next_backoff(backoff, time.monotonic() - started_at)
-                if not self._closed.wait(backoff):
+                if time.monotonic() - started_at >= 1:  # it has not failed at once
+                    backoff.reset()
+                if not self._closed.wait(backoff.next_delay()):
                     log.warning("beat: Not leading: %r", error)
 
     def _lead(self, campaign: Campaign) -> None:
@@ -115,11 +117,6 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
             with self._db.mirror(on_change=lambda one: campaign.changes.put(one.key)) as mirror:
                 log.info("beat: Leading")
                 Term(campaign, lock, mirror).run()
-
-
-def _get_next_backoff(backoff: float, attempt_seconds: float) -> float:
-    """Return the seconds until the next attempt to lead. They grow while attempts fail at once."""
-    return min(backoff + 0.5, 5) if attempt_seconds < 1 else 0.5
 
 
 def _check_entry(entry: Any) -> None:
