@@ -158,7 +158,7 @@ match os.environ.get("TEST_CELERY_BUG"):
             settle(self, *arguments) if random.random() < 0.8 else None
         )
     case "results do not wait":
-        backend.storage.keep_trying = lambda attempt, *_: attempt()
+        backend.storage.keep_trying = lambda attempt, *_, **__: attempt()
 
 if __name__ == "__main__":
     produce(sys.argv[1], float(sys.argv[2]))

@@ -25,7 +25,7 @@ import pytest
 
 from kvorum import Client, Compacted, Error, QuotaExceeded, embed
 from kvorum._toolkit import space
-from kvorum.integrations.celery.store import get_beat_ttl, get_worker_ttl
+from kvorum.integrations.celery.conf import get_beat_ttl, get_worker_ttl
 from kvorum.testing import Cluster, Factory
 from tests.e2e.celery.workers import Site, signal_worker, stop_warmly
 from tests.e2e.local.stores import OPEN, Machine, kill

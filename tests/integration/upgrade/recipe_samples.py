@@ -59,10 +59,12 @@ def dump_keys(db: Client) -> list[StoredKey]:
 
 
 def list_shapes(keys: Iterable[StoredKey]) -> set[tuple[str, bool, str]]:
-    """Return each kind of key, whether it has a lease, and each kind of field in its value."""
+    """Return each kind of key, whether it has a lease, and each kind of field in its value.
+    Receipts are left out, because only their writers read them."""
     return {
         (_describe_key(one.key), bool(one.ttl), field)
         for one in keys
+        if not one.key.endswith("-receipt")
         for field in _describe_value(one)
     }
 

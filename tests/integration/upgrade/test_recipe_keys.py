@@ -22,8 +22,7 @@ from kvorum._toolkit.task_queue import sweeper
 from kvorum.client.blocking import leader_job
 from kvorum.common import stored_formats as formats
 from kvorum.common.stored_formats import StoredFormat
-from kvorum.integrations.celery import Entries
-from kvorum.integrations.celery import store as celery_store
+from kvorum.integrations.celery import Entries, store_format
 from kvorum.integrations.celery.beat import calendars
 from kvorum.recipes import Counter, Queue, RateLimiter
 from kvorum.recipes.blocking import rate_limiter
@@ -382,7 +381,7 @@ def test_running_senders_and_consumers_notice_later_tasks(
     site: Site, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Only their own requests stop them, because they have checked the format before."""
-    monkeypatch.setattr(celery_store, "_FORMAT_VALID_SECONDS", YEARS)
+    monkeypatch.setattr(store_format, "_FORMAT_VALID_SECONDS", YEARS)
     app = writers.create_task_app(site)
     receive = writers.consume(site, app, "celery")
     app.tasks["add"].delay(1, 2)

@@ -11,6 +11,7 @@ from celery.worker.state import maybe_shutdown
 from kombu.transport import virtual
 from kombu.transport.base import to_rabbitmq_queue_arguments
 
+from kvorum._toolkit.blocking.outages import keep_trying
 from kvorum._toolkit.task_queue.purge import purge
 from kvorum._toolkit.task_queue.tickets import SPLIT_SUFFIX
 from kvorum.client import OutcomeUnknown, QuotaExceeded, Unavailable
@@ -21,7 +22,7 @@ from kvorum.integrations.celery.broker.routing import (
     make_binding_key,
     make_listener_key,
 )
-from kvorum.integrations.celery.store import check_format, keep_trying
+from kvorum.integrations.celery.store_format import check_format
 from kvorum.integrations.celery.time_limits import outlast_time_limits
 
 if TYPE_CHECKING:
@@ -71,12 +72,12 @@ class DeclaringChannel(virtual.Channel):  # type: ignore[misc]
 
         # A sender declares a queue before its first message, so this must wait like the message.
         if is_in_task():
-            outlast_time_limits(partial(keep_trying, bind, QuotaExceeded))
+            outlast_time_limits(partial(keep_trying, bind, "a task", also=(QuotaExceeded,)))
         elif is_accepted_work():
             try:
                 bind()
             except (OutcomeUnknown, QuotaExceeded, Unavailable):
-                keep_trying(bind_unless_stopping, QuotaExceeded)
+                keep_trying(bind_unless_stopping, "a task", also=(QuotaExceeded,))
         else:
             bind()
 

@@ -13,7 +13,9 @@ from typing import TYPE_CHECKING, Any, Final, TypeAlias, TypeVar
 from kombu.exceptions import ChannelError
 from kombu.utils import json
 
+from kvorum._toolkit.blocking.outages import keep_trying
 from kvorum._toolkit.large_values import ValueTooLarge
+from kvorum._toolkit.lowlevel import is_oversized
 from kvorum._toolkit.space import Level
 from kvorum._toolkit.task_queue.messages import Broadcast, Message
 from kvorum._toolkit.task_queue.publisher import Publisher, send_broadcast
@@ -32,7 +34,8 @@ from kvorum.client import (
 from kvorum.integrations.celery.accepted_work import get_running_task, is_accepted_work, is_in_task
 from kvorum.integrations.celery.broker.declarations import DeclaringChannel
 from kvorum.integrations.celery.broker.routing import Route, escape, find_route, is_fanout_for_tasks
-from kvorum.integrations.celery.store import check_format, is_too_large, keep_trying, log
+from kvorum.integrations.celery.store import log
+from kvorum.integrations.celery.store_format import check_format
 from kvorum.integrations.celery.time_limits import outlast_time_limits
 
 if TYPE_CHECKING:
@@ -83,7 +86,7 @@ def _is_retry(headers: dict[str, Any], request: Any) -> bool:
 
 
 def _explain(error: Error, size: int) -> Error:
-    if not isinstance(error, ValueTooLarge) and not is_too_large(error):
+    if not isinstance(error, ValueTooLarge) and not is_oversized(error):
         return error
     cause = "the limit is 32 MiB" if isinstance(error, ValueTooLarge) else error.message
     return InvalidRequest(
@@ -93,7 +96,7 @@ def _explain(error: Error, size: int) -> Error:
 
 
 def _run(attempt: Callable[[], T], *, waits: bool) -> T:
-    return outlast_time_limits(partial(keep_trying, attempt)) if waits else attempt()
+    return outlast_time_limits(partial(keep_trying, attempt, "a task")) if waits else attempt()
 
 
 class PublishingChannel(DeclaringChannel):

@@ -17,8 +17,7 @@ from kvorum.integrations.celery.broker.options import (
 )
 from kvorum.integrations.celery.broker.transport import Transport
 from kvorum.integrations.celery.broker.worker_step import install_worker_step
-from kvorum.integrations.celery.conf import override
-from kvorum.integrations.celery.store import get_worker_ttl
+from kvorum.integrations.celery.conf import get_worker_ttl, override
 
 
 def register_transport() -> None:

@@ -20,7 +20,8 @@ from kvorum.client import AsyncClient, Client, OutcomeUnknown, Unavailable
 from kvorum.integrations.celery.accepted_work import is_in_task
 from kvorum.integrations.celery.broker.channel import Channel
 from kvorum.integrations.celery.broker.options import TTL_OPTION, find_connection_problem
-from kvorum.integrations.celery.store import DEFAULT_WORKER_TTL, get_broker_client
+from kvorum.integrations.celery.conf import DEFAULT_WORKER_TTL
+from kvorum.integrations.celery.store import get_broker_client
 from kvorum.integrations.celery.store_url import StoreUrl
 from kvorum.integrations.stores import UNNAMED, hide_password, is_kvorum_url
 from kvorum.version import VERSION
