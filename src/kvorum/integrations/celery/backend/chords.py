@@ -18,14 +18,16 @@ from celery.result import GroupResult, ResultSet, allow_join_result
 from kombu.exceptions import EncodeError
 from kombu.utils.encoding import ensure_bytes
 
-from kvorum._toolkit.large_values import Staged
-from kvorum.client import CommitResult, Entry, Get, Key, Put
+from kvorum._toolkit.large_values import Staged, delete_parts_below
+from kvorum._toolkit.once import Fence, Once
+from kvorum.client import CommitResult, Delete, Entry, Get, Key, Put
 from kvorum.integrations.celery.backend.storage import Storage, read_whole
 from kvorum.integrations.celery.backend.waiting import list_unfinished
 from kvorum.integrations.celery.store import log
 
 _MIN_TTL: Final = 7 * 86_400
 """How long the parts are kept at least, in seconds, because they must outlast the slowest one."""
+_FENCE: Final = Fence("chords-fence")
 
 
 class Part(NamedTuple):
@@ -45,17 +47,13 @@ class Progress(NamedTuple):
     """Only if the part had been counted before."""
 
     @property
-    def finished(self) -> int:
-        return self.done.version if self.done else 0
-
-    @property
     def must_send_callback(self) -> bool:
         """Whether this part is the last one. If it is repeated, it may have been interrupted."""
         if self.done is None or self.size is None:
             return False
         total = int(self.size.raw) + (self.extra.version if self.extra else 0)
         is_last = self.own_part is None or self.own_part.create_revision >= self.done.mod_revision
-        return self.finished == total and is_last
+        return self.done.version == total and is_last
 
 
 class Chord:
@@ -82,7 +80,7 @@ class Chord:
 
         def commit(staged: Staged) -> CommitResult:
             ops = staged.put, self._increment("extra")
-            return self._db.commit(*ops, when=key.missing, retry=True)
+            return self._storage.commit(Once(_FENCE, *ops, when=[key.missing], witness=staged.put))
 
         self._storage.write(key, b"", self._ttl, commit)
 
@@ -92,13 +90,19 @@ class Chord:
             progress = self._store_part(request, state, result)
         except EncodeError as error:
             progress = self._store_part(request, states.FAILURE, error)
-        if not progress.must_send_callback:
+        if progress.done is None or not progress.must_send_callback:
             return None
         callback = maybe_signature(request.chord, app=self._backend.app)
-        outcome = self._send_callback(callback, progress.finished)
+        outcome = self._send_callback(callback, progress.done)
         # Only now, so that a last part that is interrupted before sends the callback again.
-        self._storage.delete_below(self._prefix)
+        self._storage.delete_with(progress.done, *self._list_deletes())
         return outcome
+
+    def _list_deletes(self) -> list[Delete]:
+        """The whole prefix could include another chord, whose ID starts with this one's."""
+        parts, added = self._key("parts/"), self._key("added/")
+        ranges = [Delete(prefix=parts), delete_parts_below(parts), Delete(prefix=added)]
+        return [*ranges, Delete(self._key("size")), Delete(self._key("extra"))]
 
     def _store_part(self, request: Any, state: str, result: Any) -> Progress:
         backend, key = self._backend, self._key(f"parts/{request.id}")
@@ -115,29 +119,31 @@ class Chord:
     def _commit_part(self, key: Key, is_success: bool, staged: Staged) -> CommitResult:
         counters = [Get(counter) for counter in self._list_counters()]
         rereads = [*counters, Get(key)]
-        commit = partial(self._db.commit, otherwise=[*rereads, *staged.probes], retry=True)
+        prepare = partial(Once, _FENCE, otherwise=[*rereads, *staged.probes], witness=staged.put)
         first_time = [staged.put, *staged.keep, self._increment("done"), *counters]
-        result = commit(*first_time, when=[key.missing, *staged.conditions])
+        result = self._storage.commit(prepare(*first_time, when=[key.missing, *staged.conditions]))
         if result or not is_success or staged.is_lost(result):
             return result
         # A success replaces the failure of an earlier run.
-        return commit(*staged.ops, *rereads, when=[key.exists, *staged.conditions])
+        replacement = prepare(*staged.ops, *rereads, when=[key.exists, *staged.conditions])
+        return self._storage.commit(replacement)
 
-    def _send_callback(self, callback: Any, count: int) -> Any:
+    def _send_callback(self, callback: Any, done: Entry) -> Any:
         try:
-            if (results := self._collect_results(count)) is not None:
+            if (results := self._collect_results(done)) is not None:
                 callback.delay(results)
         except Exception as error:
             log.exception("Chord %r raised: %r", self._group_id, error)
             return self._backend.chord_error_from_stack(callback, _to_chord_error(error))
         return None
 
-    def _collect_results(self, count: int) -> list[Any] | None:
-        """Return None if a repetition of the last part was faster. Raises ChordError."""
+    def _collect_results(self, done: Entry) -> list[Any] | None:
+        """Return None if a repetition of the last part was faster, or if the store was restored,
+        so that the part runs again. Raises ChordError."""
         values = self._storage.run(self._read_parts)
-        if not values:
-            return None
-        if len(values) < count:
+        if len(values) < done.version:
+            if not self._storage.run(partial(self._db.commit, Get(done.key), when=done)):
+                return None
             raise ChordError("the results of some parts have expired")
         parts = [Part(*self._backend.decode(value)) for value in values]
         parts.sort(key=lambda part: inf if part.group_index is None else part.group_index)
