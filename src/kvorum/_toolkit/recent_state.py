@@ -15,19 +15,28 @@ _CONFLICT_PAUSE_SECONDS: Final = 10.0
 
 class RecentState(Generic[T]):
     """What the last call has left behind. It may be out of date, so a write that relies on it needs
-    a condition."""
+    a condition. After a conflict, it is only kept for ``contended_seconds``."""
 
-    def __init__(self) -> None:
+    def __init__(self, contended_seconds: float = 0.0) -> None:
+        self._contended_seconds = contended_seconds
         self._kept: tuple[T, float] | None = None
         self._paused_until = 0.0
 
-    def take(self) -> T | None:
-        kept, self._kept = self._kept, None
+    @property
+    def is_contended(self) -> bool:
+        return monotonic() < self._paused_until
+
+    def peek(self) -> T | None:
+        kept = self._kept
         return kept[0] if kept is not None and monotonic() < kept[1] else None
 
+    def take(self) -> T | None:
+        state, self._kept = self.peek(), None
+        return state
+
     def keep(self, state: T) -> None:
-        if (now := monotonic()) >= self._paused_until:
-            self._kept = state, now + _MAX_AGE_SECONDS
+        seconds = self._contended_seconds if self.is_contended else _MAX_AGE_SECONDS
+        self._kept = (state, monotonic() + seconds) if seconds else None
 
     def record_conflict(self) -> None:
         self._paused_until = monotonic() + _CONFLICT_PAUSE_SECONDS

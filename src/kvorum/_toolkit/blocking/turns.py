@@ -5,37 +5,19 @@
 from __future__ import annotations
 
 import os
-import threading
 from collections import deque
-from collections.abc import Sequence
 from contextlib import suppress
 from time import monotonic
-from typing import Final
+from typing import Final, TypeAlias
 from weakref import WeakValueDictionary
 
 from kvorum.client.blocking.stream_primitives import Flag, wait_for_flag
 
 _CHECK_SECONDS: Final = 3.0
 """How often a caller looks whether it is first, in case an interrupt has lost its signal."""
-_SERVED_CHECK_SECONDS: Final = 0.05
 
-
-class Callers(deque["Turn"]):
-    """The threads or tasks of one client that want the same thing, in order."""
-
-    def __init__(self) -> None:
-        self.served: Sequence[Turn] = ()
-        """Those whose work the first caller is doing, or has done, together with its own."""
-        self.unused_keys: Sequence[str | bytes] = ()
-        """What may have been written for callers that were not served after all."""
-        self.lock: Final = threading.Lock()  # looked up late, because gevent may replace it
-        """Keeps a thread from being served while it leaves, which would do its work twice."""
-
-    def serve(self, limit: int) -> None:
-        """Take on the work of up to ``limit`` callers, who then stay even if their time is up."""
-        with self.lock:
-            self.served = list(self)[:limit]
-
+Callers: TypeAlias = deque["Turn"]
+"""The threads or tasks of one client that want the same thing, in order."""
 
 _callers: Final[WeakValueDictionary[object, Callers]] = WeakValueDictionary()
 
@@ -44,7 +26,7 @@ class Turn:
     """One caller's place among those of this process with the same ``key``."""
 
     def __init__(self, key: object) -> None:
-        self.callers = _callers.setdefault((os.getpid(), key), Callers())
+        self.callers = _callers.setdefault((os.getpid(), key), deque())
         self._flag: Flag | None = None
         """Most callers never wait, and need none."""
 
@@ -56,13 +38,10 @@ class Turn:
             return True
         flag = self._flag = Flag()
         while callers[0] is not self:
-            left = ends_at - monotonic()
-            with callers.lock:
-                # Who is being served must stay, or its permit would count without being used.
-                if left <= 0 and self not in callers.served:
-                    self.end()
-                    return False
-            wait_for_flag(flag, min(left, _CHECK_SECONDS) if left > 0 else _SERVED_CHECK_SECONDS)
+            if (left := ends_at - monotonic()) <= 0:
+                self.end()
+                return False
+            wait_for_flag(flag, min(left, _CHECK_SECONDS))
         return True
 
     def end(self) -> None:

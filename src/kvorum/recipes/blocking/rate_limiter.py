@@ -2,77 +2,73 @@
 # Edit that file instead.
 """Rate limits that apply to several processes together.
 
-Each call has a key ``calls/TIME-RANDOM``. It is written without a condition, and the same
-transaction counts the calls of the period. So nobody has to start over, and only a call that turns
-out to be above the limit is taken back. Callers that have to wait do so at the lock ``waiting``.
-
-Version 1 of the format has ``calls/NUMBER`` with the time as its value, and the next number in
-``next``. Those calls are copied, and ``copied`` has the revision up to which that is done. The
-originals are left to expire, because a process that still uses them would otherwise have no limit.
-For ``format``, see `kvorum.client.format_marker`.
+Each call writes its own key (see `RateLimiterKeys`), on the condition that too few others have come
+since the last count to reach the limit. If that fails or is likely to, the key is written
+regardless, and the same transaction counts again, so that quicker processes cannot starve a caller.
+Only such a call can turn out to be above the limit, and is then taken back.
 """
 
 from __future__ import annotations
 
 from contextlib import suppress
+from dataclasses import dataclass
+from functools import partial
 from math import ceil, inf
-from os import urandom
 from time import time
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
 from kvorum._toolkit.blocking.call_context import RecipeCallContext, check_client_type
-from kvorum._toolkit.blocking.turns import Callers
+from kvorum._toolkit.layouts.rate_limiter import MAX_CALLS_PER_VERSION, RateLimiterKeys
 from kvorum._toolkit.lowlevel import (
-    FORMAT_KEY,
-    Scan,
+    Batches,
     check_int,
     check_nonempty_str,
     check_seconds,
+    convert_error,
     refuse_if_later,
 )
 from kvorum._toolkit.recent_state import RecentState
+from kvorum._toolkit.space import OVERHEAD_BYTES, Level, make_full_error, plan_has_room
 from kvorum.client import (
     Client,
     CommitResult,
     Condition,
     Delete,
-    Error,
     Get,
-    InvalidRequest,
-    Key,
     LeaseLost,
     OutcomeUnknown,
     Put,
+    QuotaExceeded,
     RateLimited,
     Unavailable,
     WaitTimeout,
 )
-from kvorum.client.operations.kv import shrink_refused_batch
-from kvorum.client.txn_ops import EQUAL, LESS
 
-_MAX_BATCH: Final = 32
-"""How many permits a caller takes at once, for itself and for those behind it. Other processes
-rely on this limit, so raising it changes the format."""
-_PAGE: Final = 1000
-"""How many calls of an earlier release are read at once."""
 _WAITER_TTL_SECONDS: Final = 5
 """How long a waiting process that dies can delay the others."""
-_MICROSECONDS: Final = 1_000_000
+_RECOUNT_SECONDS: Final = 5.0
+"""How often the first waiter counts at least, because calls can be taken back."""
 _MAX_SCANNED_CALLS: Final = 100
 """How many calls are read to find out when the next is allowed. Beyond that, they are counted."""
-_SEARCH_PRECISION_SECONDS: Final = 0.001
+_PRECISION_SECONDS: Final = 0.001
 _MAX_DELAY_SHARE: Final = 0.1
-"""The part of the period after which a response is too late."""
+_MIN_DELAY_SECONDS: Final = 0.1
+"""A permit is stale if it takes longer than both this and that share of the period to arrive."""
 
 
-class _Counted(NamedTuple):
-    """The calls that this object has counted or made, and the key ``period`` without any others."""
+@dataclass
+class _Count:
+    """What an object knows about the calls. It only chooses the kind of write, which the server
+    then checks, so an update that threads lose does no harm."""
 
-    calls: int
+    room: int
+    """How many more calls were allowed when they were counted."""
     period_created_at: int
     period_version: int
-    numbered_at: int
-    """The revision of the last call in version 1 of the format, or 0."""
+    started: int = 1
+    """How many calls the object has tried to add since then."""
+    added: int = 0
+    """How many of them are known to have written ``period``."""
 
 
 class RateLimiter:
@@ -85,258 +81,212 @@ class RateLimiter:
         send()
 
     The calls may come in a burst. Processes that wait take turns, but a new call can get ahead of
-    them. A call counts from the moment when its request is sent, so a slow response shortens the
-    gap to later calls. If a response is lost, or a call is cancelled, it may count without being
-    used. A process that dies while it waits can delay the others by five seconds.
+    them. A process that dies while it waits can delay the others by five seconds.
+
+    A call counts from the moment when its request is sent. If the response is lost, or takes longer
+    than both 0.1 seconds and a tenth of the period, the call gives its permit back and gets a new
+    one. A call that is cancelled, or raises Unavailable, may count without being used.
 
     Each process applies its own `limit` to the calls of all processes, so you can change it at any
     time. The hosts' clocks must agree, because a clock that is a second off can shorten the period
     by a second. Each call leaves a key for `per` seconds. It needs two requests, or one if this
-    object has allowed a call within the last second. Do not create other keys that start with
+    object has allowed a call within the last second. Do not store your own data under
     ``name + "/"``.
     """
 
     def __init__(self, db: Client[Any], name: str, limit: int, *, per: float) -> None:
         self._db = check_client_type(db)
-        self._name = check_nonempty_str("name", name)
+        self._keys = RateLimiterKeys(check_nonempty_str("name", name))
         self._limit = check_int("limit", limit, 1)
         self._period = float(check_seconds("per", per, positive=True))
+        self._ttl = ceil(self._period)
         self._description = f"the rate limit {name!r}"
-        self._calls_prefix, self._period_key = f"{name}/calls/", f"{name}/period"
-        self._next_key, self._copied_key = f"{name}/next", f"{name}/copied"
-        self._format_key = Key(f"{name}/{FORMAT_KEY}")
-        self._max_batch = _MAX_BATCH
-        self._recent = RecentState[_Counted]()
+        self._recent = RecentState[_Count]()
 
     def wait(self, *, timeout: float | None = None) -> None:
         """Wait until the limit allows one more call, even through outages, and count that call.
 
         Raises RateLimited, which is a WaitTimeout, if the limit is still reached after `timeout`
         seconds. Its ``retry_after`` says when to try again. By default, this waits indefinitely; 0
-        checks once. Raises ValueError while calls with another ``per`` still count.
+        checks once. Raises ValueError while calls with another ``per`` still count, and
+        QuotaExceeded if the store is 90% full.
         """
         context = RecipeCallContext(self._db, self._description, timeout)
-        with context.take_turn(self._limit, self._period) as callers:
-            if callers and callers[0] in callers.served:
-                return
-            delay = self._take_permits(context, callers)
-            while delay and context.get_remaining_seconds():
-                delay = self._wait_in_line(context, callers)
-            if delay:
-                advice = f"try again in {ceil(delay * 10) / 10} seconds"
-                message = f"the rate limit {self._name!r} is reached: {advice}"
-                raise RateLimited(message, retry_after=delay)
+        call = self._get_permit(context)
+        delay = time() - self._keys.get_time(call)
+        # Only once, because on a slow network, the next permit would be no better.
+        if delay > max(self._period * _MAX_DELAY_SHARE, _MIN_DELAY_SECONDS):
+            self._take_back(context, call)
+            self._get_permit(context)
 
-    def _wait_in_line(self, context: RecipeCallContext, callers: Callers | None) -> float:
-        """Let only one process wait for the next permit. Return what `_take_permits` does."""
+    def _get_permit(self, context: RecipeCallContext) -> str:
+        """Return the key of a new call. Only near the limit do callers write one at a time."""
+        with context.take_turn(self._limit, self._period):
+            count = self._recent.peek()
+            if count is None or count.started + 1 >= count.room:
+                return self._wait_for_permit(context)
+            others, count.started = count.started - count.added, count.started + 1
+        if others * MAX_CALLS_PER_VERSION < count.room - count.added:
+            call = self._add_below_limit(context, count)
+        else:
+            call = self._add_and_count(context)
+        if call:
+            return call
+        self._recent.take()
+        if count.started == 2:  # remembering the count has not saved a single read
+            self._recent.record_conflict()
+        with context.take_turn(self._limit, self._period):
+            return self._wait_for_permit(context)
+
+    def _wait_for_permit(self, context: RecipeCallContext) -> str:
+        call, delay = self._take_permit(context)
+        while not call and context.get_remaining_seconds():
+            call, delay = self._wait_in_line(context)
+        if not call:
+            advice = f"try again in {ceil(delay * 10) / 10} seconds"
+            raise RateLimited(f"{self._description} is reached: {advice}", retry_after=delay)
+        return call
+
+    def _wait_in_line(self, context: RecipeCallContext) -> tuple[str, float]:
+        """Let only one process wait for the next permit. Return what `_take_permit` does."""
         seconds = context.get_remaining_seconds()
-        line = context.db.lock(
-            f"{self._name}/waiting",
-            ttl=_WAITER_TTL_SECONDS,
-            timeout=None if seconds == inf else seconds,
-        )
-        delay = None
+        timeout = None if seconds == inf else seconds
+        line = context.db.lock(self._keys.line, ttl=_WAITER_TTL_SECONDS, timeout=timeout)
+        call, delay = "", 0.0
         with suppress(LeaseLost, WaitTimeout), line:
-            while delay := self._take_permits(context, callers):
-                context.sleep_within_deadline(delay)
-        return self._take_permits(context, callers) if delay is None else delay
+            call, delay = self._take_permit(context)
+            while not call:
+                context.sleep_within_deadline(min(delay, _RECOUNT_SECONDS))
+                call, delay = self._take_permit(context)
+        return (call, delay) if call or delay else self._take_permit(context)
 
-    def _take_permits(self, context: RecipeCallContext, callers: Callers | None) -> float:
-        """Return 0 if this call is allowed, or else the seconds until the next one is."""
-        callers = callers or Callers()
-        if not callers.unused_keys and self._add_without_counting(context, callers):
-            return 0
-        while True:
-            self._take_back_unused(context, callers)
+    def _take_permit(self, context: RecipeCallContext) -> tuple[str, float]:
+        """Return the key of a new call, or else "" and the seconds until the next is allowed."""
+        call, has_lost = "", False
+        while not call:
             state = self._read_state(context)
-            self._check_period(state)
-            if state.counts[0] >= self._limit:
-                return self._get_delay(state, context)
-            room = min(self._limit - state.counts[0], self._max_batch)
-            last_call = state.found.get(self._next_key)
-            numbered_at = last_call.mod_revision if last_call else 0
-            try:
-                taken, state = self._add_calls(room, context, callers)
-            except LeaseLost:
-                continue  # the request took so long that the keys' lease has expired
-            except (Unavailable, OutcomeUnknown) as error:
-                context.wait_before_retry(error)
-            except InvalidRequest as error:
-                self._max_batch = shrink_refused_batch(error, room)
+            if (room := self._limit - state.counts[0]) <= 0:
+                return "", self._get_delay(context, state)
+            if has_lost:
+                call = self._add_and_count(context)
             else:
-                calls, period = state.counts[0] + taken, state.found[self._period_key]
-                self._remember(_Counted(calls, period.create_revision, period.version, numbered_at))
-                return 0 if taken else self._get_expiry(state)
+                period = state.found.get(self._keys.period)
+                stamp = (period.create_revision, period.version) if period else (0, 0)
+                call = self._add_below_limit(context, _Count(room, *stamp))
+            has_lost = True
+        return call, 0
 
-    def _remember(self, counted: _Counted) -> None:
-        if counted.calls < self._limit:
-            self._recent.keep(counted)
+    # --- adding a call: each method returns its key, or "" ----------------------------------------
 
-    def _add_without_counting(self, context: RecipeCallContext, callers: Callers) -> bool:
-        """Allow the first callers if the limit is certain to be far enough. Each request of another
-        process gives the key ``period`` a new version, and adds at most `_MAX_BATCH` calls."""
-        if (recent := self._recent.take()) is None:
-            return False
-        now, is_allowed = time(), False
-        callers.serve(min(self._limit - recent.calls, self._max_batch))
-        puts = self._list_puts(now, len(callers.served) or 1)
-        calls = recent.calls + len(puts) - 1
-        max_version = recent.period_version + (self._limit - calls) // _MAX_BATCH
-        when = [
-            self._format_key.missing,
-            Condition(self._next_key, "mod_revision", EQUAL, recent.numbered_at),
-            Condition(self._period_key, "create_revision", EQUAL, recent.period_created_at),
-            Condition(self._period_key, "version", LESS, max_version + 1),
-        ]
-        callers.unused_keys = [put.key for put in puts[:-1]]
-        try:
-            is_written = bool(context.db.commit(*puts, when=when))
-            callers.unused_keys = ()  # first, so that no interrupt leaves used keys in it
-            # A call counts from its request on, so after a stall, its permit would be stale.
-            is_allowed = is_written and time() - now < self._period * _MAX_DELAY_SHARE
-        except (Unavailable, OutcomeUnknown) as error:
-            context.wait_before_retry(error)
-        except (LeaseLost, InvalidRequest):
-            pass  # `_take_permits` knows what to do about these
-        finally:
-            if not is_allowed:
-                callers.served = ()
-                self._recent.record_conflict()
-        if is_allowed:
-            self._remember(recent._replace(calls=calls, period_version=recent.period_version + 1))
-        return is_allowed
+    def _add_below_limit(self, context: RecipeCallContext, count: _Count) -> str:
+        added, period = count.added, self._keys.period
+        other_writes = (count.room - added - 1) // MAX_CALLS_PER_VERSION
+        max_version = count.period_version + added + other_writes
+        when = period.create_revision == count.period_created_at, period.version < max_version + 1
+        call, result = self._write(context, when=when)
+        if not result:
+            return ""
+        count.period_created_at = count.period_created_at or result.revision
+        count.added += 1
+        self._recent.keep(count)
+        return call
 
-    def _check_period(self, state: CommitResult) -> None:
-        if (period := state.found.get(self._period_key)) and float(period.raw) != self._period:
-            raise ValueError(
-                f"the rate limit {self._name!r} is in use with per={period.text}, not"
-                f" {self._period}: use another name"
-            )
+    def _add_and_count(self, context: RecipeCallContext) -> str:
+        call, result = self._write(context, self._keys.scan_calls(time() - self._period))
+        if result and result.counts[0] < self._limit:
+            return call
+        self._take_back(context, call)
+        return ""
+
+    def _write(
+        self, context: RecipeCallContext, *reads: Get, when: tuple[Condition, ...] = ()
+    ) -> tuple[str, CommitResult]:
+        """Return the key of a new call, and the result of the transaction that writes it."""
+        keys, ttl = self._keys, self._ttl
+
+        def attempt() -> tuple[str, CommitResult]:
+            call = keys.make_call_key(time())
+            cancelled = keys.get_cancelling_key(call)
+            puts = Put(call, "", ttl=ttl), Put(keys.period, repr(self._period), ttl=ttl)
+            guards = keys.format.missing, cancelled.missing, *when
+            try:
+                return call, context.db.commit(*reads, *puts, when=guards)
+            except QuotaExceeded:
+                self._take_back(context, call)  # the write that crosses it takes effect
+                raise
+            except (OutcomeUnknown, LeaseLost) as error:  # the keys' lease expires in a long stall
+                if context.get_remaining_seconds():
+                    self._take_back(context, call, Put(cancelled, "", ttl=ttl))
+                raise convert_error(error, Unavailable) from None
+
+        if not context.run(plan_has_room, Level.RESERVE, OVERHEAD_BYTES):
+            raise make_full_error(Level.RESERVE, OVERHEAD_BYTES)
+        return context.retry_while_unavailable(attempt)
+
+    def _take_back(self, context: RecipeCallContext, call: str, *puts: Put) -> None:
+        """No key is used twice, so this does no harm if it arrives late."""
+        with suppress(OutcomeUnknown, LeaseLost):  # the call then counts
+            context.commit(Delete(call), *puts)
+
+    # --- counting -------------------------------------------------------------------------------
 
     def _read_state(self, context: RecipeCallContext) -> CommitResult:
-        """Return the period's calls, including those that an earlier release has counted."""
-
-        def read() -> CommitResult:
-            reads = map(Get, (self._period_key, self._next_key, self._copied_key))
-            scan = self._scan_period(time())
-            state = context.commit(scan, *reads, when=self._format_key.missing)
-            return refuse_if_later(state, f"the key {self._format_key!r} of {self._description}")
-
-        state = read()
-        last_call, copied = map(state.found.get, (self._next_key, self._copied_key))
-        after = int(copied.raw) if copied else 0
-        if last_call is None or last_call.mod_revision <= after:
-            return state
-        self._copy_numbered_calls(context, after)
-        self._put_all(context, {self._copied_key: str(last_call.mod_revision)})
-        return read()
-
-    def _copy_numbered_calls(self, context: RecipeCallContext, after: int) -> None:
-        """Each call always gets the same key, so any process can repeat this at any time."""
-        prefix = self._calls_prefix
-        first = Get(f"{prefix}0")  # the only number that sorts before the times
-        start = f"{prefix}1"
-        while True:
-            page = context.commit(first, Scan(prefix, _PAGE, start=start, with_values=True))
-            copies = {
-                f"{self._make_key(float(call.raw))}-{key.removeprefix(prefix)}": ""
-                for key, call in page.found.items()
-                if call.mod_revision > after
-            }
-            self._put_all(context, copies)
-            if page.counts[1] <= _PAGE:
-                return
-            start = f"{max(page.found)}\0"
-
-    def _put_all(self, context: RecipeCallContext, values: dict[str, str]) -> None:
-        """Write keys that stay for one period."""
-        puts = [Put(key, value, ttl=ceil(self._period)) for key, value in values.items()]
-        while batch := puts[: self._max_batch]:
-            try:
-                context.commit(*batch)
-            except LeaseLost:
-                continue  # the request took so long that the keys' lease has expired
-            except InvalidRequest as error:
-                self._max_batch = shrink_refused_batch(error, len(batch))
-            else:
-                del puts[: len(batch)]
-
-    def _list_puts(self, now: float, calls: int) -> list[Put]:
-        """Return the writes of some calls, and last that of the period."""
-        prefix, ttl = f"{self._make_key(now)}-{urandom(8).hex()}", ceil(self._period)
-        puts: list[Put] = [Put(f"{prefix}-{number}", b"", ttl=ttl) for number in range(calls)]
-        return [*puts, Put(self._period_key, repr(self._period), ttl=ttl)]
-
-    def _add_calls(
-        self, room: int, context: RecipeCallContext, callers: Callers
-    ) -> tuple[int, CommitResult]:
-        """Add calls for the first callers. Return how many are within the limit, and the scan."""
-        now, allowed = time(), 0
-        callers.serve(room)
-        puts = self._list_puts(now, len(callers.served) or 1)
-        keys = [put.key for put in puts[:-1]]
-        try:
-            state = context.db.commit(
-                self._scan_period(now), *puts, Get(self._period_key), when=self._format_key.missing
+        """Count the period's calls, including those in version 1 of the format."""
+        keys = self._keys
+        scan = keys.scan_calls(time() - self._period)
+        reads = Get(keys.period), Get(keys.next_number), Get(keys.copied)
+        state = context.commit(scan, *reads, when=keys.format.missing)
+        refuse_if_later(state, f"the key {keys.format!r} of {self._description}")
+        period, last, copied = map(state.found.get, (keys.period, keys.next_number, keys.copied))
+        if period and float(period.raw) != self._period:
+            raise ValueError(
+                f"{self._description} is in use with per={period.text}, not {self._period}: use"
+                " another name"
             )
-            refuse_if_later(state, f"the key {self._format_key!r} of {self._description}")
-            allowed = max(min(self._limit - state.counts[0], len(keys)), 0)
-        finally:
-            callers.served, callers.unused_keys = callers.served[:allowed], keys[allowed:]
-        self._take_back_unused(context, callers)
-        return allowed, state
+        if last and last.mod_revision > (int(copied.raw) if copied else 0):
+            copy = partial(self._copy_numbered_calls, context.db, last.mod_revision)
+            context.retry_while_unavailable(copy, LeaseLost)
+            return self._read_state(context)
+        return state
 
-    def _take_back_unused(self, context: RecipeCallContext, callers: Callers) -> None:
-        """Delete calls that were above the limit, or whose request was cancelled or has failed."""
-        if callers.unused_keys:
-            with suppress(Error):  # they only count for one period
-                context.db.commit(*map(Delete, callers.unused_keys), retry=True)
-            callers.unused_keys = ()
+    def _copy_numbered_calls(self, db: Client, revision: int) -> None:
+        """Each call always gets the same key, so any process can repeat this at any time."""
+        keys, numbered = self._keys, self._keys.numbered_calls
+        copies = [
+            keys.make_call_key(float(call.raw), numbered.get_leaf(call.key))
+            for call in db.range(prefix=numbered.prefix)
+            if numbered.owns(call.key)
+        ]
+        for batch in (batches := Batches(copies)):
+            with batches.shrink_if_refused(batch):
+                db.commit(*(Put(key, "", ttl=self._ttl) for key in batch))
+        db.put(keys.copied, str(revision), ttl=self._ttl)
 
-    def _get_delay(self, state: CommitResult, context: RecipeCallContext) -> float:
-        """Return the seconds until fewer calls count than the limit."""
-        excess = state.counts[0] - self._limit
-        if excess >= _MAX_SCANNED_CALLS:  # as after the limit was lowered
-            return self._get_seconds_left(self._search_oldest_within_limit(context))
-        if excess:
-            state = context.commit(self._scan_period(time(), excess + 1))
-        return self._get_expiry(state)
+    def _get_delay(self, context: RecipeCallContext, state: CommitResult) -> float:
+        """Return the seconds until fewer calls count than the limit, which is above 0."""
+        since, excess = time() - self._period, state.counts[0] - self._limit
+        if excess < _MAX_SCANNED_CALLS:
+            if excess:
+                state = context.commit(self._keys.scan_calls(since, excess + 1))
+            called_at = max(self._list_times(state), default=0)
+        elif self._limit <= _MAX_SCANNED_CALLS:  # as after the limit was lowered
+            newest = context.commit(self._keys.scan_calls(since, self._limit, reverse=True))
+            called_at = min(self._list_times(newest), default=0)
+        else:
+            called_at = self._search_oldest_within_limit(context, since)
+        # If the caller's clock was far ahead, its key expires before that time.
+        return min(max(called_at + self._period - time(), _PRECISION_SECONDS), self._period)
 
-    def _search_oldest_within_limit(self, context: RecipeCallContext) -> float:
+    def _search_oldest_within_limit(self, context: RecipeCallContext, since: float) -> float:
         """Return the time of the call that has ``limit - 1`` newer ones."""
-        now = time()
-        if self._limit <= _MAX_SCANNED_CALLS:
-            newest = self._scan_period(now, self._limit)
-            newest.reverse = True
-            return min(self._list_times(context.commit(newest)), default=0)
-        earliest, latest = now - self._period, now + self._period
-        while latest - earliest > _SEARCH_PRECISION_SECONDS:
+        earliest, latest = since, since + 2 * self._period
+        while latest - earliest > _PRECISION_SECONDS:
             middle = (earliest + latest) / 2
-            newer = context.commit(self._scan_period(middle + self._period))
-            if newer.counts[0] >= self._limit:
+            if (context.commit(self._keys.scan_calls(middle))).counts[0] >= self._limit:
                 earliest = middle
             else:
                 latest = middle
         return latest
 
-    def _get_expiry(self, state: CommitResult) -> float:
-        """Return the seconds until the last call in a scan stops counting."""
-        return self._get_seconds_left(max(self._list_times(state), default=0))
-
     def _list_times(self, state: CommitResult) -> list[float]:
-        prefix = self._calls_prefix
-        names = [key.removeprefix(prefix) for key in state.found if key.startswith(prefix)]
-        return [int(name.partition("-")[0], 16) / _MICROSECONDS for name in names]
-
-    def _get_seconds_left(self, called_at: float) -> float:
-        """Return how long a call still counts, which is above 0."""
-        # If the caller's clock was far ahead, its key expires before that time.
-        return min(max(called_at + self._period - time(), 1 / _MICROSECONDS), self._period)
-
-    def _scan_period(self, now: float, limit: int = 1) -> Scan:
-        # Times start with a zero, so this leaves out the numbered calls.
-        start, end = self._make_key(max(now - self._period, 0)), f"{self._calls_prefix}1"
-        return Scan(self._calls_prefix, limit, start=start, end=end)
-
-    def _make_key(self, time: float) -> str:
-        return f"{self._calls_prefix}{int(time * _MICROSECONDS):016x}"
+        return [self._keys.get_time(key) for key in state.found if self._keys.calls.owns(key)]
