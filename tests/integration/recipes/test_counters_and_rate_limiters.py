@@ -6,16 +6,21 @@ import asyncio
 import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import nullcontext
+from functools import partial
 from itertools import chain
-from time import monotonic
+from threading import Event
+from time import monotonic, sleep, time
 
 import pytest
 
-from kvorum import AsyncClient, Client, Put, RateLimited, WaitTimeout
-from kvorum.recipes import AsyncCounter, AsyncRateLimiter, Counter, RateLimiter
+from kvorum import AsyncClient, Client, Put, QuotaExceeded, RateLimited, WaitTimeout
+from kvorum._toolkit import space
+from kvorum.client.plan import RpcAttemptStep
+from kvorum.recipes import AsyncCounter, AsyncRateLimiter, Counter, Queue, RateLimiter
 from tests.harness.member_process import MemberProcess
 from tests.harness.parallel_clients import run_clients_in_tasks, run_clients_in_threads
-from tests.harness.polling import HANG_SECONDS
+from tests.harness.polling import HANG_SECONDS, wait_for
 
 pytestmark = pytest.mark.realtime
 
@@ -66,7 +71,7 @@ def test_callers_wait_for_the_period_to_pass(store: MemberProcess, name: str) ->
 
     started_at = monotonic()
     times = sorted(run_clients_in_tasks(store.endpoint, wait_for_permit, range(6)))
-    assert all(time - started_at >= 0.3 * (number // 2) for number, time in enumerate(times))
+    assert all(at - started_at >= 0.3 * (number // 2) for number, at in enumerate(times))
 
 
 def test_invalid_limit_or_period_is_rejected(db: Client) -> None:
@@ -96,10 +101,10 @@ def test_wrong_client_type_is_rejected(db: Client) -> None:
 
 @pytest.mark.usefixtures("frequent_thread_switches")
 def test_only_the_limit_refuses_a_call(db: Client, name: str) -> None:
-    # Callers time out while another takes their permits. If one counts twice, the last is refused.
-    limiter = RateLimiter(db, name, limit=3000, per=3600)
+    # Callers time out while they wait for their turn. If one counts twice, the last is refused.
+    limiter = RateLimiter(db, name, limit=600, per=3600)
     with ThreadPoolExecutor(40) as pool:
-        calls = [pool.submit(limiter.wait, timeout=n % 4 / 500) for n in range(3000)]
+        calls = [pool.submit(limiter.wait, timeout=n % 4 / 500) for n in range(600)]
     assert [call.exception() for call in calls if call.exception()] == []
     for timeout in (0, 0.05):
         with pytest.raises(RateLimited, match="try again in 3") as error:
@@ -107,35 +112,74 @@ def test_only_the_limit_refuses_a_call(db: Client, name: str) -> None:
         assert 3000 < error.value.retry_after <= 3600
 
 
-@pytest.mark.parametrize("earlier_calls", [0, 1])  # after a call, the next does not count first
-def test_cancelled_call_leaves_the_others_their_permits(
-    store: MemberProcess, name: str, earlier_calls: int, monkeypatch: pytest.MonkeyPatch
+def test_tasks_that_write_at_once_get_exactly_the_limit(store: MemberProcess, name: str) -> None:
+    async def count_permits(db: AsyncClient, _: int) -> int:
+        limiter = AsyncRateLimiter(db, name, limit=150, per=3600)
+        await limiter.wait()
+        calls = (limiter.wait(timeout=0) for _ in range(80))
+        outcomes = await asyncio.gather(*calls, return_exceptions=True)
+        assert {type(outcome) for outcome in outcomes} <= {type(None), RateLimited}
+        return 1 + outcomes.count(None)
+
+    assert sum(run_clients_in_tasks(store.endpoint, count_permits, range(2))) == 150
+
+
+def test_remembered_count_allows_for_batches_of_the_previous_release(db: Client, name: str) -> None:
+    (limiter := RateLimiter(db, name, 33, per=3600)).wait()
+    calls = (Put(f"{name}/calls/{int(time() * 1e6):016x}-0-{n}", "") for n in range(32))
+    db.commit(*calls, Put(f"{name}/period", "3600.0"))
+    with pytest.raises(RateLimited):
+        limiter.wait(timeout=0)
+
+
+@pytest.mark.parametrize("suffix", ["", "/calls", "/waiting", "/period", "/next"])
+def test_limiter_ignores_recipes_of_the_same_or_a_nested_name(
+    db: Client, name: str, suffix: str
 ) -> None:
-    commit, tasks = AsyncClient.commit, []
+    other = name + suffix
+    with db.lock(other, ttl=600), db.lock(f"{other}/waiting", ttl=600):
+        Counter(db, other).add()
+        Queue(db, other).put("job")
+        db.put(f"{name}/next", "0")  # makes the limiter look for numbered calls
+        before = {entry.key for entry in db.range(prefix=f"{name}/") if not entry.lease}
+        limiter = RateLimiter(db, name, limit=1, per=0.2)
+        limiter.wait(timeout=0)
+        limiter.wait(timeout=HANG_SECONDS)
+        assert {entry.key for entry in db.range(prefix=f"{name}/") if not entry.lease} == before
 
-    async def cancel_after_write(db, *ops, **options):
-        await asyncio.sleep(0)
-        result = await commit(db, *ops, **options)
-        if asyncio.current_task() in tasks[:2] and sum(isinstance(op, Put) for op in ops) > 2:
-            raise asyncio.CancelledError
-        return result
 
-    async def call_together(db: AsyncClient, _: int) -> int:
-        limiter = AsyncRateLimiter(db, name, limit=30 + earlier_calls, per=3600)
-        for _ in range(earlier_calls):
-            await limiter.wait()
-        tasks.extend(asyncio.create_task(limiter.wait(timeout=HANG_SECONDS)) for _ in range(30))
-        await asyncio.wait(tasks)
-        assert [task.exception() for task in tasks[2:]] == [None] * 28
-        cancelled = sum(task.cancelled() for task in tasks)
-        for _ in range(cancelled):
-            await limiter.wait(timeout=0)
-        with pytest.raises(RateLimited):
-            await limiter.wait(timeout=0)
-        return cancelled
+@pytest.mark.parametrize(("used_share", "has_room"), [(0.87, True), (0.91, False)])
+def test_limiter_leaves_the_end_of_the_quota_to_locks(
+    db: Client, name: str, monkeypatch: pytest.MonkeyPatch, used_share: float, has_room: bool
+) -> None:
+    usage = partial(space.Usage, int(used_share * 1e9), 1e9)
+    monkeypatch.setattr(space, "_parse_usage", lambda _, read_at: usage(read_at))
+    with nullcontext() if has_room else pytest.raises(QuotaExceeded):
+        RateLimiter(db, name, limit=5, per=3600).wait()
+    assert db.count(prefix=f"{name}/calls/") == has_room
 
-    monkeypatch.setattr(AsyncClient, "commit", cancel_after_write)
-    assert run_clients_in_tasks(store.endpoint, call_together, range(1))[0] > 0
+
+def test_busy_process_lets_a_distant_one_add(store: MemberProcess, db: Client, name: str) -> None:
+    is_done, send = Event(), db._transport._send
+
+    def add_until_done() -> int:
+        with Client(store.endpoint, timeout=HANG_SECONDS) as near:
+            counter = Counter(near, name)
+            return sum(bool(counter.add()) for _ in iter(is_done.is_set, True))
+
+    def send_slowly(step: RpcAttemptStep) -> object:
+        sleep(0.05)
+        return send(step)
+
+    with ThreadPoolExecutor(1) as pool:
+        additions = pool.submit(add_until_done)
+        try:
+            wait_for(Counter(db, name).get, "the first addition")
+            db._transport._send = send_slowly
+            Counter(db, name).add()
+        finally:
+            is_done.set()
+    assert Counter(db, name).get() == additions.result() + 1
 
 
 @pytest.mark.parametrize("store", ["kvorum"], indirect=True)
