@@ -153,7 +153,7 @@ def test_limiter_leaves_the_end_of_the_quota_to_locks(
     db: Client, name: str, monkeypatch: pytest.MonkeyPatch, used_share: float, has_room: bool
 ) -> None:
     usage = partial(space.Usage, int(used_share * 1e9), 1e9)
-    monkeypatch.setattr(space, "_parse_usage", lambda _, read_at: usage(read_at))
+    monkeypatch.setattr(space, "_parse_usage", lambda *_: usage(monotonic()))
     with nullcontext() if has_room else pytest.raises(QuotaExceeded):
         RateLimiter(db, name, limit=5, per=3600).wait()
     assert db.count(prefix=f"{name}/calls/") == has_room

@@ -23,11 +23,11 @@ from kvorum.client import AsyncClient, Get, Key, OutcomeUnknown, Put, Unavailabl
 _BUSY_SECONDS: Final = 0.002
 """A caller that comes back within this time continues its turn."""
 _LONG_REST_FACTOR: Final = 64
-"""How long a busy caller sleeps after its turn. Each change of turns wastes two round trips."""
-_SHORT_REST_FACTOR: Final = 3
+"""How many round trips a busy caller sleeps after its turn. Each change of turns wastes two."""
+_SHORT_REST_FACTOR: Final = 1
 """How long a caller sleeps after any other conflict, in multiples of its attempt's duration."""
 _MAX_REST_SECONDS: Final = 0.3
-_POLITE_ATTEMPTS: Final = 3
+_POLITE_ATTEMPTS: Final = 5
 """How often any other caller tries before it asks for a turn."""
 _PATIENCE_SECONDS: Final = 0.5
 """How long a call gives way to one that has asked for a turn, and may have died since."""
@@ -39,6 +39,7 @@ class _State(NamedTuple):
     """The revision of the key ``writer``."""
     is_reserved: bool = False
     """Whether another caller has asked for a turn."""
+    is_remembered: bool = False
 
 
 class AsyncCounter:
@@ -121,13 +122,13 @@ class AsyncCounter:
             value.missing if state.text is None else value.value == state.text,
             self._writer_key.mod_revision == state.written_at,
         )
-        # Without the plus, processes of the previous release would not ask for a turn.
-        witness = Put(self._writer_key, f"+{urandom(8).hex()}")
+        # The plus tells processes of the previous release that they must ask for a turn.
+        witness = Put(self._writer_key, ("+" if state.is_remembered else "") + urandom(8).hex())
         once = Once(self._fence, witness, Put(value, text), when=when, witness=witness)
         if not (result := await context.run(once.commit)):
             self._recent.record_conflict()
             return None
-        self._recent.keep(_State(text, result.revision))
+        self._recent.keep(_State(text, result.revision, is_remembered=True))
         return total
 
     async def get(self, *, timeout: float | None = None) -> int:  # noqa: ASYNC109
