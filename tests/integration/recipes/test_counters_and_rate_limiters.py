@@ -112,16 +112,15 @@ def test_only_the_limit_refuses_a_call(db: Client, name: str) -> None:
         assert 3000 < error.value.retry_after <= 3600
 
 
-def test_tasks_that_write_at_once_get_exactly_the_limit(store: MemberProcess, name: str) -> None:
-    async def count_permits(db: AsyncClient, _: int) -> int:
+def test_tasks_that_write_at_once_get_exactly_the_limit(
+    store: MemberProcess, db: Client, name: str
+) -> None:
+    async def take_permits(db: AsyncClient, _: int) -> None:
         limiter = AsyncRateLimiter(db, name, limit=150, per=3600)
-        await limiter.wait()
-        calls = (limiter.wait(timeout=0) for _ in range(80))
-        outcomes = await asyncio.gather(*calls, return_exceptions=True)
-        assert {type(outcome) for outcome in outcomes} <= {type(None), RateLimited}
-        return 1 + outcomes.count(None)
+        await asyncio.gather(*(limiter.wait(timeout=HANG_SECONDS) for _ in range(75)))
 
-    assert sum(run_clients_in_tasks(store.endpoint, count_permits, range(2))) == 150
+    run_clients_in_tasks(store.endpoint, take_permits, range(2))
+    assert db.count(prefix=f"{name}/calls/") == 150
 
 
 def test_remembered_count_allows_for_batches_of_the_previous_release(db: Client, name: str) -> None:

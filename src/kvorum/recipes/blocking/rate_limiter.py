@@ -2,10 +2,10 @@
 # Edit that file instead.
 """Rate limits that apply to several processes together.
 
-Each call writes its own key (see `RateLimiterKeys`), on the condition that too few others have come
-since the last count to reach the limit. If that fails or is likely to, the key is written
-regardless, and the same transaction counts again, so that quicker processes cannot starve a caller.
-Only such a call can turn out to be above the limit, and is then taken back.
+Each call writes its own key (see `RateLimiterKeys`), and the same transaction counts the calls of
+the period. So nobody has to start over, and only a call that turns out to be above the limit is
+taken back. Instead of counting, a write may require that too few others have come since the last
+count to reach the limit. That is cheaper, and keeps those who race for the last permit below it.
 """
 
 from __future__ import annotations
@@ -65,7 +65,7 @@ class _Count:
     """How many more calls were allowed when they were counted."""
     period_created_at: int
     period_version: int
-    started: int = 1
+    started: int = 0
     """How many calls the object has tried to add since then."""
     added: int = 0
     """How many of them are known to have written ``period``."""
@@ -129,11 +129,11 @@ class RateLimiter:
         if others * MAX_CALLS_PER_VERSION < count.room - count.added:
             call = self._add_below_limit(context, count)
         else:
-            call = self._add_and_count(context)
+            call, _ = self._add_and_count(context)
         if call:
             return call
         self._recent.take()
-        if count.started == 2:  # remembering the count has not saved a single read
+        if count.started == 1:  # remembering the count has not saved a single read
             self._recent.record_conflict()
         with context.take_turn(self._limit, self._period):
             return self._wait_for_permit(context)
@@ -162,21 +162,25 @@ class RateLimiter:
 
     def _take_permit(self, context: RecipeCallContext) -> tuple[str, float]:
         """Return the key of a new call, or else "" and the seconds until the next is allowed."""
-        call, has_lost = "", False
+        call = ""
         while not call:
             state = self._read_state(context)
             if (room := self._limit - state.counts[0]) <= 0:
                 return "", self._get_delay(context, state)
-            if has_lost:
-                call = self._add_and_count(context)
+            if room == 1:
+                call = self._add_below_limit(context, self._make_count(room, state))
             else:
-                period = state.found.get(self._keys.period)
-                stamp = (period.create_revision, period.version) if period else (0, 0)
-                call = self._add_below_limit(context, _Count(room, *stamp))
-            has_lost = True
+                call, state = self._add_and_count(context)
+                if call:
+                    self._recent.keep(self._make_count(self._limit - state.counts[0], state))
         return call, 0
 
-    # --- adding a call: each method returns its key, or "" ----------------------------------------
+    def _make_count(self, room: int, state: CommitResult) -> _Count:
+        if (period := state.found.get(self._keys.period)) is None:
+            return _Count(room, 0, 0)
+        return _Count(room, period.create_revision, period.version)
+
+    # --- adding a call: its key is "" if that has failed ------------------------------------------
 
     def _add_below_limit(self, context: RecipeCallContext, count: _Count) -> str:
         added, period = count.added, self._keys.period
@@ -186,22 +190,22 @@ class RateLimiter:
         call, result = self._write(context, when=when)
         if not result:
             return ""
-        count.period_created_at = count.period_created_at or result.revision
         count.added += 1
         self._recent.keep(count)
         return call
 
-    def _add_and_count(self, context: RecipeCallContext) -> str:
-        call, result = self._write(context, self._keys.scan_calls(time() - self._period))
-        if result and result.counts[0] < self._limit:
-            return call
+    def _add_and_count(self, context: RecipeCallContext) -> tuple[str, CommitResult]:
+        scan = self._keys.scan_calls(time() - self._period)
+        call, result = self._write(context, scan, Get(self._keys.period))
+        if result and result.counts[0] <= self._limit:
+            return call, result
         self._take_back(context, call)
-        return ""
+        return "", result
 
     def _write(
         self, context: RecipeCallContext, *reads: Get, when: tuple[Condition, ...] = ()
     ) -> tuple[str, CommitResult]:
-        """Return the key of a new call, and the result of the transaction that writes it."""
+        """Return the key of a new call, and the result of writing it and then reading."""
         keys, ttl = self._keys, self._ttl
 
         def attempt() -> tuple[str, CommitResult]:
@@ -210,7 +214,7 @@ class RateLimiter:
             puts = Put(call, "", ttl=ttl), Put(keys.period, repr(self._period), ttl=ttl)
             guards = keys.format.missing, cancelled.missing, *when
             try:
-                return call, context.db.commit(*reads, *puts, when=guards)
+                return call, context.db.commit(*puts, *reads, when=guards)
             except QuotaExceeded:
                 self._take_back(context, call)  # the write that crosses it takes effect
                 raise

@@ -75,12 +75,7 @@ class Limiter(Feature):
             behind=[me.wait(20), me.wait(1)],
         ),
         Scenario("last", me.wait(0), before=[other.wait(0)] * 2, rival=[other.wait(0)]),
-        Scenario(
-            "after-conflict",
-            me.wait(1),
-            before=[me.wait(0), other.wait(0)],
-            rival=[other.wait(0)],
-        ),
+        Scenario("overtaken", me.wait(1), before=[other.wait(0)], rival=[other.wait(0)] * 2),
     )
     finally_ = (third.wait(0),) * 3
     bugs = (
