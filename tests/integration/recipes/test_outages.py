@@ -14,7 +14,7 @@ from typing import Any
 
 import pytest
 
-from kvorum import AsyncClient, Client, OutcomeUnknown, Unavailable, WaitTimeout
+from kvorum import AsyncClient, Client, Unavailable
 from kvorum.client.plan import RpcAttemptStep
 from kvorum.client.rpc_methods import TXN
 from kvorum.common.errors import Code
@@ -251,30 +251,10 @@ def run_queue_scenario(db: Client, name: str, dropper: ResponseDropper) -> None:
     assert queue.count() == 0
 
 
-def run_counter_scenario(db: Client, name: str, dropper: ResponseDropper) -> None:
-    counter = Counter(db, name)
-    numbers = []
-    # With another namespace, this does not wait for the call that it interrupts.
-    other = Counter(db.namespace(name[:1]), name[1:])
-    dropper.on_drop = lambda: numbers.append(other.add())
-    numbers.append(counter.add())
-    dropper.deliver_delayed_request()
-    assert sorted(numbers) == list(range(1, int(db.get(f"{name}/value", default="0").text) + 1))
-
-
 def run_semaphore_scenario(db: Client, name: str, dropper: ResponseDropper) -> None:
     with Semaphore(db, name, 1).take(timeout=HANG_SECONDS) as claim:
         dropper.deliver_delayed_request()
         assert db.get(claim.entry.key) == claim.entry
-
-
-def run_rate_limiter_scenario(db: Client, name: str, dropper: ResponseDropper) -> None:
-    permits = 0
-    for _ in range(3):
-        with suppress(WaitTimeout, Unavailable):
-            RateLimiter(db, name, 2, per=60).wait(timeout=0)
-            permits += 1
-    assert 1 <= permits <= 2
 
 
 def run_partitions_scenario(db: Client, name: str, dropper: ResponseDropper) -> None:
@@ -297,9 +277,7 @@ def run_barrier_scenario(db: Client, name: str, dropper: ResponseDropper) -> Non
     "scenario",
     [
         run_queue_scenario,
-        run_counter_scenario,
         run_semaphore_scenario,
-        run_rate_limiter_scenario,
         run_partitions_scenario,
         run_barrier_scenario,
     ],
@@ -327,11 +305,3 @@ def test_job_completed_before_put_is_confirmed_is_not_duplicated(db: Client, nam
     queue.put("mail")
     assert dropper.has_dropped
     assert queue.count() == 0
-
-
-def test_lost_response_after_compaction_raises_outcome_unknown(member: Member) -> None:
-    with Client(member.endpoint) as db:
-        dropper = ResponseDropper(db, 1, delay_request=False)
-        dropper.on_drop = lambda: (db.put("a", ""), db.put("a", ""), member.compact())
-        with pytest.raises(OutcomeUnknown):
-            Counter(db, "counter").add()

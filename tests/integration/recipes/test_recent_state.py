@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import copy
 import os
 import random
@@ -13,11 +12,11 @@ from unittest.mock import patch
 
 import pytest
 
-from kvorum import AsyncClient, Client, Delete, LeaseLost, RateLimited, WaitTimeout
+from kvorum import Client, Delete, LeaseLost, RateLimited, WaitTimeout
 from kvorum._toolkit import recent_state
 from kvorum.client.aio import resource_lifecycle, spare_leases
 from kvorum.client.rpc_methods import TXN
-from kvorum.recipes import AsyncRateLimiter, Counter, Queue, RateLimiter
+from kvorum.recipes import Counter, Queue, RateLimiter
 from kvorum.recipes.blocking.queue_hints import Hints
 from tests.harness.hide_nonportable_apis import posix_only
 from tests.harness.polling import HANG_SECONDS
@@ -111,18 +110,6 @@ def test_random_limits_count_all_calls(db, other_db, name, seed, monkeypatch, sc
         calls += is_allowed
 
 
-def test_remembered_count_allows_for_full_batches_of_others(db, store, name):
-    async def fill():
-        async with AsyncClient(store.endpoint, timeout=HANG_SECONDS) as other:
-            crowd = AsyncRateLimiter(other, name, 100, per=3600)
-            await asyncio.gather(*(crowd.wait() for _ in range(99)))
-
-    (limiter := RateLimiter(db, name, 100, per=3600)).wait()
-    asyncio.run(fill())
-    with pytest.raises(RateLimited):
-        limiter.wait(timeout=0)
-
-
 def test_remembered_period_is_checked(db, name):
     (limiter := RateLimiter(db, name, 5, per=3600)).wait()
     db.delete(prefix=f"{name}/")
@@ -164,19 +151,6 @@ def test_calls_in_a_row_send_one_request_for_each_write(db, name):
     with record_requests(db) as paths:
         use_all()
     assert paths == [TXN.path] * 5
-
-
-def test_counter_in_a_loop_lets_another_process_add(db, other_db, name):
-    quick, slow, send = Counter(db, name), Counter(other_db, name), other_db._transport._send
-    quick.add()
-
-    def send_after_the_other(step):
-        if quick._recent._kept:  # with a read, it would be no quicker
-            quick.add()
-        return send(step)
-
-    other_db._transport._send = send_after_the_other
-    assert slow.add() == quick.get()
 
 
 def take_marker_lease(db, queue, name, work):

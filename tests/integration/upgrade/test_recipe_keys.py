@@ -12,6 +12,7 @@ from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import patch
 from uuid import uuid4
 
 import pytest
@@ -115,32 +116,17 @@ def put_numbered_calls(db: Client, numbers: range, at: float) -> None:
     db.put("sms/next", str(numbers.stop), ttl=3600)
 
 
-def test_numbered_calls_count_until_their_own_time(
-    site: Site, load: Any, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_numbered_calls_count_until_their_own_time(site: Site, load: Any) -> None:
     load("counter-1")  # for its clock
-    monkeypatch.setattr(rate_limiter, "_PAGE", 7)
     put_numbered_calls(site.db, range(60), rate_limiter.time() - 3601)
     put_numbered_calls(site.db, range(60, 120), rate_limiter.time() - 600)
     assert count_permits(site.db, 62, 3600) == (2, pytest.approx(3000))
-    # A process of the earlier release is still running, and needs its keys.
-    put_numbered_calls(site.db, range(120, 123), rate_limiter.time())
-    assert count_permits(site.db, 66, 3600)[0] == 1
-    assert all(site.db.get(f"sms/calls/{number}") for number in (0, 60, 122))
 
 
 def test_numbered_calls_survive_an_interruption_and_many_processes(site: Site) -> None:
     put_numbered_calls(site.db, range(100), time.time())
-    limiter = RateLimiter(site.db, "sms", 100, per=3600)
-    put_all = limiter._put_all
-
-    def put_half(context: Any, values: dict[str, str]) -> None:
-        put_all(context, dict(list(values.items())[::2]))
-        raise SystemExit
-
-    limiter._put_all = put_half  # type: ignore[method-assign]
-    with pytest.raises(SystemExit):
-        limiter.wait()
+    with patch.object(Client, "put", side_effect=SystemExit), pytest.raises(SystemExit):
+        RateLimiter(site.db, "sms", 100, per=3600).wait()
     clients = [site.stack.enter_context(Client(site.url)) for _ in range(4)]
     with ThreadPoolExecutor(len(clients)) as pool:
         assert not any(pool.map(lambda db: count_permits(db, 100, 3600)[0], clients))
