@@ -30,10 +30,9 @@ GENERATED_MODULES: Final = {
         "rate_limiter",
         "shared_locks",
         "partitions",
-        "queue_hints",
         "queues",
     ),
-    "_toolkit": ("call_context", "outages", "turns", "waiting_line"),
+    "_toolkit": ("call_context", "outages", "turns"),
 }
 """The modules to convert from each package's ``aio`` directory."""
 

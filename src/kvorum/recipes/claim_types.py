@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from typing import Any, Generic, NamedTuple
+from typing import Any, Generic
 
+from kvorum._toolkit.layouts.job_queue import Position
 from kvorum._toolkit.lowlevel import V_co
 from kvorum.client import Entry, Lease
 
@@ -87,24 +88,3 @@ class Job(Claim, Generic[V_co]):
     def attempt(self) -> int:
         """1 for the first worker that takes the job, and one more for each worker after that."""
         return Position.parse(self.entry).attempts
-
-
-class Position(NamedTuple):
-    """What the key of a job says. Jobs are sorted by ``order``."""
-
-    order: str
-    id: str
-    attempts: int
-    was_interrupted: bool
-    """Before the job got this key."""
-
-    @classmethod
-    def parse(cls, job: Entry[Any]) -> Position:
-        order, _, rest = job.key.rpartition("/")[2].rpartition("_")
-        id, _, attempts = rest.partition(".")
-        # Version 1 is the job as it was added. Each worker that takes it writes it once more.
-        total = int(attempts.removesuffix("i") or 0) + job.version - 1
-        return cls(order or id, id, total, attempts.endswith("i"))
-
-    def format(self) -> str:
-        return f"{self.order}_{self.id}.{self.attempts}{'i' if self.was_interrupted else ''}"

@@ -261,15 +261,16 @@ def test_job_is_set_aside_and_put_back(
 
 def test_workers_read_only_the_first_delayed_jobs(db: Client, name: str) -> None:
     """The only due job has the delay that comes last."""
+    id = f"{0:016x}-{0:016x}-{0:08x}"
     for delay in (10, 20):
         for batch in range(4):
-            keys = [f"{delay}/{batch}{number:03}_a.1" for number in range(60)]
+            keys = [f"{delay}/{batch:08x}{number:08x}_{id}.1" for number in range(60)]
             kinds = "jobs-delayed", "timers"
             db.commit(*(Put(f"{name}/{kind}/{key}", "") for kind in kinds for key in keys))
-    db.put(f"{name}/jobs-delayed/40/0_due.3", "")
+    db.put(f"{name}/jobs-delayed/40/{0:016x}_{id}.3", "")
     session = db._view.session
     with patch.object(session, "call", wraps=session.call) as call, Queue(db, name).take() as job:
-        assert (job.id, job.attempt) == ("due", 4)
+        assert (job.id, job.attempt) == (id, 4)
     assert call.call_count < 30
 
 

@@ -12,13 +12,13 @@ from time import time
 from unittest.mock import patch
 
 import pytest
+from kvorum.recipes.blocking.queue_hints import Hints
 
 from kvorum import AsyncClient, Client, Delete, LeaseLost, RateLimited, WaitTimeout
 from kvorum._toolkit import recent_state
 from kvorum.client.aio import resource_lifecycle, spare_leases
 from kvorum.client.rpc_methods import TXN
 from kvorum.recipes import AsyncRateLimiter, Counter, Queue, RateLimiter
-from kvorum.recipes.blocking.queue_hints import Hints
 from tests.harness.hide_nonportable_apis import posix_only
 from tests.harness.polling import HANG_SECONDS
 from tests.integration.recipes.test_outages import ResponseDropper

@@ -6,18 +6,16 @@ those ahead of them, and look for work now and then, in case those are frozen.
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
-from contextlib import suppress
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
-from kvorum._toolkit.aio.call_context import RecipeCallContext
-from kvorum.client import CommitResult, Compacted, Lease
+from kvorum.client import CommitResult, Lease
 from kvorum.client.txn_ops import Scan
-
-T = TypeVar("T")
 
 POLL_SECONDS: Final = 0.4
 """The worker behind the first looks this often. The next one looks half as often, and so on."""
+_SHARED_DIGITS: Final = 8
+"""A line only has the keys whose revisions start with the same digits, and so no keys of nested
+names or of a lock. When those digits change, two lines exist for a while, which is harmless."""
 
 
 class Place(NamedTuple):
@@ -44,38 +42,11 @@ class WaitingLine:
 
     def scan(self, own: str) -> tuple[Scan, Scan]:
         """Return the last operations of a transaction for `locate`."""
-        return Scan(self._prefix, 1), Scan(self._prefix, self._watched, end=own, reverse=True)
+        line = own[: len(self._prefix) + _SHARED_DIGITS]
+        workers = Scan("", 1, start=line, end=f"{line}~")
+        return workers, Scan("", self._watched, start=line, end=own, reverse=True)
 
     def locate(self, result: CommitResult, own: str) -> Place:
         workers, position = result.counts[-2:]
         ahead = sorted(key for key in result.found if self._prefix < key < own)
         return Place(result.revision, workers, position, min(ahead[-self._watched :], default=""))
-
-    async def wait(
-        self,
-        context: RecipeCallContext,
-        own: str,
-        place: Place,
-        wait_for_work: Callable[[], Awaitable[None]],
-        poll: Callable[[], Awaitable[T]],
-    ) -> T | None:
-        """Wait until there may be work, or this worker may have advanced. The first worker calls
-        ``wait_for_work``. The others call ``poll``, and return its first true result."""
-
-        async def wait_once() -> T | None:
-            if not place.position:
-                await wait_for_work()
-                return None
-            async with context.db.watch(
-                start=place.watch_from, end=own, after=place.revision
-            ) as changes:
-                while not await context.poll_event(changes, place.position * POLL_SECONDS):
-                    context.check_deadline()
-                    if polled := await poll():
-                        return polled
-            return None
-
-        context.check_deadline()
-        with suppress(Compacted):
-            return await context.retry_while_unavailable(wait_once)
-        return None

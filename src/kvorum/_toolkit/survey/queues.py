@@ -6,15 +6,19 @@ import re
 from typing import Final, NamedTuple
 
 from kvorum._toolkit.descriptions import Description, Kind
+from kvorum._toolkit.layouts.job_queue import QueueKeys
 from kvorum._toolkit.survey import job_queues, task_queues
 from kvorum._toolkit.survey.keys import MAX_KEY_BYTES, StoreKeys
 from kvorum._toolkit.survey.queue_reports import QueueReport, Survey
 from kvorum.pb import insightpb as pb
 
-MAY_DESCRIBE_QUEUES: Final = re.compile(
+_DESCRIPTION: Final = re.compile(
     rb"/(?:fence|(?:taken|waiting)/[0-9a-f]{16}[^/]*|state/alive/[0-9a-f]+)\Z"
 )
 """Finds the keys whose values are worth reading."""
+_JOB: Final = re.compile(
+    "|".join(rf"{one.prefix}{one.shape}\Z" for one in QueueKeys("").job_folders).encode()
+)
 
 _ROOT_PATTERNS: Final = {
     Kind.QUEUE: re.compile(rb"(.+/)(?:fence|(?:taken|waiting)/[^/]+)", re.DOTALL),
@@ -29,10 +33,28 @@ class Root(NamedTuple):
     kind: Kind
 
 
-def find_root(key: bytes, value: bytes) -> Root | None:
-    """Return what a key describes."""
+def get_clue(key: bytes) -> bytes | None:
+    """Return the key to pass to `find_root`, if this one may belong to a queue. All jobs of a
+    `Queue` have its fence as their clue, even if that has expired."""
+    if job := _JOB.search(key):
+        return key[: job.start()] + b"/fence"
+    return key if _DESCRIPTION.search(key) else None
+
+
+def find_root(store: StoreKeys, clue: bytes) -> Root | None:
+    if len(clue) > MAX_KEY_BYTES:
+        return None
+    if (entry := store.get(clue)) is not None and (root := _read_root(clue, entry.value)):
+        return root
+    prefix = clue.removesuffix(b"fence")
+    return (
+        Root(prefix, Kind.QUEUE) if prefix != clue and job_queues.has_jobs(store, prefix) else None
+    )
+
+
+def _read_root(key: bytes, value: bytes) -> Root | None:
     description = Description.decode(value)
-    if description is None or description.kind not in _ROOT_PATTERNS or len(key) > MAX_KEY_BYTES:
+    if description is None or description.kind not in _ROOT_PATTERNS:
         return None
     match = _ROOT_PATTERNS[description.kind].fullmatch(key)
     return match and Root(match[1], description.kind)

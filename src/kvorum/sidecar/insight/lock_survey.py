@@ -11,7 +11,7 @@ from collections.abc import Iterable
 from itertools import islice
 from typing import Final, NamedTuple
 
-from kvorum._toolkit.survey import job_queues, locks
+from kvorum._toolkit.survey import locks
 from kvorum._toolkit.survey.keys import MAX_KEY_BYTES
 from kvorum._toolkit.survey.locks import Recipe, Turn
 from kvorum.common.key_ranges import prefix_range
@@ -65,9 +65,7 @@ class LockSurveyor:
                 described.append(lock)
                 explained.update(keys)
             yield
-        lines = _list_undescribed(participants, explained)
-        lines = [x for x in lines if not job_queues.has_receipts(MemberStoreKeys(store), x.name)]
-        return Locks(described, lines)
+        return Locks(described, _list_undescribed(participants, explained))
 
     def _add_handover(
         self, store: StoreReader, turn: Turn, known: dict[tuple[bytes, int], int]

@@ -11,10 +11,10 @@ from collections.abc import Iterable
 from time import perf_counter
 from typing import Final
 
-from kvorum._toolkit.survey.queues import MAY_DESCRIBE_QUEUES, Root, find_root
-from kvorum.member.mvcc.kv_codec import decode_value
+from kvorum._toolkit.survey.queues import Root, find_root, get_clue
 from kvorum.member.mvcc.store_reader import StoreReader
 from kvorum.sidecar.insight.handlers.base import CooperativeTask
+from kvorum.sidecar.insight.store_keys import MemberStoreKeys
 
 MAX_DESCRIPTIONS: Final = 20_000
 """Limits the memory, and the time of a survey. Each queue and each worker has about one."""
@@ -28,7 +28,7 @@ _KEYS_PER_REVISION: Final = 10
 class QueueFinder:
     def __init__(self) -> None:
         self._roots: dict[bytes, Root] = {}
-        """By the key with the description."""
+        """By their clues."""
         self._revision = 0
         """The changes up to this one have been read, except for the keys from `_position` on."""
         self._position: bytes | None = b""
@@ -68,18 +68,18 @@ class QueueFinder:
     def _read_keys(self, store: StoreReader, start: bytes) -> None:
         keys = store.index.keys_after(start or None, _KEYS_PER_STEP)
         self._position = keys[-1] if keys else None
-        self._examine(store, filter(MAY_DESCRIBE_QUEUES.search, keys))
+        self._examine(store, keys)
 
     def _read_revisions(self, store: StoreReader) -> None:
         last = min(self._revision + _KEYS_PER_STEP // _KEYS_PER_REVISION, store.rev)
         keys = (key for _, key, _, _ in store.history(self._revision + 1, last))
-        self._examine(store, set(filter(MAY_DESCRIBE_QUEUES.search, keys)))
+        self._examine(store, keys)
         self._revision = last
 
     def _examine(self, store: StoreReader, keys: Iterable[bytes]) -> None:
-        for key in keys:
+        for key in set(filter(None, map(get_clue, keys))):
             self._roots.pop(key, None)
-            if (record := store.get(key)) and (root := find_root(key, decode_value(record))):
+            if root := find_root(MemberStoreKeys(store), key):
                 if len(self._roots) < MAX_DESCRIPTIONS:
                     self._roots[key] = root
                 else:

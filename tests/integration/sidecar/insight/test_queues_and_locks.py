@@ -17,7 +17,7 @@ from uuid import uuid4
 
 import pytest
 
-from kvorum import Client, Put
+from kvorum import Client, Delete, Put
 from kvorum._toolkit.task_queue.messages import Message
 from kvorum._toolkit.task_queue.publisher import Publisher
 from kvorum.client.errors import AccessDenied
@@ -125,6 +125,27 @@ def test_queue_is_listed_until_its_keys_are_deleted(site: writers.Site) -> None:
     expect_queues(site, {"mails": (1, 0, 0, 0)})
 
 
+def test_queue_with_jobs_is_listed_after_its_fence_has_expired(site: writers.Site) -> None:
+    writers.write_queue(site)
+    Queue(site.db, "long").put_many([""] * 1100)
+    site.db.put_many({"data/jobs/1": "", "data/failed/0000000000000001": "", "data/fence": ""})
+    site.db.commit(*(Delete(one.key) for one in site.db.range() if one.key.endswith("/fence")))
+    expected = {"mails": (2, 1, 0, 0), "failed": (0, 0, 0, 1), "delayed": (0, 0, 1, 0)}
+    expect_queues(site, expected | {"interrupted": (1, 0, 0, 0), "long": (1100, 0, 0, 0)})
+    site.db.delete(prefix="long/jobs/")
+    site.db.delete(prefix="interrupted/jobs/")
+    expect_queues(site, expected)
+
+
+@pytest.mark.parametrize("jobs", [2, 1100])
+def test_nested_queues_are_counted_apart(site: writers.Site, jobs: int) -> None:
+    nested = [f"a/{folder}" for folder in ("jobs", "jobs/0", "failed", "jobs-delayed", "timers")]
+    Queue(site.db, "a").put_many([""] * jobs)
+    for name in nested:
+        Queue(site.db, name).put("")
+    expect_queues(site, {"a": (jobs, 0, 0, 0)} | dict.fromkeys(nested, (1, 0, 0, 0)))
+
+
 def test_tasks_count_by_what_happens_to_them_next(site: writers.Site) -> None:
     app = writers.create_task_app(site)
     add, receive = app.tasks["add"], writers.consume(site, app, "celery")
@@ -159,16 +180,14 @@ def test_oldest_task_can_have_a_low_priority(site: writers.Site) -> None:
     assert count_queues(site)[0]["q"].oldest_age > writers.YEARS
 
 
-def test_keys_of_earlier_releases_are_only_counted_once_they_are_described(
+def test_tasks_of_earlier_releases_are_only_counted_once_they_are_described(
     site: writers.Site, tmp_path: Path
 ) -> None:
-    for name in "queue-3", "celery-2":
-        Sample.unpack(name, tmp_path / name).load(site.db)
+    Sample.unpack("celery-2", tmp_path).load(site.db)
     expect_queues(site, {})
-    Queue(site.db, "mails").put("new")
     writers.create_task_app(site).tasks["add"].delay(1, 2)
     # The sample's worker is dead, so what it has claimed is waiting.
-    expect_queues(site, {"mails": (4, 0, 0, 0), "celery": (3, 0, 0, 0), "later": (3, 0, 0, 0)})
+    expect_queues(site, {"celery": (3, 0, 0, 0), "later": (3, 0, 0, 0)})
     assert [one.gone for one in count_queues(site)[1]] == [True]
     with site.db.lease(ttl=writers.TTL) as lease:
         site.db.put(f"celery/state/alive/{lease.id:x}", "", lease=lease)
@@ -285,19 +304,6 @@ def test_keys_without_a_description_are_no_locks(site: writers.Site) -> None:
     response = send(site.db, HELD, request)
     assert not response.locks
     assert [(one.all_holders, one.all_unknown) for one in response.lines] == [(0, 3)]
-
-
-def test_receipts_of_a_queue_are_not_listed_as_a_possible_lock(site: writers.Site) -> None:
-    queue = Queue(site.db, "mails")
-    queue.put("")
-    with queue.take(ttl=writers.TTL):
-        pass
-    lease = site.stack.enter_context(site.db.lease(ttl=writers.TTL))
-    for name in "mails", "other":  # the worker's own lease may be released at any time
-        site.db.put(f"{name}/done/{lease.id:x}", "7", lease=lease)
-    request = pb.HeldRequest(search=get_prefix(site))
-    lines = wait_for(lambda: send(site.db, HELD, request).lines, "the other keys")
-    assert [one.name for one in lines] == [get_prefix(site) + b"other/done"]
 
 
 # --- permissions --------------------------------------------------------------------------------
