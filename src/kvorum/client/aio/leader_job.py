@@ -8,10 +8,13 @@ from contextlib import suppress
 from contextvars import ContextVar
 from datetime import UTC, datetime, timedelta
 from functools import partial
-from typing import Final
+from typing import Final, Self
 
 from kvorum.client.aio.campaign import Campaign, FunctionCall
+from kvorum.client.aio.forms import Form
+from kvorum.client.aio.keeper import RELEASE_TIMEOUT_SECONDS
 from kvorum.client.aio.leader_primitives import (
+    call_at_exit,
     check_function,
     close_django_connections,
     isolate_django,
@@ -19,12 +22,13 @@ from kvorum.client.aio.leader_primitives import (
     wait_for_stop,
 )
 from kvorum.client.aio.lock_resource import LockResource, LockSpec
-from kvorum.client.aio.resource_lifecycle import RELEASE_TIMEOUT_SECONDS, current_task_or_thread
+from kvorum.client.aio.resource_lifecycle import current_task_or_thread
 from kvorum.client.aio.retry_tasks import log
 from kvorum.client.aio.stream_primitives import Flag, wait_for_flag
 from kvorum.client.aio.transport import Transport
 from kvorum.client.errors import AccessDenied, Error
 from kvorum.client.lease import Lock
+from kvorum.client.lock_keys import SCHEDULE_SUFFIX
 from kvorum.client.namespace import key_to_bytes
 from kvorum.client.operations.transactions import TxnGuard, commit
 from kvorum.client.results import CommitResult, Entry
@@ -56,7 +60,7 @@ class AsyncLeadership(Lock):
         self._was_told_to_stop = False
         self._transport = transport
         self._view = spec.view.replace(model=bytes)
-        self._schedule_key = key_to_bytes(spec.name) + b".schedule"
+        self._schedule_key = key_to_bytes(spec.name) + SCHEDULE_SUFFIX.encode()
         self._loop: Callable[[], object] = lambda: None
         """Returns the iterator of `every`, for as long as the application has it."""
         self._caller: object = None
@@ -197,8 +201,9 @@ class AsyncLeadership(Lock):
         return None
 
 
-class AsyncLeaderJob:
-    """The handle that `run_as_leader` returns. The job continues if you discard it."""
+class AsyncLeaderJob(Form):
+    """The handle that `run_as_leader` returns. The job continues if you discard it. In an
+    ``async with`` block, it runs until the block ends."""
 
     def __init__(
         self,
@@ -236,6 +241,12 @@ class AsyncLeaderJob:
         forked process, it does nothing.
         """
         await _stop_together([self])
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, *exc: object) -> None:
+        await self.stop()
 
     def _on_done(self) -> None:
         _running_jobs.discard(self)
@@ -284,3 +295,6 @@ async def _stop_together(jobs: list[AsyncLeaderJob]) -> None:
         elif job._background.can_wait:
             # The campaign enforces the deadline, unless a callback blocks its event loop.
             await wait_for_flag(job._done, job._stop_timeout + 2 * RELEASE_TIMEOUT_SECONDS)
+
+
+call_at_exit(stop_jobs)
