@@ -16,6 +16,7 @@ from functools import partial
 from typing import Any, Final
 
 from kvorum import AsyncClient, Client, Error
+from kvorum._toolkit.job_queue.retries import Retries
 from kvorum.client.schedule import Schedule
 from kvorum.recipes import AsyncQueue, Queue
 
@@ -75,7 +76,7 @@ def start_periodic_jobs(db: Any, repeat: Any) -> None:
 def main(endpoint: str, namespace: str, form: str, log: str, bug: str) -> None:
     logging.disable()
     if bug == "interruptions are free":
-        Queue._is_due_for_delay = AsyncQueue._is_due_for_delay = lambda *_: False
+        Retries.is_due_for_delay = lambda *_: False
     elif bug == "attempts are not stored":
         Schedule.start_attempt = lambda self: self
     if form == "async":

@@ -55,8 +55,9 @@ class Producer:
         state = yield from read(view, self.keys, Get(key))
         for job in self.keys.failed.select(state.found.values()):
             yield from self.hints.room.admit_rewrite(view, len(job.raw))
-            position = Position("", id, 0, was_interrupted=False).format_at(state.revision)
-            put = Put(self.keys.jobs.make_key(position), job.raw)
+            order = f"{state.revision:016x}+{urandom(4).hex()}"  # unlike that of another caller
+            position = Position(order, id, 0, was_interrupted=False)
+            put = Put(self.keys.jobs.make_key(position.format()), job.raw)
             return Once(self.fence, Delete(key), put, when=[job], witness=put)
         return None
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from kvorum._toolkit.layouts.job_queue import QueueKeys
-from kvorum.client import Delete, Entry, Error, Get, Lease, LeaseLost, OutcomeUnknown
+from kvorum.client import Delete, Entry, Error, Get, Lease, LeaseLost, OutcomeUnknown, Unavailable
 from kvorum.client.operations import transactions
 from kvorum.client.operations.kv import SessionWithOptions
 from kvorum.client.plan import Plan
@@ -41,13 +41,16 @@ class Finisher:
             self._unanswered > 0 and (yield from self._has_lease(view))
         )
         if not self.is_finished:
-            raise self.make_error("another worker has taken over")
+            raise LeaseLost(f"another worker has taken over the job: {job.key}")
 
     def _has_lease(self, view: SessionWithOptions) -> Plan[bool]:
         response = yield from view.call(KEEP_ALIVE, pb.LeaseKeepAliveRequest(ID=self._lease.id))
         return response.TTL > 0
 
-    def make_error(self, reason: object) -> LeaseLost:
+    def explain(self, error: Error) -> Error:
+        """Return what the worker raises if it cannot finish the job because of this error."""
         if self._unanswered:
-            return MayBeFinished(f"the job {self._job.key!r} may not be finished: no response")
-        return LeaseLost(f"the claim on the job {self._job.key!r} was lost: {reason}")
+            return MayBeFinished(f"the job {self._job.key!r} may not be finished: {error}")
+        if isinstance(error, Unavailable):
+            return LeaseLost(f"the claim on the job {self._job.key!r} was lost: {error}")
+        return error

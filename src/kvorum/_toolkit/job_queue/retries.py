@@ -76,13 +76,14 @@ class Retries(NamedTuple):
             page = yield from read(
                 view, self.keys, scan(folder, _DUE_JOBS, start, with_values=True)
             )
-            if not page.found:
-                return has_due_jobs
             if jobs := folder.select(page.found.values()):
                 has_due_jobs |= yield from self._return_if_due(view, jobs)
-                start = jobs[-1].key.rpartition("/")[0] + "0"  # the next delay
-            else:
-                start = get_next_start(folder, list(page.found)[-1])
+            if len(page.found) == page.counts[0]:
+                return has_due_jobs
+            last = list(page.found)[-1]
+            # The other jobs with the same delay are due later.
+            next_delay = last.rpartition("/")[0] + "0"
+            start = next_delay if folder.owns(last) else get_next_start(folder, last)
 
     def _return_if_due(self, view: SessionWithOptions, jobs: list[Entry]) -> Plan[bool]:
         keys = self.keys

@@ -228,8 +228,10 @@ class AsyncQueue(Generic[V]):
                     await context.retry_while_unavailable(partial(wait, context, claimer))
             context.check_lease()
         except BaseException:
+            # This context's client also grants the lease, if that is still on its way.
+            cleanup = RecipeCallContext.without_waiting(context.db, "a job", _CLEANUP_SECONDS)
             with suppress(Error, RuntimeError):  # the client may be closed
-                await self._start_call(_CLEANUP_SECONDS).run(claimer.give_back)
+                await cleanup.run(claimer.give_back)
             raise
         return Job(lease, context.to_typed_entry(entry))
 
@@ -264,8 +266,8 @@ class AsyncQueue(Generic[V]):
         context.check_lease()
         try:
             await context.run(finisher.finish)
-        except (Unavailable, OutcomeUnknown) as error:
-            raise finisher.make_error(error) from None
+        except Error as error:
+            raise finisher.explain(error) from None
 
 
 async def _wait_for_store(

@@ -230,8 +230,10 @@ class Queue(Generic[V]):
                     context.retry_while_unavailable(partial(wait, context, claimer))
             context.check_lease()
         except BaseException:
+            # This context's client also grants the lease, if that is still on its way.
+            cleanup = RecipeCallContext.without_waiting(context.db, "a job", _CLEANUP_SECONDS)
             with suppress(Error, RuntimeError):  # the client may be closed
-                self._start_call(_CLEANUP_SECONDS).run(claimer.give_back)
+                cleanup.run(claimer.give_back)
             raise
         return Job(lease, context.to_typed_entry(entry))
 
@@ -266,8 +268,8 @@ class Queue(Generic[V]):
         context.check_lease()
         try:
             context.run(finisher.finish)
-        except (Unavailable, OutcomeUnknown) as error:
-            raise finisher.make_error(error) from None
+        except Error as error:
+            raise finisher.explain(error) from None
 
 
 def _wait_for_store(

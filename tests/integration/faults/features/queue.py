@@ -83,6 +83,8 @@ class QueueModel(Model):
                     worker=call.who, is_claimed=True, is_last_attempt=bool(max_attempts)
                 )
                 yield swap(jobs, job, taken), (job.text, taken.attempts or ANY)
+        if not list_candidates(jobs) and ("restored" in call.fault or call.who != "me"):
+            yield jobs, WaitTimeout  # a restore has removed the job
 
     def finish(self, jobs: Jobs, call: Call) -> Outcomes:
         own = [job for job in jobs if job.worker == call.who]
@@ -106,6 +108,9 @@ class QueueModel(Model):
 
     def work(self, jobs: Jobs, call: Call) -> Outcomes:
         for taken, result in self.take(jobs, call):
+            if result is WaitTimeout:
+                yield taken, result
+                continue
             for after, outcome in self.finish(taken, call):
                 yield after, outcome if outcome is LeaseLost else result
 
@@ -184,7 +189,12 @@ class Queues(Feature):
         ),
         Scenario("wait", me.take(), meanwhile=[other.put_many("a", "b")], after=[other.work()]),
         Scenario("empty", me.try_work(), after=[other.put("a"), other.work()]),
-        Scenario("retry", me.work(), before=[other.put("a"), other.take(), other.fail()]),
+        Scenario(
+            "retry",
+            me.take(),
+            before=[other.put("a"), other.take(), other.fail(), other.sleep(3)],
+            after=[me.finish(), other.count()],
+        ),
         Scenario(
             "work",
             me.work(),
@@ -262,7 +272,7 @@ class Queues(Feature):
 
     async def take(self, max_attempts: int | None = None) -> tuple[str, int]:
         queue = self.get_recipe("Queue")(self.db, "mail", max_attempts=max_attempts)
-        job = await self._enter(stack := AsyncExitStack(), queue.take())
+        job = await self._enter(stack := AsyncExitStack(), queue.take(timeout=60))
         self.held.append((stack, job.text))
         return job.text, job.attempt
 
@@ -278,7 +288,7 @@ class Queues(Feature):
             async with self.held.pop()[0]:
                 raise KeyError
 
-    async def work(self, seconds: float | None = None) -> tuple[str, int]:
+    async def work(self, seconds: float = 60) -> tuple[str, int]:
         async with AsyncExitStack() as stack:
             job = await self._enter(stack, self.queue.take(timeout=seconds))
         return job.text, job.attempt
