@@ -124,6 +124,9 @@ class QueueModel(Model):
 
     def refused(self, jobs: Jobs, call: Call) -> Iterator[Jobs]:
         yield jobs
+        for job in jobs:
+            if call.name in ("finish", "fail") and job.worker == call.who:  # it has left the block
+                yield swap(jobs, job, job._replace(worker="", is_claimed=False))
         if call.name in ("take", "work", "try_work"):
             extras = list_extra_attempts(call) if call.name == "take" else (0, 1)
             for job in list_candidates(jobs):
@@ -222,18 +225,18 @@ class Queues(Feature):
     finally_ = (me.finish(), other.drain())
     bugs = (
         Bug(
-            "a put forgets its pending request",
+            "a job is requeued twice",
             "kvorum._toolkit.job_queue.adding",
-            "self._once = self._once or (yield",
-            "self._once = (yield",
-            found_by="/next put/blocking//response-lost.*",
+            "when=[job], witness=put",
+            "witness=put",
+            found_by="/requeue/blocking//rival",
         ),
         Bug(
-            "a worker does not recognize its own claim",
+            "a worker forgets a guess without a response",
             "kvorum._toolkit.job_queue.claiming",
-            "result.found[marker].lease == self._lease.id",
-            "False",
-            found_by="/take/blocking//response-lost",
+            "yield from self.give_back(view)",
+            "self._candidate = None",
+            found_by="/guess/blocking//response-lost",
         ),
         Bug(
             "a lost response to a finish counts as a takeover",
