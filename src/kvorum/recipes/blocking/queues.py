@@ -261,7 +261,7 @@ class Queue(Generic[V]):
         try:
             self._continue_job(job).run(self._retries.delay, job.entry, (job.lease, error))
         except Error as problem:
-            message = "the job %r has failed, and counts as interrupted: %s"
+            message = "the job %r has failed, and may count as interrupted: %s"
             log.warning(message, job.entry.key, problem)
 
     def _finish(self, finisher: Finisher, context: RecipeCallContext) -> None:

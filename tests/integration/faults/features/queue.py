@@ -2,17 +2,21 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Iterator
 from contextlib import AsyncExitStack, suppress
 from typing import Any, NamedTuple
+from unittest.mock import patch
 
-from kvorum import LeaseLost, WaitTimeout
+from kvorum import LeaseLost, OutcomeUnknown, WaitTimeout
 from kvorum.recipes import AsyncQueue, Queue
 from tests.harness.faults import ANY, Bug, Call, Feature, Model, Scenario, me, other, resolve
 
 MAY_COST_AN_ATTEMPT = "killed", "outage", "denied", "space", "quota", "leases-end", "restored"
 """Faults after which a worker cannot give back a job that it has not started."""
 MAY_OUTLAST_A_LEASE = "time", "slow"
+
+log = logging.getLogger("kvorum.client")
 
 
 class Job(NamedTuple):
@@ -101,7 +105,7 @@ class QueueModel(Model):
         for job in own:
             free = job._replace(worker="", is_claimed=False)
             yield swap(jobs, job, free._replace(has_failed=job.is_last_attempt)), None
-            if 1 in list_extra_attempts(call):  # it counts as interrupted
+            if not job.is_claimed or "leases-end" in call.fault:  # it counts as interrupted
                 yield swap(jobs, job, free), None
         if not own:
             yield jobs, None
@@ -287,9 +291,12 @@ class Queues(Feature):
         return text
 
     async def fail(self) -> None:
-        with suppress(KeyError):
+        """The block ends with its own exception, so only the log can report an unknown outcome."""
+        with suppress(KeyError), patch.object(log, "warning", wraps=log.warning) as warn:
             async with self.held.pop()[0]:
                 raise KeyError
+        if any("may count as interrupted" in call.args[0] for call in warn.call_args_list):
+            raise OutcomeUnknown("the job may still be moved")
 
     async def work(self, seconds: float = 60) -> tuple[str, int]:
         async with AsyncExitStack() as stack:
