@@ -320,15 +320,6 @@ def test_recipe_tolerates_loss_of_any_txn_response(
     assert txn_index > 0
 
 
-def test_job_completed_before_put_is_confirmed_is_not_duplicated(db: Client, name: str) -> None:
-    queue = Queue(db, name)
-    dropper = ResponseDropper(db, 1, delay_request=False)
-    dropper.on_drop = lambda: enter_and_exit(queue.take(timeout=0))
-    queue.put("mail")
-    assert dropper.has_dropped
-    assert queue.count() == 0
-
-
 def test_lost_response_after_compaction_raises_outcome_unknown(member: Member) -> None:
     with Client(member.endpoint) as db:
         dropper = ResponseDropper(db, 1, delay_request=False)

@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import copy
-import os
 import random
 from collections import deque
 from contextlib import contextmanager, suppress
@@ -12,14 +10,12 @@ from time import time
 from unittest.mock import patch
 
 import pytest
-from kvorum.recipes.blocking.queue_hints import Hints
 
 from kvorum import AsyncClient, Client, Delete, LeaseLost, RateLimited, WaitTimeout
-from kvorum._toolkit import recent_state
-from kvorum.client.aio import resource_lifecycle, spare_leases
-from kvorum.client.rpc_methods import TXN
+from kvorum._toolkit import recent_state, space
+from kvorum.client.aio import keeper
+from kvorum.client.rpc_methods import LEASE_REVOKE, TXN
 from kvorum.recipes import AsyncRateLimiter, Counter, Queue, RateLimiter
-from tests.harness.hide_nonportable_apis import posix_only
 from tests.harness.polling import HANG_SECONDS
 from tests.integration.recipes.test_outages import ResponseDropper
 
@@ -29,8 +25,8 @@ pytestmark = pytest.mark.realtime
 @pytest.fixture(autouse=True)
 def fast_machine(monkeypatch):
     monkeypatch.setattr(recent_state, "_MAX_AGE_SECONDS", 600)
-    monkeypatch.setattr(spare_leases, "_MAX_AGE_SECONDS", 600)
-    monkeypatch.setattr(resource_lifecycle, "_SHORT_HOLD_SECONDS", 600)
+    monkeypatch.setattr(keeper, "_SHORT_HOLD_SECONDS", 600)
+    monkeypatch.setattr(space, "get_valid_seconds", lambda room: 600)
 
 
 @pytest.fixture
@@ -66,7 +62,6 @@ def test_random_calls_match_a_model(db, other_db, name, seed, monkeypatch):
     monkeypatch.setattr(recent_state, "_CONFLICT_PAUSE_SECONDS", 0)
     rng, total, jobs = random.Random(seed), 0, deque()
     sides = [(one, Counter(one, f"{name}/n"), Queue(one, f"{name}/q")) for one in (db, other_db)]
-    sides[1][2]._hints = Hints()  # as in another process
     client, counter, queue = sides[0]
     for step in range(300):
         if rng.random() < 0.3:
@@ -163,7 +158,7 @@ def test_calls_in_a_row_send_one_request_for_each_write(db, name):
     use_all()
     with record_requests(db) as paths:
         use_all()
-    assert paths == [TXN.path] * 5
+    assert paths == [TXN.path] * 5 + [LEASE_REVOKE.path]
 
 
 def test_counter_in_a_loop_lets_another_process_add(db, other_db, name):
@@ -179,36 +174,10 @@ def test_counter_in_a_loop_lets_another_process_add(db, other_db, name):
     assert slow.add() == quick.get()
 
 
-def take_marker_lease(db, queue, name, work):
-    queue.put("")
-    with queue.take(ttl=600) as job:
-        (marker,) = db.range(prefix=f"{name}/taken/")
-        work(job)
-    return job, marker.lease
-
-
-def test_lease_serves_another_job_only_if_the_first_never_saw_it(db, name):
-    queue, owned = Queue(db, name), f"{name}-owned"
-    take_marker_lease(db, queue, name, id)
-    unseen, first = take_marker_lease(db, queue, name, lambda job: job.held)
-    assert not unseen.held
-    assert unseen.lease.id != first
-    with pytest.raises(LeaseLost):
-        db.put(owned, "", lease=unseen.lease.id)
-    seen, second = take_marker_lease(
-        db, queue, name, lambda job: db.put(owned, "", lease=job.lease)
-    )
-    assert seen.lease.id == second == first
-    assert db.get(owned) is None
-    assert take_marker_lease(db, queue, name, id)[1] != second
-
-
-def test_receipt_of_an_earlier_job_does_not_finish_the_next(db, name):
-    queue = Queue(db, name)
-    for _ in range(2):
-        take_marker_lease(db, queue, name, id)
-    with pytest.raises(LeaseLost, match="another worker"):
-        take_marker_lease(db, queue, name, lambda job: db.commit(Delete(job.entry.key)))
+def test_job_that_somebody_else_has_deleted_is_not_finished(db, name):
+    (queue := Queue(db, name)).put("")
+    with pytest.raises(LeaseLost, match="another worker"), queue.take() as job:
+        db.commit(Delete(job.entry.key))
 
 
 def test_guess_does_not_pass_over_a_delayed_job(db, name):
@@ -223,36 +192,6 @@ def test_guess_does_not_pass_over_a_delayed_job(db, name):
         with queue.take() as job:
             texts.append(job.text)
     assert texts == ["new", "delayed"]
-
-
-def fork_and_exit(_):
-    if not (child := os.fork()):
-        os._exit(0)
-    os.waitpid(child, 0)
-
-
-@posix_only("fork")
-@pytest.mark.parametrize("work", [copy.deepcopy, fork_and_exit, repr])
-def test_lease_that_was_copied_is_not_reused(db, name, work):
-    queue = Queue(db, name)
-    take_marker_lease(db, queue, name, id)
-    _, first = take_marker_lease(db, queue, name, work)
-    assert take_marker_lease(db, queue, name, id)[1] != first
-
-
-def test_late_request_for_a_guessed_job_has_no_effect(db, other_db, name):
-    queue = Queue(db, name)
-    take_marker_lease(db, queue, name, id)
-    other = Queue(other_db, name)
-    other._hints = Hints()
-    other.put("first")
-    queue.put("guessed")
-    dropper = ResponseDropper(db, 0, delay_request=True)
-    with queue.take() as job:
-        assert job.text == "first"
-    dropper.deliver_delayed_request()
-    with other.take(timeout=0) as job:
-        assert (job.text, job.attempt) == ("guessed", 1)
 
 
 def test_producer_need_not_read_the_jobs(members, kvorum):
