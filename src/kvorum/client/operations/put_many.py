@@ -108,6 +108,8 @@ class BatchPutWriter:
 
 
 def _encode_pair(view: SessionWithOptions, pair: Any) -> tuple[bytes, bytes]:
+    key: StrOrBytes
+    value: object
     try:
         key, value = () if isinstance(pair, _NON_PAIR_TYPES) else pair
     except (TypeError, ValueError):

@@ -7,13 +7,14 @@ from __future__ import annotations
 import random
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 from functools import partial
 from typing import Any, Final
 
 from kvorum._toolkit.blocking.call_context import RecipeCallContext, check_client_type
 from kvorum._toolkit.descriptions import Kind, make_about_put
 from kvorum._toolkit.lowlevel import check_int, check_nonempty_str
+from kvorum._toolkit.lowlevel import contextmanager as blocking_contextmanager
 from kvorum.client import (
     Client,
     CommitResult,
@@ -59,7 +60,7 @@ class Partitions:
         self._name = check_nonempty_str("name", name)
         self._count = check_int("count", count, 1, _MAX_PARTITIONS)
 
-    @contextmanager
+    @blocking_contextmanager
     def join(
         self,
         *,

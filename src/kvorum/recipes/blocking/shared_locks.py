@@ -5,7 +5,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
+from contextlib import AbstractContextManager, nullcontext, suppress
 from functools import partial
 from math import inf
 from typing import Any, Final, NamedTuple
@@ -13,6 +13,7 @@ from typing import Any, Final, NamedTuple
 from kvorum._toolkit.blocking.call_context import RecipeCallContext, check_client_type
 from kvorum._toolkit.descriptions import Kind, describe_process
 from kvorum._toolkit.lowlevel import Scan, check_int, check_nonempty_str
+from kvorum._toolkit.lowlevel import contextmanager as blocking_contextmanager
 from kvorum.client import (
     Client,
     CommitResult,
@@ -137,7 +138,7 @@ class _QueueKeys(NamedTuple):
     """The prefix of the keys that it waits for."""
 
 
-@contextmanager
+@blocking_contextmanager
 def _acquire_in_order(
     db: Client[Any],
     keys: _QueueKeys,
