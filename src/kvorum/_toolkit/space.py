@@ -62,6 +62,7 @@ _MEMBER_TIMEOUT_SECONDS: Final = 1.0
 _SILENCE_FACTOR: Final = 20
 """A member that fails to respond is left out for this many times as long as that took."""
 _WRITERS_KEY: Final = "space/writers"
+_WRITERS_TTL: Final = 60
 _MAX_PAUSES: Final = 2
 """Per call, so that a thread gets its answer even if other threads keep writing."""
 
@@ -270,17 +271,18 @@ def _take_among_writers(
     view: SessionWithOptions, gauge: Gauge, level: Level, size: int
 ) -> Plan[bool]:
     """Count a write if it fits after those of others that the reported size may not include."""
-    before = yield from kv.get(view, _WRITERS_KEY, None, None)
-    yield SleepStep(_LAG_SECONDS)
-    yield from _read(view, gauge)
-    room = gauge.usage.get_room(level)
-    ops = Put(_WRITERS_KEY, ""), Get(_WRITERS_KEY)
     try:
+        before = yield from kv.get(view, _WRITERS_KEY, None, None)
+        yield SleepStep(_LAG_SECONDS)
+        yield from _read(view, gauge)
+        ops = Put(_WRITERS_KEY, "", ttl=_WRITERS_TTL), Get(_WRITERS_KEY)
         after = yield from transactions.commit(view, ops, (), (), method=IDEMPOTENT_TXN)
+        writers = after.found[_WRITERS_KEY].version - (before.version if before else 0)
     except QuotaExceeded:
         return False
-    writers = after.found[_WRITERS_KEY].version - (before.version if before else 0)
-    if max(writers, 1) * size > room:
+    except AccessDenied:  # the role only covers a recipe's name
+        return gauge.take(level, size, must_decide=True) is Verdict.FITS
+    if max(writers, 1) * size > gauge.usage.get_room(level):
         return False
     gauge.count(size)
     return True

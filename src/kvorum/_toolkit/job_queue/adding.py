@@ -11,9 +11,11 @@ from kvorum._toolkit.job_queue.requests import get_bounds, read
 from kvorum._toolkit.layouts.job_queue import Position, QueueKeys
 from kvorum._toolkit.once import Fence, Once
 from kvorum._toolkit.recent_state import RecentState
-from kvorum.client import AccessDenied, Delete, Get, InvalidRequest, Put, TxnGuard
+from kvorum.client import AccessDenied, Delete, Get, Put, TxnGuard
+from kvorum.client.operations import transactions
 from kvorum.client.operations.kv import SessionWithOptions
 from kvorum.client.plan import Plan
+from kvorum.client.rpc_methods import IDEMPOTENT_TXN
 from kvorum.client.txn_ops import IsEmpty
 
 _FENCE_SECONDS: Final = 3600
@@ -31,16 +33,14 @@ class Producer:
         self.fence = Fence(keys.fence, _FENCE_VALUE, _FENCE_SECONDS)
         self.recent_revision = RecentState[int]()
 
-    def encode_job(self, view: SessionWithOptions, value: object) -> bytes:
-        """Refuse a job that would not fit into the request that delays it."""
+    def check_size(self, view: SessionWithOptions, job: bytes) -> Plan[None]:
+        """Raise InvalidRequest for a job that would not fit into the request that delays it."""
         name = view.namespace.to_server_key(self.keys.name)
-        limit = _MAX_REQUEST_BYTES - _KEYS_PER_MOVE * (len(name) + _MAX_KEY_SUFFIX_BYTES)
-        if len(job := view.encode_value(value)) > limit:
-            raise InvalidRequest(
-                f"a job of {len(job):,} bytes is too large: the limit is {limit:,}. Store the data"
-                " elsewhere, and add a job that refers to it"
-            )
-        return job
+        size = len(job) + _KEYS_PER_MOVE * (len(name) + _MAX_KEY_SUFFIX_BYTES)
+        if size > _MAX_REQUEST_BYTES:
+            # Only the server knows whether it allows more. It never carries out this put.
+            probe = Put(self.keys.jobs.prefix, bytes(size))
+            yield from transactions.commit(view, (), (), probe, method=IDEMPOTENT_TXN)
 
     def fetch_revision(self, view: SessionWithOptions) -> Plan[int]:
         state = yield from read(view, self.keys, Get(self.keys.fence))
@@ -93,6 +93,7 @@ class Addition:
     def _prepare(self, view: SessionWithOptions) -> Plan[Once]:
         producer, jobs = self._producer, self._keys.jobs
         if not self._ids:
+            yield from producer.check_size(view, self._values[0])  # a large job is alone
             yield from producer.hints.room.admit_jobs(view, self._values)
         recent = producer.recent_revision.take()
         # The IDs start with the store's current revision, so they sort in the order in which the

@@ -5,13 +5,13 @@ from __future__ import annotations
 from time import monotonic
 from typing import Final
 
-from kvorum._toolkit.aio.waiting_line import Place, WaitingLine
 from kvorum._toolkit.descriptions import Kind, describe_process
 from kvorum._toolkit.job_queue import requests
 from kvorum._toolkit.job_queue.hints import CANDIDATE_JOBS, Hints, State
 from kvorum._toolkit.job_queue.requests import get_bounds, read, replace_job, scan
 from kvorum._toolkit.job_queue.retries import Retries
 from kvorum._toolkit.layouts.job_queue import Position, QueueKeys
+from kvorum._toolkit.waiting_line import Place, WaitingLine
 from kvorum.client import Delete, Entry, Get, Key, Lease, Put, QuotaExceeded, TxnOp, WatchEvent
 from kvorum.client.operations import transactions
 from kvorum.client.operations.kv import SessionWithOptions

@@ -7,10 +7,10 @@ from time import monotonic
 from typing import Final, NamedTuple
 from weakref import ref
 
-from kvorum._toolkit.aio.waiting_line import POLL_SECONDS, Place
 from kvorum._toolkit.job_queue.room import Room
 from kvorum._toolkit.layouts.job_queue import QueueKeys
 from kvorum._toolkit.recent_state import RecentState
+from kvorum._toolkit.waiting_line import POLL_SECONDS, Place
 from kvorum.client import Entry
 from kvorum.client.operations.kv import SessionWithOptions
 

@@ -9,7 +9,6 @@ from functools import partial
 from itertools import accumulate
 from typing import Final
 
-from kvorum._toolkit.aio.waiting_line import WaitingLine
 from kvorum._toolkit.large_values import is_head, read_async
 from kvorum._toolkit.task_queue.claim_gate import ClaimGate
 from kvorum._toolkit.task_queue.holdings import Claim, HeldMessage, Holdings, Outcome
@@ -18,6 +17,7 @@ from kvorum._toolkit.task_queue.preview import PREVIEW_SIZE, Preview
 from kvorum._toolkit.task_queue.session import Session
 from kvorum._toolkit.task_queue.tickets import MAX_MOVES, Ticket, make_batches
 from kvorum._toolkit.task_queue.waiting import MAX_CLAIMS, View, Waiter, list_tickets, scan_queue
+from kvorum._toolkit.waiting_line import WaitingLine
 from kvorum.client import CommitResult, Delete, Entry, Get, Put, TxnOp
 from kvorum.client.txn_ops import Scan
 

@@ -12,10 +12,10 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, Final, NamedTuple, TypeVar
 
-from kvorum._toolkit.aio.waiting_line import POLL_SECONDS, Place
 from kvorum._toolkit.task_queue.lookout import Lookout
 from kvorum._toolkit.task_queue.session import Session
 from kvorum._toolkit.task_queue.tickets import list_waiting_prefixes
+from kvorum._toolkit.waiting_line import POLL_SECONDS, Place
 from kvorum.client import CommitResult, Entry
 from kvorum.client.errors import Compacted
 from kvorum.client.txn_ops import Scan

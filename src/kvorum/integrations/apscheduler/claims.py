@@ -18,7 +18,7 @@ from urllib.parse import unquote
 
 from kvorum import Client, Delete, Entry, Error, Get, InvalidRequest, LeaseLost, Put, WatchEvent
 from kvorum._toolkit.lowlevel import FORMAT_KEY, LaterFormat
-from kvorum.integrations._startup import RETRY_SECONDS
+from kvorum._toolkit.startup import RETRY_SECONDS
 from kvorum.integrations.apscheduler.outages import (
     MAX_FAILOVER_SECONDS,
     OutageLog,

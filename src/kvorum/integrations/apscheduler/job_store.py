@@ -14,14 +14,14 @@ from apscheduler.jobstores.base import BaseJobStore, ConflictingIdError, JobLook
 
 from kvorum import Delete, Error, Get, InvalidRequest, Key, Put, Transaction
 from kvorum._toolkit.lowlevel import FORMAT_KEY, LaterFormat, refuse_if_later
-from kvorum.client import CommitResult, TxnOp
-from kvorum.integrations._scheduler_utils import UrlOrClient, connect_with_prefix
-from kvorum.integrations._startup import (
+from kvorum._toolkit.startup import (
     OUTAGE_ERRORS,
     RETRY_SECONDS,
     get_log_level,
     get_startup_timeout,
 )
+from kvorum.client import CommitResult, TxnOp
+from kvorum.integrations._scheduler_utils import UrlOrClient, connect_with_prefix
 from kvorum.integrations.apscheduler.claims import ClaimedJobTrigger, RunClaimer
 from kvorum.integrations.apscheduler.serialization import (
     NEXT_RUN_TIME,

@@ -11,7 +11,7 @@ from time import time
 from typing import NamedTuple
 
 from kvorum import LeaseLost, StaleMirror
-from kvorum.integrations._startup import OUTAGE_ERRORS, RETRY_SECONDS
+from kvorum._toolkit.startup import OUTAGE_ERRORS, RETRY_SECONDS
 
 MAX_FAILOVER_SECONDS = 30  # after a longer outage, a run may be too late to be useful
 _MIN_WAIT_SECONDS = 0.1  # quicker requests are normal

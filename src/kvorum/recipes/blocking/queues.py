@@ -12,7 +12,6 @@ from functools import partial
 from math import inf
 from typing import Any, Final, Generic, TypeVar
 
-from kvorum._toolkit.aio.waiting_line import POLL_SECONDS
 from kvorum._toolkit.blocking.call_context import RecipeCallContext, check_client_type
 from kvorum._toolkit.job_queue.adding import Addition, Producer
 from kvorum._toolkit.job_queue.claiming import Claimer, Finder
@@ -34,6 +33,7 @@ from kvorum._toolkit.lowlevel import (
     run,
 )
 from kvorum._toolkit.lowlevel import contextmanager as blocking_contextmanager
+from kvorum._toolkit.waiting_line import POLL_SECONDS
 from kvorum.client import (
     Client,
     Compacted,
@@ -121,7 +121,7 @@ class Queue(Generic[V]):
         Raises QuotaExceeded if the queue's jobs take about 35% of the store's quota, or the store
         is 80% full. Inside the block of `take`, the only limit is that of a store that is 90% full.
         """
-        job = self._producer.encode_job(get_view(self._db), value)
+        job = get_view(self._db).encode_value(value)
         return self._start_call(timeout).run(Addition(self._producer, [job]).commit)
 
     def put_many(
@@ -136,7 +136,7 @@ class Queue(Generic[V]):
         if isinstance(values, str):
             raise TypeError("values must be a list of jobs, not a single string")
         context, added = self._start_call(timeout), 0
-        jobs = map(partial(self._producer.encode_job, get_view(self._db)), values)
+        jobs = map(get_view(self._db).encode_value, values)
         for batch in (batches := Batches(jobs, size_of=len)):
             if timeout is None:
                 context = self._start_call()
