@@ -11,8 +11,8 @@ leaves nothing behind. The writer's own transaction then takes them off that lea
 
     while True:
         staged = stage(db, key, value, level=Level.RESERVE)
-        result = db.commit(*staged.ops, when=staged.conditions, otherwise=staged.probes)
-        if not staged.is_lost(result):
+        once = Once(fence, *staged.ops, when=staged.conditions, otherwise=staged.probes)
+        if not staged.is_lost(run(db, once.commit)):
             break
 
 That writes the parts a second time, so until the history is compacted, a large value takes twice
@@ -47,7 +47,7 @@ from kvorum.client.format_marker import LaterFormat
 from kvorum.client.internal import get_view, run_plan, run_plan_async
 from kvorum.client.operations import kv, transactions
 from kvorum.client.plan import Plan
-from kvorum.client.rpc_methods import KEEP_ALIVE, LEASE_GRANT, LEASE_REVOKE, RETRYABLE_TXN
+from kvorum.client.rpc_methods import KEEP_ALIVE, LEASE_GRANT, LEASE_REVOKE, RANGE, RETRYABLE_TXN
 from kvorum.client.txn_ops import Scan, Touch
 from kvorum.common.stored_formats import LARGE_VALUES
 from kvorum.pb import etcdserverpb as pb
@@ -269,9 +269,16 @@ def plan_read(view: SessionWithOptions, entry: Entry[Any]) -> Plan[bytes | None]
     for key in Head.parse(entry.raw).list_part_keys():
         part = yield from kv.get(view, key, None, None)
         if part is None:
-            with suppress(Compacted):
-                part = yield from kv.get(view, key, None, entry.mod_revision)
+            part = yield from _read_old_part(view, key, entry.mod_revision)
         if part is None:
             return None
         parts.append(part.raw)
     return b"".join(parts)
+
+
+def _read_old_part(view: SessionWithOptions, key: str, revision: int) -> Plan[Entry[Any] | None]:
+    request = pb.RangeRequest(key=view.namespace.to_server_key(key), revision=revision)
+    with suppress(Compacted):  # or restored
+        for pair in (yield from view.continue_read(RANGE, request)).kvs:
+            return view.to_entry(pair)
+    return None

@@ -17,6 +17,7 @@ from django.core.cache.backends.locmem import LocMemCache
 from django.core.exceptions import ImproperlyConfigured
 
 from kvorum import Client, InvalidRequest, OutcomeUnknown, Unavailable
+from kvorum._toolkit.cache_space import get_weight
 from kvorum.client.blocking.transport import Transport
 from kvorum.client.internal import send as send_rpc
 from kvorum.client.plan import RpcAttemptStep
@@ -25,7 +26,6 @@ from kvorum.common.errors import Code
 from kvorum.http2.core.grpc_headers import RpcError
 from kvorum.integrations.django.cache import KvorumCache
 from kvorum.integrations.django.cache_entries import choose_lease_ttl
-from kvorum.integrations.django.cache_space import get_weight
 from kvorum.pb import etcdserverpb as pb
 from tests.harness.django_caches import CacheFactory, get_client, make_cache, make_url  # noqa: F401
 from tests.harness.flaky_proxy import FlakyProxy
@@ -98,7 +98,7 @@ def test_random_calls_match_djangos_own_cache(
         assert actual == get_outcome(getattr(model, name), *args), (name, args[0])
     cache.delete_many(["a", "b", "c", "é/#\ud800"])
     kinds = {entry.key.partition("/")[0] for entry in get_client(cache).range()}
-    assert kinds <= {"generation", "receipts"}
+    assert kinds <= {"generation", "entries-receipt"}
 
 
 def test_any_number_of_keys(members: MemberFactory, kvorum: Path, make_cache: CacheFactory) -> None:
@@ -344,7 +344,8 @@ def test_settings_of_other_backends_are_refused(
         KvorumCache(location, params)
 
 
-def test_lease_outlives_its_entry_by_little() -> None:
+def test_lease_outlives_its_entry_by_little(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(time, "time", lambda: 0)
     for seconds in (4, 4.1, 9, 300, 86_400.5, 1e9):
         assert seconds <= choose_lease_ttl(seconds) <= seconds * 1.25
 

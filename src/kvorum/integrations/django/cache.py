@@ -22,9 +22,10 @@ from asgiref.sync import sync_to_async
 from django.core.cache.backends.base import DEFAULT_TIMEOUT, BaseCache
 from django.core.exceptions import ImproperlyConfigured
 
+from kvorum._toolkit.layouts.cache import make_scope
 from kvorum.client import OutcomeUnknown, Unavailable
 from kvorum.integrations import stores
-from kvorum.integrations.django.cache_entries import decode_value, encode_value, make_scope
+from kvorum.integrations.django.cache_entries import decode_value, encode_value
 from kvorum.integrations.django.cache_store import CacheStore
 
 _PREFIX: Final = "django/cache/"
@@ -64,8 +65,9 @@ class KvorumCache(BaseCache):
     five seconds. To change that, add ``?timeout=1`` to a cluster's URL. A value of more than 32 MiB
     raises InvalidRequest.
 
-    `add` and `incr` stay atomic if a response is lost. Timeouts are as exact as the machines'
-    clocks. `clear` deletes only the entries with the same ``KEY_PREFIX``.
+    A call takes effect once, even if a response is lost. Only after OutcomeUnknown can it still do
+    so later. Timeouts are as exact as the machines' clocks. `clear` deletes only the entries with
+    the same ``KEY_PREFIX``.
 
     The cache never evicts an entry. To leave space for locks and tasks, it drops new ones instead,
     so a rate limit that counts with `get` and `set` no longer holds:

@@ -1,33 +1,17 @@
-"""How the cache's entries are stored. Nothing here does I/O.
-
-- ``entries/SCOPE/HASH``: a `Record`. SCOPE is a hash of the ``KEY_PREFIX``. Keys are hashed because
-  they can have any length, and often contain secrets such as session IDs.
-- ``sizes/SCOPE/HASH``: the weight of an entry that is in the sample of `cache_space`.
-- ``receipts/RANDOM``: shows for a few seconds that an increment has happened.
-- ``parts/…`` and ``uploads/…``: see `large_values`.
-- ``generation``: see `cache_generation`.
-- ``format``: see `kvorum.client.format_marker`.
-"""
+"""How the value of an entry is stored. For its key, see `kvorum._toolkit.layouts.cache`."""
 
 from __future__ import annotations
 
 import pickle
 import struct
 import time
-from hashlib import blake2b
 from math import ceil
 from secrets import token_bytes
 from typing import Any, Final, NamedTuple
 
-from kvorum._toolkit import large_values
 from kvorum._toolkit.lowlevel import LaterFormat
-from kvorum.client import Delete, InvalidValue
+from kvorum.client import InvalidValue
 from kvorum.common.stored_formats import DJANGO_CACHE
-
-ENTRIES: Final = "entries/"
-SIZES: Final = "sizes/"
-STORED_CACHE: Final = "the cache"
-"""How errors refer to all of the keys."""
 
 _VERSION: Final = DJANGO_CACHE.version
 _WRITE_ID_BYTES: Final = 8
@@ -57,8 +41,8 @@ class Record(NamedTuple):
     """The pickled value, or the head of a large one."""
 
     @classmethod
-    def create(cls, deadline: float, body: bytes) -> Record:
-        return cls(deadline, token_bytes(_WRITE_ID_BYTES), 0, 0, body)
+    def create(cls, deadline: float, body: bytes, step: int = 0, since: int = 0) -> Record:
+        return cls(deadline, token_bytes(_WRITE_ID_BYTES), step, since, body)
 
     @classmethod
     def parse(cls, raw: bytes) -> Record:
@@ -98,37 +82,11 @@ def has_passed(deadline: float) -> bool:
     return deadline <= time.time()
 
 
-def choose_lease_ttl(seconds: float) -> int | None:
-    """Round a lifetime up by at most a quarter. Each distinct TTL needs its own leases, which would
-    cost a request per entry if the application's timeouts are random."""
-    if seconds > _MAX_LEASE_SECONDS:
+def choose_lease_ttl(deadline: float) -> int | None:
+    """Round the remaining time up by at most a quarter. Each distinct TTL needs its own leases,
+    which would cost a request per entry if the application's timeouts are random."""
+    if (seconds := deadline - time.time()) > _MAX_LEASE_SECONDS:
         return None
     ttl = ceil(max(seconds, _MIN_LEASE_SECONDS))
     step = 1 << (ttl.bit_length() - 3)
     return ceil(ttl / step) * step
-
-
-def _hash(text: str, size: int) -> str:
-    return blake2b(text.encode(errors="surrogatepass"), digest_size=size).hexdigest()
-
-
-def make_scope(key_prefix: str) -> str:
-    return f"{_hash(key_prefix, 6)}/"
-
-
-def make_key(scope: str, name: str) -> str:
-    return f"{ENTRIES}{scope}{_hash(name, 16)}"
-
-
-def get_size_key(key: str) -> str:
-    return SIZES + key.removeprefix(ENTRIES)
-
-
-def delete_entry(key: str) -> tuple[Delete, ...]:
-    return Delete(key), Delete(get_size_key(key)), large_values.delete_parts(key)
-
-
-def delete_scope(scope: str) -> tuple[Delete, ...]:
-    """An empty scope includes all others."""
-    parts = large_values.delete_parts_below(ENTRIES + scope)
-    return Delete(prefix=ENTRIES + scope), Delete(prefix=SIZES + scope), parts

@@ -6,41 +6,39 @@ first one that fails ends the call, so no call waits through an outage for longe
 
 from __future__ import annotations
 
-import time
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
-from typing import Any, Final, NamedTuple, TypeVar
+from functools import partial
+from typing import Any, Final, NamedTuple
 from weakref import WeakKeyDictionary
 
 from kvorum._toolkit import large_values, space
 from kvorum._toolkit.blocking.call_context import RecipeCallContext
-from kvorum._toolkit.lowlevel import FORMAT_KEY, LaterFormat, get_view, refuse_if_later
+from kvorum._toolkit.cache_generation import Generation
+from kvorum._toolkit.cache_space import Budget, choose_atomic_level, update_sample
+from kvorum._toolkit.deletion import plan_deletion
+from kvorum._toolkit.layouts import cache as layout
+from kvorum._toolkit.lowlevel import FORMAT_KEY, Batches, Touch, get_view, refuse_if_later, run
+from kvorum._toolkit.once import Fence, Once
 from kvorum._toolkit.space import OVERHEAD_BYTES, Level
 from kvorum.client import (
     Client,
+    CommitResult,
     Delete,
     Entry,
     Get,
-    InvalidRequest,
     Key,
+    Put,
     QuotaExceeded,
+    TxnGuard,
+    TxnOp,
 )
-from kvorum.client.internal import run_plan
-from kvorum.client.operations.transactions import ConflictBackoff
 from kvorum.integrations.django import cache_entries as entries
-from kvorum.integrations.django.cache_entries import Record, choose_lease_ttl, has_passed
-from kvorum.integrations.django.cache_generation import Generation
-from kvorum.integrations.django.cache_space import Budget, choose_atomic_level, update_sample
-from kvorum.integrations.django.cache_writes import Write, add_step, commit_once
+from kvorum.integrations.django.cache_entries import Record, choose_lease_ttl, has_passed, is_step
 
-T = TypeVar("T")
-R = TypeVar("R")
-
-_KEYS_PER_READ: Final = 127
-_KEYS_PER_WRITE: Final = 42
-"""A transaction can have 128 operations. A read needs one more, and a write three for each key."""
-_BYTES_PER_WRITE: Final = 1 << 20
+_FENCE: Final = Fence(layout.FENCE)
+_OPS_PER_ENTRY: Final = 3
+"""For the entry, its size and its parts."""
 _MAX_SET_ATTEMPTS: Final = 3
 """A write is only repeated after a restore, or if another one has deleted its uploaded parts."""
 
@@ -64,19 +62,25 @@ class Current(NamedTuple):
         return self.record.get_body(self.entry.version)
 
     def counts_by(self, delta: object) -> bool:
-        return entries.is_step(delta) and delta == self.record.step != 0
+        return is_step(delta) and delta == self.record.step != 0
+
+    def make_successor(self, deadline: float, body: bytes, step: int) -> Record:
+        return Record.create(deadline, body, step, self.entry.version + 1)
+
+    def make_guard(self, step: int) -> TxnGuard:
+        """Return the condition for a write that leaves a record with this step. If the step stays
+        the same, that record counts the steps that others take meanwhile, so they are no conflict.
+        """
+        return Key(self.entry.key).value == self.entry.raw if self.counts_by(step) else self.entry
 
 
-class State(NamedTuple):
-    """One key at one revision. ``entry`` may have expired."""
+class Write(NamedTuple):
+    """What a transaction needs to store one entry. ``value`` is what the entry then holds."""
 
-    key: str
-    revision: int
-    entry: Entry | None
-
-    @property
-    def current(self) -> Current | None:
-        return Current.parse(self.entry)
+    put: Put
+    other_ops: tuple[TxnOp, ...]
+    conditions: tuple[TxnGuard, ...]
+    value: bytes = b""
 
 
 class CacheStore:
@@ -88,28 +92,26 @@ class CacheStore:
         self._generation, self._budget = shared
 
     def _make_key(self, name: str) -> str:
-        return entries.make_key(self._scope, name)
+        return layout.make_key(self._scope, name)
 
     # Reading
 
     def get_many(self, names: Iterable[str]) -> dict[str, bytes]:
         names_by_key = {self._make_key(name): name for name in names}
         values = {}
-
-        def read(keys: Sequence[str]) -> None:
-            for key, entry in self._generation.read(self._db, keys).found.items():
-                if (current := Current.parse(entry)) and (value := self._load(current)):
-                    values[names_by_key[key]] = value
-
-        _send_in_batches(read, list(names_by_key), _KEYS_PER_READ)
+        for keys in (batches := Batches(names_by_key, other_ops=1)):
+            with batches.shrink_if_refused(keys):
+                for key, entry in run(self._db, self._generation.read, keys).items():
+                    if (current := Current.parse(entry)) and (value := self._load(current)):
+                        values[names_by_key[key]] = value
         return values
 
     def contains(self, name: str) -> bool:
-        return self._read(self._db, self._make_key(name)).current is not None
+        return Current.parse(self._read(self._db, self._make_key(name))) is not None
 
-    def _read(self, db: Client, key: str) -> State:
-        snapshot = self._generation.read(db, [key])
-        return State(key, snapshot.revision, snapshot.found.get(key))
+    def _read(self, db: Client, key: str) -> Entry | None:
+        """The entry may have expired."""
+        return run(db, self._generation.read, [key]).get(key)
 
     def _load(self, current: Current) -> bytes | None:
         if not large_values.is_head(body := current.body):
@@ -129,28 +131,29 @@ class CacheStore:
             self.delete_many(values)  # the caller may carry on, and must not read older values
             raise
         dropped: set[str] = set()
-        for batch in _split_by_size(values):
-            if not self._set_batch(batch, deadline):
-                self.delete_many(batch)
-                dropped.update(batch)
+        batches = Batches(values, ops_per_item=_OPS_PER_ENTRY, size_of=lambda one: len(values[one]))
+        for names in batches:
+            with batches.shrink_if_refused(names):
+                if not self._set({self._make_key(one): values[one] for one in names}, deadline):
+                    self.delete_many(names)
+                    dropped.update(names)
         return dropped
 
-    def _set_batch(self, values: Mapping[str, bytes], deadline: float) -> bool:
-        large = [self._make_key(name) for name in values if large_values.is_large(values[name])]
-        old_heads = self._read_heads(large)
+    def _set(self, values: Mapping[str, bytes], deadline: float) -> bool:
+        large = [key for key, value in values.items() if large_values.is_large(value)]
+        old_heads = self._read_heads(large) if large else set()
         for _ in range(_MAX_SET_ATTEMPTS):
             try:
-                self._generation.ensure_current(self._db)
                 writes = [
-                    self._prepare(self._make_key(name), value, deadline, Level.CACHE)
-                    for name, value in values.items()
+                    self._prepare_new(key, value, deadline, Level.CACHE)
+                    for key, value in values.items()
                 ]
-                if all(_send_in_batches(self._commit, writes, _KEYS_PER_WRITE)):
+                if self._commit(self._db, writes):
                     return True
             except QuotaExceeded:
                 self._budget.report_drop()
                 break
-            if self._read_heads(large) - old_heads:
+            if self._read_heads(large) - old_heads:  # this also notices a restore
                 # Another large value has deleted the parts, and counts as the later write. If each
                 # writer tried again, they would keep deleting each other's.
                 return True
@@ -158,175 +161,159 @@ class CacheStore:
 
     def _read_heads(self, keys: Sequence[str]) -> set[bytes]:
         """Return what identifies the large values among these keys."""
-        found = self._generation.read(self._db, keys).found.values() if keys else ()
+        found = run(self._db, self._generation.read, keys).values()
         return set(filter(large_values.is_head, (Record.parse(one.raw).body for one in found)))
 
-    def _commit(self, writes: Sequence[Write]) -> bool:
-        ops = [op for write in writes for op in write.ops]
-        conditions = (one for write in writes for one in write.conditions)
-        when = [self._generation.condition, FORMAT_KEY.missing, *conditions]
-        if self._db.commit(*ops, when=when, retry=True):
-            return True
-        self._generation.is_current = False
-        return False
+    def _prepare_new(self, key: str, value: bytes, deadline: float, level: Level) -> Write:
+        run(self._db, self._generation.ensure_current)
+        run(self._db, self._budget.admit, len(value), level, choose_lease_ttl(deadline))
+        return self._prepare(key, Record.create(deadline, value), level)
 
-    def _prepare(
-        self, key: str, value: bytes, deadline: float, level: Level, *, is_new: bool = True
-    ) -> Write:
+    def _prepare(self, key: str, record: Record, level: Level, *guards: TxnGuard) -> Write:
         """Upload the parts of a large value. Raises QuotaExceeded."""
-        ttl = choose_lease_ttl(deadline - time.time())
-        if is_new and not self._budget.admits(self._db, len(value), level, expires=bool(ttl)):
-            raise QuotaExceeded("the cache has used up its share of the store's quota")
+        value, ttl = record.body, choose_lease_ttl(record.deadline)
         staged = large_values.stage(self._db, key, value, ttl=ttl, level=level)
-        record = Record.create(deadline, get_view(self._db).encode_value(staged.put.value))
-        ops = *staged.cleanup, *staged.keep, update_sample(self._db, key, len(value), ttl)
-        return Write(key, record, ttl, ops, staged.conditions)
+        record = record._replace(body=get_view(self._db).encode_value(staged.put.value))
+        ops = *staged.cleanup, *staged.keep, run(self._db, update_sample, key, len(value), ttl)
+        return Write(Put(key, record.encode(), ttl=ttl), ops, (*guards, *staged.conditions), value)
+
+    def _commit(
+        self, db: Client, writes: Sequence[Write], *guards: TxnGuard, otherwise: Sequence[Get] = ()
+    ) -> CommitResult:
+        ops = (op for write in writes for op in (write.put, *write.other_ops))
+        conditions = (one for write in writes for one in write.conditions)
+        when = [self._generation.condition, FORMAT_KEY.missing, *guards, *conditions]
+        # Each record is unique, but a step does not write one.
+        witness = None if isinstance(writes[0].put, Touch) else writes[0].put
+        return run(db, Once(_FENCE, *ops, when=when, otherwise=otherwise, witness=witness).commit)
+
+    # Deleting
 
     def delete(self, name: str) -> bool:
         """Return whether there was an entry that had not expired."""
         key = self._make_key(name)
         if not self._generation.is_current:
-            self._generation.read(self._db, ())
-        ops = entries.delete_entry(key)
-        when = self._generation.condition, FORMAT_KEY.missing
-        if not (result := self._db.commit(Get(key), *ops, when=when, retry=True)):
-            self._delete(ops)  # an entry from before a restore does not count
-        return Current.parse(result.found.get(key)) is not None
+            run(self._db, self._generation.read, ())
+        found = self._delete([Delete(key)], Get(key), Get(layout.GENERATION)).found
+        counts = self._generation.matches(found.get(layout.GENERATION))
+        return counts and Current.parse(found.get(key)) is not None
 
     def delete_many(self, names: Iterable[str]) -> None:
-        def delete(keys: Sequence[str]) -> None:
-            self._delete(op for key in keys for op in entries.delete_entry(key))
-
-        _send_in_batches(delete, [self._make_key(name) for name in names], _KEYS_PER_WRITE)
+        deletes = (Delete(self._make_key(name)) for name in names)
+        for batch in (batches := Batches(deletes, ops_per_item=_OPS_PER_ENTRY)):
+            with batches.shrink_if_refused(batch):
+                self._delete(batch)
 
     def clear(self) -> None:
-        self._delete(entries.delete_scope(self._scope))
+        self._delete([Delete(prefix=self._scope)])
         self._budget.forget()
 
-    def _delete(self, ops: Iterable[Delete]) -> None:
-        result = self._db.commit(*ops, when=FORMAT_KEY.missing, retry=True)
-        refuse_if_later(result, entries.STORED_CACHE)
+    def _delete(self, deletes: Sequence[Delete], *reads: Get) -> CommitResult:
+        when = [FORMAT_KEY.missing]
+        result = run(self._db, plan_deletion, deletes, when, reads, layout.delete_dependents)
+        return refuse_if_later(result, layout.STORED_CACHE)
 
     # Writes that depend on the entry
 
     def add(self, name: str, value: bytes, deadline: float) -> bool:
         large_values.check_size(len(value))
         key, level = self._make_key(name), choose_atomic_level(len(value))
-        backoff = ConflictBackoff(get_view(self._db))
-        while (state := self._read(self._db, key)).current is None:
+        context, has_conflicted = self._start_call(), False
+        while Current.parse(entry := self._read(self._db, key)) is None:
             if has_passed(deadline):
                 return True
+            if has_conflicted:
+                context.back_off()
             try:
-                self._generation.ensure_current(self._db)
-                if self._replace(self._db, state, self._prepare(key, value, deadline, level)):
+                write = self._prepare_new(key, value, deadline, level)
+                if self._commit(self._db, [write], entry or Key(key).missing):
                     return True
             except QuotaExceeded:
                 self._budget.report_drop()
                 break
-            run_plan(self._db, backoff.wait())
+            has_conflicted = True
         return False
 
     def incr(self, name: str, delta: Any) -> bytes | None:
         """Add to a value exactly once, and keep its deadline. Return the new value, or None if
         there is no entry. Raises QuotaExceeded, and WaitTimeout if others were always quicker."""
         key = self._make_key(name)
-        if (current := self._read(self._db, key).current) is None:
+        if (current := Current.parse(self._read(self._db, key))) is None:
             return None
-        if current.counts_by(delta) and (total := self._add_step(self._db, current)):
-            return total
-        with self._take_turn(key) as context:
-            while (current := (state := self._read(context.db, key)).current) is not None:
-                if current.counts_by(delta):
-                    total = self._add_step(context.db, current)
-                else:
-                    total = self._write_sum(context.db, state, current, delta)
-                if total is not None:
-                    return total
-                context.back_off()
-        return None
+        # Steps do not conflict, so they need no turn.
+        if current.counts_by(delta) and (
+            result := self._commit(self._db, [self._prepare_step(current)])
+        ):
+            return _get_total(result.found[key])
+        return self._update(key, partial(self._prepare_sum, delta))
 
-    def _add_step(self, db: Client, counter: Current) -> bytes | None:
+    def _prepare_step(self, counter: Current) -> Write:
         entry, record = counter
         self._require_room(len(entry.raw) + OVERHEAD_BYTES)  # for the receipt
-        ttl = choose_lease_ttl(record.deadline - time.time())
-        version = add_step(db, entry, ttl, self._generation.condition)
-        return None if version is None else record.get_body(version)
+        step = Touch(entry.key, ttl=choose_lease_ttl(record.deadline))
+        return Write(step, (Get(entry.key),), (counter.make_guard(record.step),))
 
-    def _write_sum(self, db: Client, state: State, current: Current, delta: Any) -> bytes | None:
-        """An integer becomes a counter, because the next delta is usually the same."""
+    def _prepare_sum(self, delta: Any, current: Current) -> Write | None:
+        """An integer becomes a counter, because the next delta is usually the same. But a counter
+        keeps its step while others take it, or they would always be quicker."""
+        if current.counts_by(delta):
+            return self._prepare_step(current)
         if (old := self._load(current)) is None:
             return None
-        number = entries.decode_value(old) + delta
-        total = entries.encode_value(number)
-        level = choose_atomic_level(len(total))
-        write = self._prepare(state.key, total, current.record.deadline, level, is_new=False)
-        if entries.is_step(number) and entries.is_step(delta):
-            counter = write.record._replace(step=delta, since=current.entry.version + 1)
-            write = write._replace(record=counter)
-        return total if self._replace(db, state, write) else None
+        (entry, record), number, step = current, entries.decode_value(old) + delta, 0
+        if is_step(number) and is_step(delta):
+            step = record.step if record.step and entry.version > record.since else delta
+        record = current.make_successor(record.deadline, entries.encode_value(number), step)
+        level = choose_atomic_level(len(record.body))
+        write = self._prepare(entry.key, record, level, current.make_guard(step))
+        return write._replace(other_ops=(*write.other_ops, Get(entry.key))) if step else write
 
     def touch(self, name: str, deadline: float) -> bool:
         if has_passed(deadline):
             return self.delete(name)
-        key = self._make_key(name)
-        with suppress(QuotaExceeded), self._take_turn(key) as context:
-            while (current := (state := self._read(context.db, key)).current) is not None:
-                if self._replace(context.db, state, self._prepare_touch(current, deadline)):
-                    return True
-                context.back_off()
-            return False
-        self._budget.report_drop()
+        try:
+            prepare = partial(self._prepare_touch, deadline)
+            return self._update(self._make_key(name), prepare) is not None
+        except QuotaExceeded:
+            self._budget.report_drop()
         self.delete(name)  # or it could outlive its new deadline
         return False
 
-    def _prepare_touch(self, current: Current, deadline: float) -> Write:
+    def _prepare_touch(self, deadline: float, current: Current) -> Write:
         """The store writes the whole value again, so this can raise QuotaExceeded."""
         key, body = current.entry.key, current.body
-        size, ttl = large_values.get_size(body), choose_lease_ttl(deadline - time.time())
+        record = current.make_successor(deadline, body, current.record.step)
+        size, ttl = large_values.get_size(body), choose_lease_ttl(deadline)
         self._require_room(size)
-        ops = *large_values.keep_parts(body, ttl), update_sample(self._db, key, size, ttl)
-        return Write(key, Record.create(deadline, body), ttl, ops)
+        ops = *large_values.keep_parts(body, ttl), run(self._db, update_sample, key, size, ttl)
+        return Write(Put(key, record.encode(), ttl=ttl), ops, (current.make_guard(record.step),))
+
+    def _update(self, key: str, prepare: Callable[[Current], Write | None]) -> bytes | None:
+        """Change an entry, and return its new value, or None if it does not exist. One thread of
+        this process at a time competes for it."""
+        context = self._start_call()
+        with context.take_turn(key):
+            while current := Current.parse(self._read(context.db, key)):
+                # A conflict returns the entry, so the second attempt is ahead of the winner's next
+                # one, which starts with a read.
+                for _ in range(2):
+                    if current is None or (write := prepare(current)) is None:
+                        break
+                    result = self._commit(context.db, [write], otherwise=[Get(key)])
+                    if result:
+                        return _get_total(result.found[key]) if result.found else write.value
+                    current = Current.parse(result.found.get(key))
+                context.back_off()
+        return None
 
     def _require_room(self, size: int) -> None:
         level = choose_atomic_level(size)
         if not space.has_room(self._db, level, size + OVERHEAD_BYTES):
             raise space.make_full_error(level, size)
 
-    @contextmanager
-    def _take_turn(self, key: str) -> Iterator[RecipeCallContext]:
-        """Let one thread of this process at a time compete for an entry."""
-        context = RecipeCallContext.without_waiting(self._db, "an entry of the cache", None)
-        with context.take_turn(key):
-            yield context
-
-    def _replace(self, db: Client, state: State, write: Write) -> bool:
-        unchanged = state.entry or Key(state.key).missing
-        return commit_once(db, write, [unchanged, self._generation.condition], state.revision)
+    def _start_call(self) -> RecipeCallContext:
+        return RecipeCallContext.without_waiting(self._db, "an entry of the cache", None)
 
 
-def _split_by_size(values: Mapping[str, bytes]) -> Iterator[dict[str, bytes]]:
-    """Yield what fits into one transaction. A large value is always alone."""
-    batch: dict[str, bytes] = {}
-    size = 0
-    for name, value in values.items():
-        if batch and (len(batch) == _KEYS_PER_WRITE or size + len(value) > _BYTES_PER_WRITE):
-            yield batch
-            batch, size = {}, 0
-        batch[name] = value
-        size += len(value)
-    if batch:
-        yield batch
-
-
-def _send_in_batches(send: Callable[[Sequence[T]], R], items: Sequence[T], count: int) -> list[R]:
-    """Send ``count`` items at a time, or fewer if a request or its response is too large."""
-    results, start = [], 0
-    while batch := items[start : start + count]:
-        try:
-            results.append(send(batch))
-            start += len(batch)
-        except InvalidRequest as error:
-            if len(batch) == 1 or isinstance(error, LaterFormat):
-                raise
-            count = len(batch) // 2
-    return results
+def _get_total(counter: Entry) -> bytes:
+    return Record.parse(counter.raw).get_body(counter.version)

@@ -11,14 +11,18 @@ the number of bytes that it stands for. That key expires and is deleted together
 from __future__ import annotations
 
 import logging
+from functools import partial
 from math import inf
 from time import monotonic
 from typing import Final
 
-from kvorum._toolkit import space
-from kvorum._toolkit.space import Level
-from kvorum.client import Client, Delete, Get, Put, TxnOp
-from kvorum.integrations.django.cache_entries import SIZES, get_size_key
+from kvorum._toolkit.layouts.cache import SIZES, get_size_key
+from kvorum._toolkit.shares import Share
+from kvorum._toolkit.space import OVERHEAD_BYTES, Level, plan_usage
+from kvorum.client import Delete, Get, Put, QuotaExceeded, TxnOp
+from kvorum.client.operations import transactions
+from kvorum.client.operations.kv import SessionWithOptions
+from kvorum.client.plan import Plan
 
 log: Final = logging.getLogger("kvorum.django")
 
@@ -31,11 +35,6 @@ _MAX_COUNTER_BYTES: Final = 1024
 """Up to this size, a value of ``add``, ``incr`` or ``touch`` may be a counter or a lock."""
 _SAMPLES_PER_QUOTA: Final = 1024
 """A full cache has about 256 entries in the sample, so the estimate is off by about 6%."""
-_ASSUMED_WRITERS: Final = 16
-"""How many processes may have written as much as this one since it has read the sample."""
-_MAX_AGE_SECONDS: Final = 10.0
-_MAX_AGE_WHEN_FULL_SECONDS: Final = 0.25
-"""How long an estimate is used to accept entries, and to refuse them."""
 _WARNING_INTERVAL_SECONDS: Final = 60.0
 
 
@@ -51,42 +50,43 @@ def get_weight(key: str, size: int, quota: float) -> int:
     return int(max(size, unit)) if draw < size / unit else 0
 
 
+def update_sample(view: SessionWithOptions, key: str, size: int, ttl: int | None) -> Plan[TxnOp]:
+    """Return the operation that must accompany each write of an entry."""
+    weight = get_weight(key, size + OVERHEAD_BYTES, (yield from plan_usage(view)).quota)
+    size_key = get_size_key(key)
+    return Put(size_key, str(weight), ttl=ttl) if weight else Delete(size_key)
+
+
+def _measure(view: SessionWithOptions, *, only_permanent: bool = False) -> Plan[int]:
+    sample = (yield from transactions.commit(view, (Get(prefix=SIZES),), (), ())).found.values()
+    return sum(int(one.raw) for one in sample if not (only_permanent and one.lease))
+
+
 class Budget:
-    """This process's estimate of the size of the current entries. Its threads share this without a
-    lock, because a lost update only makes the estimate slightly worse."""
+    """For each level, the share of the entries without a timeout, and that of all entries."""
 
     def __init__(self) -> None:
-        self._measured = self._permanent = self._written = 0
-        self._measured_at = self._warned_at = -inf
+        self._warned_at = -inf
+        permanent = partial(_measure, only_permanent=True)
+        self._shares = {
+            level: (Share(fraction * _PERMANENT_SHARE, permanent), Share(fraction, _measure))
+            for level, fraction in _SHARES.items()
+        }
 
-    def admits(self, db: Client, size: int, level: Level, *, expires: bool) -> bool:
-        """Return whether an entry fits into the cache's share, and if so, count it."""
-        size += space.OVERHEAD_BYTES
-        limit = _SHARES[level] * space.get_usage(db).quota
-        if self._is_outdated(size, limit):
-            self._measure(db)
-        if self._measured + self._written + size > limit:
-            return False
-        if not expires and self._permanent + self._written + size > limit * _PERMANENT_SHARE:
-            return False
-        self._written += size
-        return True
-
-    def _is_outdated(self, size: int, limit: float) -> bool:
-        age = monotonic() - self._measured_at
-        if self._measured + self._written * _ASSUMED_WRITERS + size <= limit:
-            return age > _MAX_AGE_SECONDS
-        return self._written > 0 or age > _MAX_AGE_WHEN_FULL_SECONDS
-
-    def _measure(self, db: Client) -> None:
-        self._written = 0
-        sample = db.commit(Get(prefix=SIZES)).found.values()
-        self._permanent = sum(int(one.raw) for one in sample if not one.lease)
-        self._measured, self._measured_at = sum(int(one.raw) for one in sample), monotonic()
+    def admit(
+        self, view: SessionWithOptions, size: int, level: Level, ttl: int | None
+    ) -> Plan[None]:
+        """Count a new entry. Raises QuotaExceeded if it does not fit."""
+        permanent, total = self._shares[level]
+        for share in (total,) if ttl else (permanent, total):
+            if not (yield from share.admit(view, size + OVERHEAD_BYTES)):
+                raise QuotaExceeded("the cache has used up its share of the store's quota")
 
     def forget(self) -> None:
         """Measure again before the next write, because entries were deleted."""
-        self._measured_at = -inf
+        for permanent, total in self._shares.values():
+            permanent.forget()
+            total.forget()
 
     def report_drop(self) -> None:
         if monotonic() - self._warned_at > _WARNING_INTERVAL_SECONDS:
@@ -97,10 +97,3 @@ class Budget:
                 " full. Use shorter timeouts, call cache.clear(), or run"
                 " `kvorumctl config set quota-backend-bytes`"
             )
-
-
-def update_sample(db: Client, key: str, size: int, ttl: int | None) -> TxnOp:
-    """Return the operation that must accompany each write of an entry."""
-    weight = get_weight(key, size + space.OVERHEAD_BYTES, space.get_usage(db).quota)
-    size_key = get_size_key(key)
-    return Put(size_key, str(weight), ttl=ttl) if weight else Delete(size_key)
