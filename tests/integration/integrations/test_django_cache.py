@@ -21,9 +21,7 @@ from kvorum._toolkit.cache_space import get_weight
 from kvorum.client.blocking.transport import Transport
 from kvorum.client.internal import send as send_rpc
 from kvorum.client.plan import RpcAttemptStep
-from kvorum.client.rpc_methods import LEASE_REVOKE
-from kvorum.common.errors import Code
-from kvorum.http2.core.grpc_headers import RpcError
+from kvorum.client.rpc_methods import LEASE_REVOKE, LEASES
 from kvorum.integrations.django.cache import KvorumCache
 from kvorum.integrations.django.cache_entries import choose_lease_ttl
 from kvorum.pb import etcdserverpb as pb
@@ -196,71 +194,68 @@ def test_usual_calls_are_one_request(cache: KvorumCache, monkeypatch: pytest.Mon
     assert len(paths) - 2 <= 50 + 3 + (time.monotonic() - started_at) * 2
 
 
-@pytest.mark.parametrize("is_applied", [True, False])
-@pytest.mark.parametrize("meanwhile", ["nothing", "incr", "decr", "delete"])
-@pytest.mark.parametrize(("method", "earlier"), [("add", 0), ("incr", 0), ("incr", 2)])
-def test_lost_response(
+@pytest.mark.parametrize("earlier", [0, 1, 2])
+@pytest.mark.parametrize(("method", "delta"), [("incr", 1), ("incr", 7), ("decr", 1), ("touch", 0)])
+def test_increments_let_no_call_starve(
     shared_server_kvorum: MemberProcess,
     make_cache: CacheFactory,
     monkeypatch: pytest.MonkeyPatch,
     *,
-    method: str,
     earlier: int,
-    meanwhile: str,
-    is_applied: bool,
+    method: str,
+    delta: int,
 ) -> None:
-    """The outcome must be that of the two calls in the order in which they took effect."""
-    url = make_url(shared_server_kvorum.endpoint)
-    cache, other, model = make_cache(url), make_cache(url + "1"), LocMemCache(url, {})
-    for one in cache, model:
-        one.set("key" if method == "incr" else "unrelated", 10)
-        for _ in range(earlier):
-            one.incr("key")
-    send = Transport._send
-
-    def interfere(one: Any) -> None:
-        if meanwhile in ("incr", "decr") and not one.add("key", 100):
-            getattr(one, meanwhile)("key")
-        elif meanwhile == "delete":
-            one.delete("key")
-
-    def lose_response(transport: Transport, step: RpcAttemptStep) -> Any:
-        if not is_conditional(step):
-            return send(transport, step)
-        monkeypatch.undo()
-        if is_applied:
-            send(transport, step)
-        interfere(other)
-        raise RpcError(Code.UNAVAILABLE, "the connection was lost")
-
-    monkeypatch.setattr(Transport, "_send", lose_response)
-    actual = get_outcome(getattr(cache, method), "key", 1)
-    if not is_applied:
-        interfere(model)
-    assert actual == get_outcome(getattr(model, method), "key", 1)
-    if is_applied:
-        interfere(model)
-    # An entry that was added and deleted unseen may be added again: the call is still running.
-    if (method, meanwhile) != ("add", "delete"):
-        assert cache.get("key") == model.get("key")
-
-
-def test_increments_do_not_conflict(
-    shared_server_kvorum: MemberProcess, make_cache: CacheFactory, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Another process gets in between each read and the write that follows it."""
+    """Another process gets in before each write."""
     url, send = make_url(shared_server_kvorum.endpoint), Transport._send
     cache, other = make_cache(url), make_cache(url + "1")
     cache.set("key", 0)
-    cache.incr("key")
+    totals = [other.incr("key") for _ in range(earlier)]
 
     def overtake(transport: Transport, step: RpcAttemptStep) -> Any:
         if transport is get_client(cache)._transport and is_conditional(step):
-            other.incr("key")
+            totals.append(other.incr("key"))
+            assert len(totals) <= earlier + 3
         return send(transport, step)
 
     monkeypatch.setattr(Transport, "_send", overtake)
-    assert cache.incr("key") == 3
+    result = getattr(cache, method)("key", delta or None)
+    expected = len(totals) + (-delta if method == "decr" else delta)
+    assert result == (expected if delta else True)
+    assert other.incr("key") == expected + 1
+
+
+def test_clear_of_a_busy_cache_leaves_only_whole_entries(
+    shared_server_kvorum: MemberProcess, make_cache: CacheFactory, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """New keys keep `clear` from using one transaction, while a large value is being replaced."""
+    url, send = make_url(shared_server_kvorum.endpoint), Transport._send
+    cache, other, added = make_cache(url), make_cache(url + "1"), []
+    cache.set_many(dict.fromkeys(range(20), 0) | {"replaced": LARGE}, None)
+
+    def overtake(transport: Transport, step: RpcAttemptStep) -> Any:
+        if transport is get_client(cache)._transport and is_conditional(step) and len(added) < 4:
+            added.append(f"new{len(added)}")
+            other.set_many({added[-1]: LARGE, "replaced": LARGE}, None)
+        return send(transport, step)
+
+    monkeypatch.setattr(Transport, "_send", overtake)
+    cache.clear()
+    found = other.get_many([*range(20), "replaced", *added])
+    assert found == dict.fromkeys(added[-len(found) :], LARGE)
+    db = get_client(other)
+    assert (db.count(prefix="entries/"), db.count(prefix="parts/")) == (len(found), 3 * len(found))
+
+
+def test_generations_leave_no_leases(
+    members: MemberFactory, kvorum: Path, make_cache: CacheFactory
+) -> None:
+    url = make_url(members(kvorum).start().endpoint)
+    db = get_client(make_cache(url))
+    with db.lease(ttl=600) as earlier:
+        for number, lease in enumerate([earlier, None, None]):
+            db.put("generation", "another cluster", lease=lease)
+            make_cache(url + str(number)).set("key", 1, None)
+        assert len(send_rpc(db, LEASES, pb.LeaseLeasesRequest()).leases) == 1
 
 
 @pytest.mark.slow

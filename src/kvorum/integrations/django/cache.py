@@ -166,7 +166,8 @@ class KvorumCache(BaseCache):
         return self._store.touch(name, self._get_deadline(timeout))
 
     def delete(self, key: Any, version: int | None = None) -> bool:
-        """Delete the key, and return whether it existed."""
+        """Delete the key, and return whether it existed. If a response is lost while another
+        process deletes the same key, both calls can return True."""
         return self._store.delete(self.make_and_validate_key(key, version))
 
     def delete_many(self, keys: Iterable[Any], version: int | None = None) -> None:
@@ -174,7 +175,8 @@ class KvorumCache(BaseCache):
         self._store.delete_many([self.make_and_validate_key(key, version) for key in keys])
 
     def clear(self) -> None:
-        """Delete all entries with this cache's ``KEY_PREFIX``."""
+        """Delete all entries with this cache's ``KEY_PREFIX``, except perhaps those that are added
+        during the call."""
         self._store.clear()
 
     def _run_queued(
