@@ -78,4 +78,5 @@ class Generation:
         deletes = Delete(start=start, end=end), *delete_dependents(start, end)
         ops = *deletes, Put(GENERATION, self._cluster, lease=lease)
         when = GENERATION.mod_revision < (old.mod_revision if old else 0) + 1, FORMAT_KEY.missing
-        yield from transactions.commit(view, ops, when, (), method=RETRYABLE_TXN)
+        with suppress(LeaseLost):  # the writer's condition fails, and it tries again
+            yield from transactions.commit(view, ops, when, (), method=RETRYABLE_TXN)

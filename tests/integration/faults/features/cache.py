@@ -221,7 +221,7 @@ class Cache(Feature):
     )
     finally_ = (other.get_many(), other.list_strays(), other.clear())
     classes = (KvorumCache,)
-    covered = {f"a{name}": name for name in METHODS}  # noqa: RUF012
+    covered = {f"a{name}": name for name in METHODS}
     bugs = (
         Bug(
             "a write ignores the fence",
