@@ -18,10 +18,13 @@ from django.core.exceptions import ImproperlyConfigured
 
 from kvorum import Client, InvalidRequest, OutcomeUnknown, Unavailable
 from kvorum._toolkit.cache_space import get_weight
+from kvorum.client.blocking.connection import Connection
 from kvorum.client.blocking.transport import Transport
 from kvorum.client.internal import send as send_rpc
 from kvorum.client.plan import RpcAttemptStep
 from kvorum.client.rpc_methods import LEASE_REVOKE, LEASES
+from kvorum.common.errors import Code
+from kvorum.http2.core.grpc_headers import RpcError
 from kvorum.integrations.django.cache import KvorumCache
 from kvorum.integrations.django.cache_entries import choose_lease_ttl
 from kvorum.pb import etcdserverpb as pb
@@ -256,6 +259,38 @@ def test_generations_leave_no_leases(
             db.put("generation", "another cluster", lease=lease)
             make_cache(url + str(number)).set("key", 1, None)
         assert len(send_rpc(db, LEASES, pb.LeaseLeasesRequest()).leases) == 1
+
+
+def test_lost_increment_is_found_while_others_keep_counting(
+    shared_server_kvorum: MemberProcess, make_cache: CacheFactory, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The history arrives together with a newer change."""
+    url, call = make_url(shared_server_kvorum.endpoint), Connection.call
+    cache, other, receive = make_cache(url), make_cache(url + "1"), Connection._receive
+    cache.set("key", 0)
+    cache.incr("key")
+
+    def lose_response(connection: Connection, step: RpcAttemptStep) -> bytes:
+        response = call(connection, step)
+        if is_conditional(step):
+            monkeypatch.setattr(Connection, "call", watch_slowly)
+            raise RpcError(Code.UNAVAILABLE, "the connection was lost")
+        return response
+
+    def watch_slowly(connection: Connection, step: RpcAttemptStep) -> bytes:
+        if step.path.endswith("Watch"):
+            monkeypatch.setattr(Connection, "_receive", receive_all)
+        return call(connection, step)
+
+    def receive_all(connection: Connection, deadline: float) -> None:
+        monkeypatch.undo()
+        for _ in range(5):
+            other.incr("key")
+        receive(connection, deadline)
+
+    monkeypatch.setattr(Connection, "call", lose_response)
+    assert cache.incr("key") == 2
+    assert cache.get("key") == 2 + 5
 
 
 @pytest.mark.slow
