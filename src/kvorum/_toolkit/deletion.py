@@ -6,9 +6,9 @@ So it can be repeated, and it needs no put, which a full store would refuse.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from itertools import groupby
-from typing import Final
+from typing import Final, TypeAlias
 
 from kvorum._toolkit.once import HistoryLost
 from kvorum.client.errors import Error, OutcomeUnknown, Unavailable, convert_error
@@ -27,22 +27,27 @@ _MAX_ATTEMPTS: Final = 3
 """To delete everything in one transaction, while others keep creating keys among these."""
 _PAGE_KEYS: Final = 1000
 
+Dependents: TypeAlias = Callable[[str, str], Sequence[Delete]]
+"""Deletes what belongs to the keys from a start up to an end, such as their parts."""
+
 
 def plan_deletion(
     view: SessionWithOptions,
     deletes: Sequence[Delete],
     when: Sequence[TxnGuard] = (),
     reads: Sequence[Get] = (),
+    dependents: Dependents = lambda start, end: (),
 ) -> Plan[CommitResult]:
     """Delete keys, and return what ``reads`` have found just before. The result is false if a
-    condition in ``when`` is, which must then stay false, and must not be about these keys.
+    condition in ``when`` is, which must then stay false, and must not be about these keys. A key's
+    ``dependents`` are deleted in the same transaction as the key, whenever they were created.
 
     This is one transaction, unless others create keys among these in the meantime. Any error except
     OutcomeUnknown means that nothing was deleted, or will be.
     """
     first_key = _to_bounds(deletes[0])[0]
     probe = reads or (Scan("", 1, start=first_key, end=f"{first_key}\0"),)
-    ops: tuple[TxnOp, ...] = (*reads, *deletes)
+    ops: tuple[TxnOp, ...] = (*reads, *_add_dependents(deletes, dependents))
     failure = None
     for _ in range(_MAX_ATTEMPTS):
         if not (state := (yield from transactions.commit(view, tuple(probe), when, probe))):
@@ -65,7 +70,7 @@ def plan_deletion(
             return result if result.deleted else state  # an earlier request may have done it
         may_have_acted = True
         for one in deletes:
-            if not (yield from _delete_in_pages(view, one, state.revision, when)):
+            if not (yield from _delete_in_pages(view, one, state.revision, when, dependents)):
                 raise HistoryLost("a condition has changed while keys were being deleted")
     except HistoryLost:
         raise
@@ -81,7 +86,11 @@ def _commit_repeatedly(
 
 
 def _delete_in_pages(
-    view: SessionWithOptions, delete: Delete, revision: int, when: Sequence[TxnGuard]
+    view: SessionWithOptions,
+    delete: Delete,
+    revision: int,
+    when: Sequence[TxnGuard],
+    dependents: Dependents,
 ) -> Plan[bool]:
     """Delete the keys that were created by ``revision``. Return False if ``when`` is."""
     (start, end), limit = _to_bounds(delete), _PAGE_KEYS
@@ -91,25 +100,35 @@ def _delete_in_pages(
         if not page.found:
             return page.succeeded
         entries = list(page.found.values())
-        if (yield from _delete_old_runs(view, entries, revision, when)):
+        if (yield from _delete_old_runs(view, entries, revision, when, dependents)):
             start, limit = f"{entries[-1].key}\0", min(2 * limit, _PAGE_KEYS)
         else:
             limit = max(len(entries) // 4, 1)  # a narrower range gets fewer new keys
 
 
 def _delete_old_runs(
-    view: SessionWithOptions, entries: list[Entry], revision: int, when: Sequence[TxnGuard]
+    view: SessionWithOptions,
+    entries: list[Entry],
+    revision: int,
+    when: Sequence[TxnGuard],
+    dependents: Dependents,
 ) -> Plan[bool]:
     """Delete the ranges between the newer keys. Return False if one of them has got a new key."""
     groups = groupby(entries, lambda entry: entry.create_revision <= revision)
     runs = (list(run) for is_old, run in groups if is_old)
     deletes = (Delete(start=run[0].key, end=f"{run[-1].key}\0") for run in runs)
-    for batch in (batches := Batches(deletes, other_ops=len(when))):
+    ops_per_item = 1 + len(dependents(entries[0].key, entries[-1].key))
+    for batch in (batches := Batches(deletes, ops_per_item=ops_per_item, other_ops=len(when))):
         with batches.shrink_if_refused(batch):
             conditions = [*when, *(_were_created_by(one, revision) for one in batch)]
-            if not (yield from _commit_repeatedly(view, batch, conditions)):
+            ops = _add_dependents(batch, dependents)
+            if not (yield from _commit_repeatedly(view, ops, conditions)):
                 return False
     return True
+
+
+def _add_dependents(deletes: Sequence[Delete], dependents: Dependents) -> list[Delete]:
+    return [op for one in deletes for op in (one, *dependents(*_to_bounds(one)))]
 
 
 def _were_created_by(delete: Delete, revision: int) -> Condition:

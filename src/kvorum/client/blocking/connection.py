@@ -164,7 +164,7 @@ class Connection:
         code, text = status[0]
         if code or not messages:
             raise RpcError(code or Code.INTERNAL, text, unprocessed=rpc.unprocessed)
-        return messages[-1]
+        return messages[: step.response_count][-1]  # a stream may have sent more by now
 
     def _start_pipelined(self, call: PipelinedCall, step: RpcAttemptStep) -> None:
         if call.response is None and self._core.peer_max_streams > 1:

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from kvorum.client.errors import (
     RESTORED_MESSAGE,
+    AccessDenied,
     Compacted,
     InvalidRequest,
     LeaseLost,
@@ -251,16 +252,18 @@ def call_with_shared_leases(
     one."""
     view = view.share_timeout()
     for is_last in (False, True):
-        for ttl, put in puts:
-            timeout = view.get_request_timeout()
-            put.lease = yield from view.leases.get_or_grant(ttl, timeout, view.deadline)
         try:
+            for ttl, put in puts:
+                put.lease = yield from view.leases.get_or_grant(ttl, view.call)
             return (yield from view.call(method, request))
         except LeaseLost:
             if is_last:
                 raise
             for ttl, _ in puts:
                 view.leases.discard(ttl)
+        except AccessDenied:
+            if is_last or not view.leases.stop_sharing(ttl for ttl, _ in puts):
+                raise
     raise AssertionError("not reached")
 
 
