@@ -1,8 +1,7 @@
 """How a recipe tells `kvorum._toolkit.survey` what its keys are, because their names prove nothing.
 
 A description is a JSON object in a value that no release reads for its work, and is written with a
-request that the recipe sends anyway. Keys without one, such as those of earlier releases, work just
-the same.
+request that the recipe sends anyway.
 
 The value is that of a key on the process's lease, or of a queue's fence, which a producer rewrites
 only if the description is missing. A lock's value, the process's host and ID, serves as its
@@ -75,8 +74,7 @@ def describe_process(kind: Kind, capacity: int = 0) -> bytes:
 
 
 def make_about_put(name: str, lease: Lease, kind: Kind, capacity: int) -> Put:
-    """Describe a process whose own key has a value that is in use. This key is directly below the
-    recipe's name, because e0af096e takes every key in ``workers/`` for a worker."""
+    """Describe a process whose own key has a value that is in use."""
     return Put(f"{name}/{lease.id:x}{ABOUT_SUFFIX}", describe_process(kind, capacity), lease=lease)
 
 

@@ -12,8 +12,8 @@ from unittest.mock import patch
 import pytest
 from celery import Celery, chord
 
-from kvorum import Client, OutcomeUnknown, Put, Unavailable
-from kvorum._toolkit.blocking.call_context import RecipeCallContext
+from kvorum import Client, OutcomeUnknown, Put
+from kvorum.client.operations import transactions
 from kvorum.integrations.celery import configure
 from kvorum.integrations.celery.backend.chords import Chord
 from kvorum.integrations.celery.store import get_shared_client
@@ -91,30 +91,25 @@ def test_message_is_written_once_if_its_response_is_lost(
     make_site: SiteFactory, arrives: bool, outages: int
 ) -> None:
     """A second write would run the task again if a worker had taken it in the meantime."""
-    site, commit, failures = make_site(), Client.commit, [OutcomeUnknown("no response")]
+    site, commit = make_site(), transactions.commit
+    site.app.send_task("tasks.work", (0, "first"))
+    # If the sender cannot find out what has happened, kombu calls it again on a new channel.
+    failures = ["queues/celery/", *["queues/fence"] * outages]
 
-    def lose_response(db: Client, *ops: Any, **options: Any) -> object:
-        if failures and ops and isinstance(ops[0], Put) and str(ops[0].key).startswith("queues/"):
-            if arrives:
-                commit(db, *ops, **options)
-            raise failures.pop()
-        return commit(db, *ops, **options)
+    def lose_response(view: Any, ops: Any, *arguments: Any, **options: Any) -> Any:
+        plan = commit(view, ops, *arguments, **options)
+        key = str(ops[0].key) if ops and isinstance(ops[0], Put) else ""
+        if not (prefix := next((one for one in failures if key.startswith(one)), None)):
+            return (yield from plan)
+        failures.remove(prefix)
+        if arrives:
+            yield from plan
+        raise OutcomeUnknown("no response")
 
-    # If the sender cannot find out what has happened, Celery calls it again.
-    search, down = RecipeCallContext.fence_and_read_history, [Unavailable("down")] * outages
-
-    def search_later(*arguments: Any) -> object:
-        if down:
-            raise down.pop()
-        return search(*arguments)
-
-    with (
-        patch.object(Client, "commit", lose_response),
-        patch.object(RecipeCallContext, "fence_and_read_history", search_later),
-    ):
+    with patch.object(transactions, "commit", lose_response):
         site.app.send_task("tasks.work", (0, "once"))
-    assert not failures + down
-    assert [entry.version for entry in site.db.range(prefix="bodies/")] == [1]
+    assert not failures
+    assert [entry.version for entry in site.db.range(prefix="bodies/")] == [1, 1]
 
 
 def test_part_of_a_chord_that_runs_twice_counts_once(make_site: SiteFactory) -> None:

@@ -11,8 +11,9 @@ import pytest
 
 from kvorum import Client, Key, LeaseLost, OutcomeUnknown, Put, QuotaExceeded, Unavailable
 from kvorum._toolkit.large_values import MAX_SMALL_BYTES, read
+from kvorum._toolkit.lowlevel import run
 from kvorum._toolkit.space import OVERHEAD_BYTES
-from kvorum._toolkit.task_queue.backlog import add_up, measure
+from kvorum._toolkit.task_queue.backlog import add_up, plan_measurement
 from kvorum._toolkit.task_queue.messages import Broadcast, Message
 from kvorum._toolkit.task_queue.publisher import Publisher
 from kvorum._toolkit.task_queue.tickets import Ticket
@@ -58,7 +59,7 @@ def test_messages_and_operations_take_effect_once_despite_lost_responses(
             body = b"%d " % number + bytes(MAX_SMALL_BYTES if number % 7 == 0 else 0)
             message = Broadcast("topic", str(number), body) if number % 5 else Message("q", body)
             while True:
-                with suppress(Unavailable):  # which promises that nothing was written
+                with suppress(Unavailable, OutcomeUnknown):  # neither lets a retry double it
                     ops = [Put("count", "")]
                     assert publisher.publish([message], is_accepted_work=is_accepted_work, ops=ops)
                     break
@@ -67,7 +68,7 @@ def test_messages_and_operations_take_effect_once_despite_lost_responses(
         with suppress(LeaseLost):
             run_plan(db, plan)
     entries = [db.get(Ticket.parse(one.key).body_key) for one in db.range(prefix="queues/q")]
-    entries += db.range(prefix="broadcasts/")
+    entries += db.range(prefix="broadcasts/topic")
     assert sorted(read(db, entry) for entry in entries) == sorted(sent)
     assert db.get("count").version == len(sent)
 
@@ -86,10 +87,10 @@ def test_backlog_limits_new_work_but_not_accepted_work(small_db: Client) -> None
     messages = [Message("q", bytes(size)) for size in [500_000] * 5 + [10] * 200 + [100_000] * 99]
     with pytest.raises(QuotaExceeded, match="a third of its quota"):
         all(publisher.publish([one], is_accepted_work=False) for one in messages)
-    assert 0.33 < measure(small_db) / QUOTA <= 0.35
+    assert 0.33 < run(small_db, plan_measurement) / QUOTA <= 0.35
     for _ in range(10):
         assert publisher.publish([Message("q", bytes(400_000))], is_accepted_work=True)
-    assert measure(small_db) / QUOTA > 0.55
+    assert run(small_db, plan_measurement) / QUOTA > 0.55
 
 
 def test_message_that_would_pass_the_limit_writes_nothing(small_db: Client) -> None:

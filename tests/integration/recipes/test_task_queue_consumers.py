@@ -13,11 +13,13 @@ import pytest
 
 from kvorum import AsyncClient, Client, Put
 from kvorum._toolkit.large_values import MAX_SMALL_BYTES
+from kvorum._toolkit.layouts.task_queues import list_waiting_prefixes
 from kvorum._toolkit.space import Usage
 from kvorum._toolkit.task_queue import claim_gate, preview, sweeper, tickets, waiting
 from kvorum._toolkit.task_queue.holdings import Holdings, Outcome
 from kvorum._toolkit.task_queue.purge import purge
 from kvorum._toolkit.task_queue.tickets import Ticket, get_due_time
+from kvorum.client.plan import Plan
 from tests.harness.async_runner import async_test
 from tests.harness.member_process import MemberProcess
 from tests.harness.polling import HANG_SECONDS, LONG_TTL
@@ -96,7 +98,7 @@ class RandomRun:
                 if worker.may_start(name):
                     self._finished.add(name)
                 worker.end(name, Outcome.DONE if worker.may_start(name) else Outcome.NOT_STARTED)
-        prefixes = [prefix for one in QUEUES for prefix in tickets.list_waiting_prefixes(one)]
+        prefixes = [prefix for one in QUEUES for prefix in list_waiting_prefixes(one)]
         return self._site.is_empty() and not self._site.count(*prefixes)
 
     async def __call__(self, step_count: int) -> None:
@@ -339,12 +341,13 @@ async def test_claims_stop_while_space_is_short_unless_the_backlog_fills_it(
     async with site:
         used, readings = 860_000, []
 
-        async def get_usage(_: object) -> Usage:
+        def plan_usage(_: object) -> Plan[Usage]:
+            yield from ()
             readings.append(used)
             return Usage(used, 1_000_000, 0)
 
-        monkeypatch.setattr(claim_gate, "get_usage_async", get_usage)
-        monkeypatch.setattr(claim_gate, "SPACE_RETRY_SECONDS", 0.01)
+        monkeypatch.setattr(claim_gate, "plan_usage", plan_usage)
+        monkeypatch.setattr(claim_gate, "_MIN_VALID_SECONDS", 0.01)
         worker = await site.start_worker()
         for name in ("freed", "backlog"):
             used = 860_000

@@ -1,4 +1,4 @@
-"""Surveys the queues of Celery's broker. `kvorum._toolkit.task_queue` lists their keys."""
+"""Surveys the queues of Celery's broker."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ from typing import Final
 from urllib.parse import unquote_to_bytes
 
 from kvorum._toolkit.descriptions import Kind
+from kvorum._toolkit.layouts import task_queues as layout
 from kvorum._toolkit.survey.keys import (
     MAX_KEY_BYTES,
     StoreKeys,
@@ -19,18 +20,11 @@ from kvorum._toolkit.survey.keys import (
     read_description,
 )
 from kvorum._toolkit.survey.queue_reports import Moment, QueueReport, Survey
-from kvorum._toolkit.task_queue.failures import FAILURES_PREFIX
-from kvorum._toolkit.task_queue.tickets import (
-    DELAYED_PREFIX,
-    FRESH_SUFFIX,
-    SENT_DIGITS,
-    Ticket,
-    get_due_time,
-)
+from kvorum._toolkit.task_queue.tickets import FRESH_SUFFIX, SENT_DIGITS, Ticket, get_due_time
 from kvorum.client.namespace import key_to_bytes, key_to_str
 from kvorum.pb import insightpb as pb
 
-_SOURCES: Final = (b"bindings/", b"claims/", FAILURES_PREFIX.encode(), b"queues/", b"state/")
+_SOURCES: Final = (layout.BINDINGS, layout.CLAIMS, layout.FAILURES, layout.QUEUES, layout.STATE)
 """The messages and the results are not among them."""
 _FRESH: Final = FRESH_SUFFIX.encode()
 
@@ -51,10 +45,7 @@ def survey(store: StoreKeys, prefix: bytes) -> Survey:
     census.add_delayed_tickets()
     census.add_failures()
     workers = census.add_workers()
-    # Workers of earlier releases have no description, and do not count their failures.
-    has_failures = all(worker.name or worker.gone for worker in workers)
-    queues = list(census.iter_reports(has_failures=has_failures))
-    return Survey([prefix + source for source in _SOURCES], queues, workers)
+    return Survey([*map(census.locate, _SOURCES)], list(census.iter_reports()), workers)
 
 
 class _Census:
@@ -66,18 +57,21 @@ class _Census:
         self._now = time.time()
         self._tallies = defaultdict[str, _Tally](_Tally)
 
-    def _iter_names(self, prefix: bytes) -> Iterator[str]:
+    def locate(self, prefix: str) -> bytes:
+        return self._prefix + prefix.encode()
+
+    def _iter_names(self, prefix: str) -> Iterator[str]:
         """Yield keys as the recipe knows them, without the application's prefix."""
-        for key in iter_keys(self._store, self._prefix + prefix):
+        for key in iter_keys(self._store, self.locate(prefix)):
             yield key_to_str(key.removeprefix(self._prefix))
 
     def add_declared_queues(self) -> None:
-        """The broker's ``bindings/EXCHANGE/QUEUE/PATTERN`` also name those that are empty."""
-        for key in self._iter_names(b"bindings/"):
-            self._tallies.setdefault(key.split("/")[2], _Tally())
+        """The bindings also name those that are empty."""
+        for key in self._iter_names(layout.BINDINGS):
+            self._tallies.setdefault(layout.get_bound_queue(key), _Tally())
 
     def add_queued_tickets(self) -> None:
-        queues = self._prefix + b"queues/"
+        queues = self.locate(layout.QUEUES)
         for name in iter_directories(self._store, queues):
             prefix = queues + name + b"/"
             for page in self._store.iter_pages(prefix):
@@ -95,7 +89,7 @@ class _Census:
             self._add_unclaimed(Ticket.parse(key_to_str(key)), 0)
 
     def add_delayed_tickets(self) -> None:
-        for key in self._iter_names(DELAYED_PREFIX.encode()):
+        for key in self._iter_names(layout.DELAYED):
             self._add_unclaimed(Ticket.parse(key), get_due_time(key))
 
     def _add_unclaimed(self, ticket: Ticket, due: float, *, count: int = 1) -> None:
@@ -107,14 +101,14 @@ class _Census:
             tally.waiting_since = min(tally.waiting_since, max(due, ticket.sent))
 
     def add_failures(self) -> None:
-        prefix = self._prefix + FAILURES_PREFIX.encode()
+        prefix = self.locate(layout.FAILURES)
         for entry in self._store.list_leased(prefix):
             queue = key_to_str(entry.key.removeprefix(prefix).partition(b"/")[0])
             self._tallies[queue].failed += int(entry.value)
 
     def add_workers(self) -> list[pb.Worker]:
         """Count the claims. A worker that has lost a lease has several sessions on its new one."""
-        alive, claims = self._prefix + b"state/alive/", self._prefix + b"claims/"
+        alive, claims = self.locate(layout.ALIVE.prefix), self.locate(layout.CLAIMS)
         workers: dict[int, pb.Worker] = {}
         sessions: dict[bytes, pb.Worker] = {}
         for entry in self._store.list_leased(alive):
@@ -137,7 +131,9 @@ class _Census:
 
     def _add_claims(self, session: bytes, worker: pb.Worker) -> None:
         holdings = {holding.queue: holding for holding in worker.holds}
-        for ticket in map(Ticket.parse, self._iter_names(b"claims/%b/" % session)):
+        for ticket in map(
+            Ticket.parse, self._iter_names(layout.get_claims_prefix(session.decode()))
+        ):
             if (name := _unescape(ticket.base_queue)) not in holdings:
                 holdings[name] = worker.holds.add(queue=name)
             is_delayed = ticket.eta > self._now
@@ -148,7 +144,7 @@ class _Census:
             else:
                 self._tallies[ticket.base_queue].taken += 1
 
-    def iter_reports(self, *, has_failures: bool) -> Iterator[QueueReport]:
+    def iter_reports(self) -> Iterator[QueueReport]:
         for name, tally in self._tallies.items():
             queue = pb.Queue(
                 kind=pb.Queue.CELERY,
@@ -157,7 +153,7 @@ class _Census:
                 waiting=tally.waiting,
                 taken=tally.taken,
                 delayed=tally.delayed,
-                failed=tally.failed if has_failures else None,
+                failed=tally.failed,
             )
             yield QueueReport(queue, [Moment(0, tally.waiting_since)] if tally.waiting else [])
 

@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
-import asyncio
-from functools import partial
 from time import monotonic
 from typing import Final
 
-from kvorum._toolkit.space import Level, get_usage_async
+from kvorum._toolkit.layouts.task_queues import BODIES
+from kvorum._toolkit.space import Level, plan_usage
 from kvorum._toolkit.task_queue.backlog import get_stored_size
-from kvorum._toolkit.task_queue.session import SPACE_RETRY_SECONDS, Session, log
+from kvorum._toolkit.task_queue.session import Session
+from kvorum.client import QuotaExceeded
 
+_MIN_VALID_SECONDS: Final = 1.0
 _PAUSE_FACTOR: Final = 10
 """A count of the backlog is valid for this many times as long as it took."""
 
@@ -25,31 +26,29 @@ class ClaimGate:
         self._counted_until = 0.0
 
     async def wait_for_space(self) -> None:
-        if await self._may_claim():
-            return
-        log.warning(
-            "This worker takes no more tasks until less than %.0f%% of the store's quota is in use."
-            " Let results expire sooner, or run `kvorumctl config set quota-backend-bytes`",
-            Level.CLAIMS * 100,
-        )
-        while not await self._may_claim():  # noqa: ASYNC110
-            await asyncio.sleep(SPACE_RETRY_SECONDS)
-        log.warning("The store has space again, so this worker takes tasks")
+        await self._session.context.retry_while_unavailable(self._check, QuotaExceeded)
+
+    async def _check(self) -> None:
+        if not await self._may_claim():
+            raise QuotaExceeded(
+                f"this worker takes no more tasks until less than {Level.CLAIMS.value:.0%} of the"
+                " quota is in use. Let results expire sooner, or run"
+                " `kvorumctl config set quota-backend-bytes`"
+            )
 
     async def _may_claim(self) -> bool:
-        context = self._session.context
-        usage = await context.retry_while_unavailable(partial(get_usage_async, context.db))
+        usage = await self._session.context.run(plan_usage)
         if (excess := -usage.get_room(Level.CLAIMS)) <= 0:
             return True
         if (started_at := monotonic()) >= self._counted_until:
             self._is_full_of_backlog = await self._has_backlog_of(excess)
             seconds = _PAUSE_FACTOR * (monotonic() - started_at)
-            self._counted_until = monotonic() + max(seconds, SPACE_RETRY_SECONDS)
+            self._counted_until = monotonic() + max(seconds, _MIN_VALID_SECONDS)
         return self._is_full_of_backlog
 
     async def _has_backlog_of(self, size: float) -> bool:
         """Return whether the unfinished messages take at least this many bytes."""
-        async for body in self._session.scan("bodies/"):
+        async for body in self._session.scan(BODIES):
             size -= get_stored_size(body.key)
             if size <= 0:
                 return True

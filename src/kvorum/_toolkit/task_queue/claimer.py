@@ -6,24 +6,26 @@ import asyncio
 from collections import defaultdict
 from collections.abc import Callable, Sequence
 from functools import partial
-from itertools import accumulate
 from typing import Final
 
 from kvorum._toolkit.aio.waiting_line import WaitingLine
-from kvorum._toolkit.large_values import is_head, read_async
+from kvorum._toolkit.large_values import read_async
+from kvorum._toolkit.layouts.task_queues import LINE_FENCE, WAITING
+from kvorum._toolkit.lowlevel import Batches, get_view
+from kvorum._toolkit.once import Fence, Once
 from kvorum._toolkit.task_queue.claim_gate import ClaimGate
 from kvorum._toolkit.task_queue.holdings import Claim, HeldMessage, Holdings, Outcome
 from kvorum._toolkit.task_queue.lookout import Lookout
 from kvorum._toolkit.task_queue.preview import PREVIEW_SIZE, Preview
 from kvorum._toolkit.task_queue.session import Session
-from kvorum._toolkit.task_queue.tickets import MAX_MOVES, Ticket, make_batches
+from kvorum._toolkit.task_queue.tickets import Ticket
 from kvorum._toolkit.task_queue.waiting import MAX_CLAIMS, View, Waiter, list_tickets, scan_queue
-from kvorum.client import CommitResult, Delete, Entry, Get, Put, TxnOp
+from kvorum.client import CommitResult, Delete, Entry, Get, LeaseLost, Put, TxnOp
 from kvorum.client.txn_ops import Scan
 
 Deliver = Callable[[HeldMessage, bytes], None]
 
-_MAX_CLAIM_BYTES: Final = 1 << 20
+_LINE_FENCE: Final = Fence(LINE_FENCE)
 _MAX_SCAN: Final = 8 * MAX_CLAIMS
 _MAX_QUEUES_WITHOUT_LOOKOUT: Final = 4
 """The lookout receives the changes of all queues, so it must replace many watches to pay off."""
@@ -31,10 +33,8 @@ _MAX_QUEUES_WITHOUT_LOOKOUT: Final = 4
 
 def choose_batch(entries: Sequence[Entry], room: float) -> dict[Ticket, Entry]:
     """Return the first tickets whose messages fit into the room, and into one response."""
-    tickets = [Ticket.parse(entry.key) for entry in entries]
-    totals = accumulate(ticket.size for ticket in tickets)
-    fitting = max(1, sum(total <= _MAX_CLAIM_BYTES for total in totals))
-    return dict(zip(tickets[: int(min(fitting, room))], entries, strict=False))
+    tickets = (Ticket.parse(entry.key) for entry in entries[: int(min(len(entries), room))])
+    return dict(zip(Batches(tickets, size_of=lambda one: one.size).take(), entries, strict=False))
 
 
 class Claimer:
@@ -53,8 +53,6 @@ class Claimer:
         self._wanting_turn: set[str] = set()
         self._claiming: str | None = None
         """The queue whose task must not be canceled, because a claim would be left behind."""
-        self.places: dict[str, str] = {}
-        """This consumer's key in the line of each queue."""
         self._line_lengths: dict[str, int] = {}
         self._previews = defaultdict[str, Preview](Preview)
 
@@ -76,11 +74,12 @@ class Claimer:
     async def leave_lines(self) -> None:
         """Leave the lines in which this consumer delays others. If it is full, it still stays in
         those of empty queues, or each message would cost two requests for each of them."""
-        queues = self.places.keys() - self._queues
+        queues = self._session.places.keys() - self._queues
         if self._holdings.room <= 0:
-            queues |= self.places.keys() & self._wanting_turn
-        for keys in make_batches([self.places.pop(queue) for queue in queues], MAX_MOVES):
-            await self._session.commit(*map(Delete, keys))
+            queues |= self._session.places.keys() & self._wanting_turn
+        await self._session.commit_each(
+            [Delete(self._session.places.pop(queue)) for queue in queues]
+        )
 
     async def _consume(self, queue: str) -> None:
         waiter = Waiter(self._session, self._lookout, queue)
@@ -100,7 +99,7 @@ class Claimer:
                 await self._holdings.wait_for_room()
                 self._wanting_turn.discard(queue)
                 if not (tickets := self._previews[queue].take()):
-                    if view is None or queue not in self.places:
+                    if view is None or queue not in self._session.places:
                         view = await self._claim_and_look(queue, [])
                     tickets = view.list_own_tickets() if view else []
                 if tickets:
@@ -112,31 +111,35 @@ class Claimer:
             self._wanting_turn.discard(queue)
 
     def _leave_lines_if_full(self) -> None:
-        if self._holdings.room <= 0 and not self._wanting_turn.isdisjoint(self.places):
+        if self._holdings.room <= 0 and not self._wanting_turn.isdisjoint(self._session.places):
             self._holdings.has_changed.set()
 
     async def _claim_and_look(self, queue: str, entries: Sequence[Entry]) -> View | None:
         """Claim some of these tickets, and then go to the end of the line, if there is room for
         more. Return None if there is not, or if another consumer was faster."""
-        session, line = self._session, WaitingLine(f"waiting/{queue}/", watched=1)
+        session, line = self._session, WaitingLine(f"{WAITING}{queue}/", watched=1)
         room = max(self._holdings.room, 0)
         batch = choose_batch(entries, room)
-        old = self.places.pop(queue, None)
+        old = self._session.places.pop(queue, None)
         if len(batch) >= room:
             own = None
         elif batch or old is None:
-            # A ticket from a watch is newer than any response, and than the others in the line.
-            revision = max([session.revision, *(entry.mod_revision for entry in batch.values())])
-            own = line.make_key(revision, session.lease)
+            own = line.make_key(
+                get_view(session.context.db).session.timeline.revision, session.lease
+            )
         else:
             own = old
         looks, preview = self._choose_looks(queue, line, own), self._previews[queue]
         self._claiming = queue
-        result = await self._claim(batch, self._change_place(old, own), looks)
+        async with session.claim_lock:
+            if batch or old is not None or own is None:
+                result = await self._claim(batch, self._change_place(old, own), looks)
+            else:
+                result = await self._join(own, looks)
+            if key := (old if result is None else own):
+                self._session.places[queue] = key
         self._claiming = None
-        if own is not None:
-            self.places[queue] = own
-        if not result:
+        if not (result and result.counts):  # the looks are lost together with a response
             preview.pause()
             return None
         if own is None:
@@ -163,10 +166,19 @@ class Claimer:
             ops.append(Put(new, "", lease=self._session.lease))
         return ops
 
+    async def _join(self, own: str, looks: Sequence[TxnOp]) -> CommitResult:
+        """If this arrived late, the line would have a place in which nobody waits."""
+        put = Put(own, "", lease=self._session.lease)
+        once = Once(_LINE_FENCE, put, *looks, when=[self._session.is_alive], witness=put)
+        if not (result := await self._session.commit_once(once)):
+            raise LeaseLost("the consumer's key is gone")
+        return result
+
     async def _claim(
-        self, batch: dict[Ticket, Entry], always: Sequence[TxnOp], looks: Sequence[TxnOp]
-    ) -> CommitResult:
-        """Claim and deliver all of these messages, or none."""
+        self, batch: dict[Ticket, Entry], moves: Sequence[TxnOp], looks: Sequence[TxnOp]
+    ) -> CommitResult | None:
+        """Claim and deliver all of these messages, and move in the line. Return None if another
+        consumer was faster, and a false result if the response was lost."""
         session = self._session
         earlier = {ticket: self._holdings.find(ticket) for ticket in batch}
         keys = [session.get_claim_key(ticket) for ticket in batch]
@@ -175,17 +187,18 @@ class Claimer:
             *(Delete(entry.key) for entry in batch.values()),
             *(Put(key, "") for key in keys),
             *read_bodies,
-            *always,
+            *moves,
             *looks,
             when=[session.is_alive, *batch.values()],
-            otherwise=[*always, Get(session.alive_key), *map(Get, keys[:1])],
+            otherwise=[Get(session.alive_key), *map(Get, keys[:1])],
         )
         if result:
             await self._pass_on(earlier, result.revision, result)
             return result
         session.check_alive(result)
-        if keys and (claimed := result.found.get(keys[0])):  # the first response was lost
-            await self._pass_on(earlier, claimed.mod_revision, await session.commit(*read_bodies))
+        if not (keys and (claimed := result.found.get(keys[0]))):
+            return None
+        await self._pass_on(earlier, claimed.mod_revision, await session.commit(*read_bodies))
         return result
 
     async def _pass_on(
@@ -204,7 +217,5 @@ class Claimer:
     async def _read_body(self, entry: Entry | None) -> bytes | None:
         if entry is None:
             return None
-        if not is_head(entry.raw):
-            return entry.raw
         context = self._session.context
         return await context.retry_while_unavailable(partial(read_async, context.db, entry))

@@ -5,20 +5,19 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Callable
-from itertools import islice
 from math import inf
-from time import monotonic
 from typing import Final
 
 from kvorum._toolkit.aio.call_context import RecipeCallContext
+from kvorum._toolkit.aio.outages import keep_trying
 from kvorum._toolkit.descriptions import Description, Kind
+from kvorum._toolkit.lowlevel import Batches
 from kvorum._toolkit.task_queue.claimer import Claimer, Deliver
 from kvorum._toolkit.task_queue.failures import FailureCounter
 from kvorum._toolkit.task_queue.holdings import HeldMessage, Holdings, Outcome
-from kvorum._toolkit.task_queue.recovery import recover
-from kvorum._toolkit.task_queue.session import SPACE_RETRY_SECONDS, Session, get_consumer_key, log
-from kvorum._toolkit.task_queue.sweeper import Sweeper, return_claims
-from kvorum._toolkit.task_queue.tickets import MAX_DELETIONS, MAX_MOVES, make_batches
+from kvorum._toolkit.task_queue.recovery import keep_comparing, recover
+from kvorum._toolkit.task_queue.session import Session, log
+from kvorum._toolkit.task_queue.sweeper import Sweeper, forget, return_claims
 from kvorum.client import AsyncClient, Delete, Get, Lease, Put
 from kvorum.client.errors import LeaseLost, QuotaExceeded, Unavailable
 from kvorum.client.lock_keys import get_host_and_pid
@@ -76,7 +75,7 @@ class Consumer:
         async with asyncio.TaskGroup() as group:
             deleter = group.create_task(self._keep_deleting())
             counter = group.create_task(self.failures.run())
-            while not await self._try_session():
+            while not await keep_trying(self._try_session, _DESCRIPTION, also=(QuotaExceeded,)):
                 pass
             deleter.cancel()
             counter.cancel()
@@ -86,25 +85,21 @@ class Consumer:
 
     async def _keep_deleting(self) -> None:
         context = RecipeCallContext(self._db, _DESCRIPTION, None)
-        holdings, paused_until = self._holdings, -inf
         while True:
-            await holdings.has_deletions.wait()
-            if (pause := paused_until - monotonic()) > 0:
-                await asyncio.sleep(pause)
-            holdings.has_deletions.clear()
-            await self._delete_batch(context)
-            if len(holdings.to_delete) < MAX_DELETIONS:
-                paused_until = monotonic() + _DELETION_PAUSE_SECONDS
-            if holdings.to_delete:
-                holdings.has_deletions.set()
+            await self._holdings.has_deletions.wait()
+            self._holdings.has_deletions.clear()
+            await self._delete_finished(context)
+            await asyncio.sleep(_DELETION_PAUSE_SECONDS)
 
-    async def _delete_batch(self, context: RecipeCallContext) -> None:
+    async def _delete_finished(self, context: RecipeCallContext) -> None:
+        """A late request does no harm, because no other message has these keys."""
         holdings = self._holdings
-        if messages := list(islice(holdings.to_delete.values(), MAX_DELETIONS)):
+        for messages in (batches := Batches(list(holdings.to_delete.values()), ops_per_item=4)):
             claims = [message.claim for message in messages]
-            await context.commit(*(op for message in messages for op in _delete(message)))
-            for message, claim in zip(messages, claims, strict=True):
-                holdings.confirm_deletion(message, claim)
+            with batches.shrink_if_refused(messages):
+                await context.commit(*(op for message in messages for op in _delete(message)))
+                for message, claim in zip(messages, claims, strict=True):
+                    holdings.confirm_deletion(message, claim)
             if not all(claim.lease.held for claim in claims):
                 self._has_finished_late = True
                 holdings.has_changed.set()
@@ -128,11 +123,11 @@ class Consumer:
                 await self._consume(session)
                 await self._put_back_all(session)
                 has_closed = True
-        except* (LeaseLost, Unavailable):
-            log.warning("This worker has lost its lease, so others may take over its tasks")
-        except* QuotaExceeded as errors:
-            log.error("This worker is waiting for space: %s", errors.exceptions[0])
-            await asyncio.sleep(SPACE_RETRY_SECONDS)
+        except* (LeaseLost, Unavailable) as errors:
+            cause = errors.exceptions[0]
+            log.warning(
+                "This worker has lost its lease, so others may take over its tasks: %s", cause
+            )
         return has_closed
 
     def _notice_loss(self) -> None:
@@ -147,8 +142,7 @@ class Consumer:
         self._former_names.clear()
         self._former_names.append(session.name)
         # The store may keep the old lease for much longer than the client has.
-        for keys in make_batches(self._former_places, MAX_MOVES):
-            await session.commit(*map(Delete, keys))
+        await session.commit_each(map(Delete, self._former_places))
         self._former_places.clear()
 
     async def _consume(self, session: Session) -> None:
@@ -156,6 +150,7 @@ class Consumer:
         has_changed = self._holdings.has_changed
         async with asyncio.TaskGroup() as group:
             sweeper = group.create_task(Sweeper(session, self._holdings, self._dead_since).run())
+            comparer = group.create_task(keep_comparing(session, self._holdings))
             claimer = Claimer(session, self._holdings, self._deliver, group)
             try:
                 while not self._is_closing:
@@ -168,43 +163,49 @@ class Consumer:
                     await self._announce_late_finish(session)
                     await has_changed.wait()
             finally:
-                self._former_places += claimer.places.values()
+                self._former_places += session.places.values()
             sweeper.cancel()
+            comparer.cancel()
             claimer.cancel()
 
     async def _put_back_settled(self, session: Session) -> None:
-        pending = self._holdings.to_put_back
-        while batch := pending[:MAX_MOVES]:
+        while settled := self._holdings.to_put_back.copy():
             # The others have been taken over.
-            if own := [message for message in batch if message.claim.lease is session.lease]:
-                first = own[0].claim
-                result = await session.commit(
-                    *(Delete(message.claim.key) for message in own),
-                    *(message.put_back() for message in own),
-                    # The second condition keeps a repeated request from putting them back twice.
-                    when=[session.is_alive, first.key.mod_revision == first.revision],
-                    otherwise=[Get(session.alive_key)],
-                )
-                if not result:
-                    session.check_alive(result)
-            del pending[: len(batch)]
+            own = [message for message in settled if message.claim.lease is session.lease]
+            for batch in (batches := Batches(own, ops_per_item=2)):
+                with batches.shrink_if_refused(batch):
+                    await _put_back(session, batch)
+            del self._holdings.to_put_back[: len(settled)]
 
     async def _announce_late_finish(self, session: Session) -> None:
         """Any change below ``state/`` makes the other consumers check what they have taken over."""
         if self._has_finished_late:
             self._has_finished_late = False
-            await session.commit(Put(get_consumer_key(session.name), ""), when=[session.is_alive])
+            await session.commit(Put(session.consumer_key, ""), when=[session.is_alive])
 
     async def _put_back_all(self, session: Session) -> None:
         while self._holdings.to_delete:
-            await self._delete_batch(session.context)
+            await self._delete_finished(session.context)
         await self._announce_late_finish(session)
         await self._put_back_settled(session)
-        # Without the first key, a claim that is still on its way has no effect.
-        await session.commit(
-            Delete(session.alive_key), Put(get_consumer_key(session.name), "closed")
-        )
-        await return_claims(session, session.name, is_interrupted=False, when=[])
+        if not await forget(session, session.name, when=[]):
+            # Without the first key, a claim that is still on its way has no effect.
+            ops = Delete(session.alive_key), Put(session.consumer_key, "closed")
+            await session.commit(*ops, when=[session.is_alive])
+            await return_claims(session, session.name, is_interrupted=False, when=[])
+
+
+async def _put_back(session: Session, messages: list[HeldMessage]) -> None:
+    first = messages[0].claim
+    result = await session.commit(
+        *(Delete(message.claim.key) for message in messages),
+        *(message.put_back() for message in messages),
+        # The second condition keeps a repeated request from putting them back twice.
+        when=[session.is_alive, first.key.mod_revision == first.revision],
+        otherwise=[Get(session.alive_key)],
+    )
+    if not result:
+        session.check_alive(result)
 
 
 def _delete(message: HeldMessage) -> list[Delete]:

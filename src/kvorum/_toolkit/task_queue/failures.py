@@ -8,11 +8,11 @@ from collections import Counter
 from secrets import token_hex
 from typing import Final, NoReturn
 
+from kvorum._toolkit.aio.call_context import RecipeCallContext
+from kvorum._toolkit.layouts.task_queues import FAILURES
+from kvorum._toolkit.lowlevel import Batches
 from kvorum._toolkit.task_queue.session import log
-from kvorum._toolkit.task_queue.tickets import MAX_MOVES, make_batches
-from kvorum.client import AsyncClient, Error, Put
-
-FAILURES_PREFIX: Final = "failures/"
+from kvorum.client import AsyncClient, Error, Key, Put
 
 _HOUR_SECONDS: Final = 3600
 _KEPT_SECONDS: Final = 24 * _HOUR_SECONDS
@@ -27,6 +27,8 @@ class FailureCounter:
     def __init__(self, db: AsyncClient) -> None:
         self._db, self._name = db, token_hex(8)
         self._hour = 0
+        self._saved_at = 0
+        """The revision of the latest response."""
         self._counts = Counter[str]()
         """By key, for this hour."""
         self._unsaved: dict[str, int] = {}
@@ -36,7 +38,7 @@ class FailureCounter:
     def add(self, queue: str) -> None:
         if (hour := int(time.time()) // _HOUR_SECONDS) > self._hour:
             self._hour, self._counts = hour, Counter()
-        key = f"{FAILURES_PREFIX}{queue}/{self._hour}-{self._name}"
+        key = f"{FAILURES}{queue}/{self._hour}-{self._name}"
         self._counts[key] += 1
         self._unsaved[key] = self._counts[key]
         self._has_failures.set()
@@ -52,8 +54,9 @@ class FailureCounter:
     async def save(self) -> None:
         """Try once. The counts must never keep a consumer from its work."""
         try:
-            for batch in make_batches(list(self._unsaved.items()), MAX_MOVES):
-                await self._save_batch(dict(batch))
+            for batch in (batches := Batches(list(self._unsaved.items()))):
+                with batches.shrink_if_refused(batch):
+                    await self._save_batch(dict(batch))
         except Error as error:
             if not self._has_warned:
                 log.warning("The number of failed tasks cannot be stored yet: %s", error)
@@ -63,7 +66,13 @@ class FailureCounter:
 
     async def _save_batch(self, counts: dict[str, int]) -> None:
         puts = [Put(key, str(count), ttl=_KEPT_SECONDS) for key, count in counts.items()]
-        await self._db.commit(*puts, retry=True)
+        context = RecipeCallContext.without_waiting(self._db, "the count of failed tasks", None)
+        is_saved = False
+        while not is_saved:
+            # A request that arrives late must not replace a higher count.
+            unchanged = [Key(key).mod_revision < self._saved_at + 1 for key in counts]
+            result = await context.commit(*puts, when=unchanged)
+            is_saved, self._saved_at = result.succeeded, result.revision
         for key, count in counts.items():
             if self._unsaved[key] == count:
                 del self._unsaved[key]

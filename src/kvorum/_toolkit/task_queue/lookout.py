@@ -6,6 +6,7 @@ from asyncio import Event
 from contextlib import suppress
 from typing import NoReturn
 
+from kvorum._toolkit.layouts.task_queues import QUEUES
 from kvorum._toolkit.task_queue.session import Session
 from kvorum._toolkit.task_queue.tickets import get_base_queue
 from kvorum.client import Get
@@ -34,7 +35,7 @@ class Lookout:
         self.is_running = True
         for sleeper in self._sleepers.values():  # it may have missed their messages
             sleeper.set()
-        async with session.context.db.watch(prefix="queues/", after=self._started_at) as changes:
+        async with session.context.db.watch(prefix=QUEUES, after=self._started_at) as changes:
             async for change in changes:
                 if change.entry is not None:
                     queue = get_base_queue(change.key)

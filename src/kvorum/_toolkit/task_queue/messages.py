@@ -6,10 +6,15 @@ from secrets import token_hex
 from typing import Final, NamedTuple
 
 from kvorum._toolkit.large_values import is_large
-from kvorum._toolkit.task_queue.tickets import MAX_PRIORITY, SPLIT_SUFFIX, Ticket
+from kvorum._toolkit.layouts.task_queues import BROADCASTS, SPLIT_SUFFIX
+from kvorum._toolkit.space import Level
+from kvorum._toolkit.task_queue.tickets import MAX_PRIORITY, Ticket
 
 BROADCAST_TTL: Final = 60
 """In seconds. Listeners get a broadcast from their watches, so it need not stay."""
+_MAX_EXEMPT_BYTES: Final = 4096
+"""Commands and replies up to this size ignore the limits on space, so that an operator can still
+ping, revoke and shut down."""
 
 
 class Message(NamedTuple):
@@ -33,14 +38,21 @@ class Broadcast(NamedTuple):
     topic: str
     subject: str
     body: bytes
+    is_control: bool = False
+    """Whether it is a command to workers, or a reply."""
+
+    def choose_level(self, usual: Level) -> Level | None:
+        if not self.is_control:
+            return usual
+        return None if len(self.body) <= _MAX_EXEMPT_BYTES else Level.RESERVE
 
     def make_key(self) -> str:
         if not is_large(self.body):
-            return f"broadcasts/{self.topic}/{self.subject}"
+            return f"{BROADCASTS}{self.topic}/{self.subject}"
         # A key of its own, because the next write to a key deletes the parts of the previous one.
-        return f"broadcasts/{self.topic}{SPLIT_SUFFIX}/{self.subject}/{token_hex(8)}"
+        return f"{BROADCASTS}{self.topic}{SPLIT_SUFFIX}/{self.subject}/{token_hex(8)}"
 
 
 def list_broadcast_prefixes(topic: str, subject: str) -> list[str]:
     """Return what to watch for the broadcasts whose subjects start with ``subject``."""
-    return [f"broadcasts/{topic}/{subject}", f"broadcasts/{topic}{SPLIT_SUFFIX}/{subject}"]
+    return [f"{BROADCASTS}{topic}/{subject}", f"{BROADCASTS}{topic}{SPLIT_SUFFIX}/{subject}"]

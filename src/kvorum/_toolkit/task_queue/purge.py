@@ -2,37 +2,61 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from typing import Final
 
-from kvorum._toolkit.task_queue.tickets import (
-    DELAYED_PREFIX,
-    MAX_DELETIONS,
-    Ticket,
-    list_waiting_prefixes,
-)
-from kvorum.client import Client, Delete, Entry
-from kvorum.client.txn_ops import Scan
+from kvorum._toolkit.blocking.call_context import RecipeCallContext
+from kvorum._toolkit.layouts.task_queues import DELAYED, list_waiting_prefixes
+from kvorum._toolkit.lowlevel import Batches, Scan, convert_error, get_view
+from kvorum._toolkit.task_queue.tickets import Ticket
+from kvorum.client import Client, Delete, Entry, Error, OutcomeUnknown
+
+_PAGE_KEYS: Final = 120
 
 
 def purge(db: Client, queue: str) -> int:
-    """Delete the messages of a queue that no consumer holds, and return their number."""
-    # In the order in which tickets move, so that none slips through.
-    prefixes = DELAYED_PREFIX, *list_waiting_prefixes(queue)
-    return sum(_purge_below(db, prefix, queue) for prefix in prefixes)
-
-
-def _purge_below(db: Client, prefix: str, queue: str) -> int:
-    deleted, start = 0, ""
-    while page := db.commit(Scan(prefix, MAX_DELETIONS, start=start), retry=True).found:
-        entries = [one for key, one in page.items() if Ticket.parse(key).base_queue == queue]
-        if not entries or _delete(db, entries):
-            deleted += len(entries)
-            start = f"{max(page)}\0"
+    """Delete the messages of a queue that no consumer holds, and return their number. Any error
+    except OutcomeUnknown means that none was deleted."""
+    deleted = 0
+    try:
+        # In the order in which tickets move, so that none slips through.
+        for prefix in (DELAYED, *list_waiting_prefixes(queue)):
+            for count in _purge_below(db, prefix, queue):
+                deleted += count
+    except Error as error:
+        raise convert_error(error, OutcomeUnknown) if deleted else error from None
     return deleted
 
 
-def _delete(db: Client, entries: Sequence[Entry]) -> bool:
+def _purge_below(db: Client, prefix: str, queue: str) -> Iterator[int]:
+    start = ""
+    while (page := db.commit(Scan(prefix, _PAGE_KEYS, start=start))).found:
+        entries = [one for key, one in page.found.items() if Ticket.parse(key).base_queue == queue]
+        if not entries:
+            start = f"{max(page.found)}\0"
+        for batch in (batches := Batches(entries, ops_per_item=3)):
+            with batches.shrink_if_refused(batch):
+                yield len(batch) if _delete(db, batch, page.revision) else 0
+
+
+def _delete(db: Client, entries: Sequence[Entry], read_at: int) -> bool:
     """Return False if a consumer has moved one of the tickets in the meantime."""
-    tickets = [Delete(entry.key) for entry in entries]
-    bodies = [op for entry in entries for op in Ticket.parse(entry.key).delete_body()]
-    return bool(db.commit(*tickets, *bodies, when=entries, retry=True))
+    ops = [op for one in entries for op in (Delete(one.key), *Ticket.parse(one.key).delete_body())]
+    try:
+        return bool(db.commit(*ops, when=entries))
+    except OutcomeUnknown as error:
+        unknown = error
+    try:
+        context = RecipeCallContext.without_waiting(db, "the purge of a queue", None)
+        return bool(context.commit(*ops, when=entries)) or _was_purged(db, entries[0], read_at)
+    except (Error, TimeoutError):
+        raise unknown from None
+
+
+def _was_purged(db: Client, entry: Entry, read_at: int) -> bool:
+    """Return whether a ticket was deleted together with its body, which a claim leaves."""
+    if db.get(entry.key):
+        return False
+    with db.watch(entry.key, after=read_at) as changes:
+        deleted_at = changes.wait(get_view(db).timeout).revision
+    return db.get(Ticket.parse(entry.key).body_key, revision=deleted_at) is None

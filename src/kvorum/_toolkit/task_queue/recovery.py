@@ -1,14 +1,52 @@
-"""After a lost lease, takes back the messages that no other consumer has claimed."""
+"""Notices a restore, and after that or a lost lease, takes back what no other consumer has."""
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Sequence
+from typing import Final, NoReturn
 
+from kvorum._toolkit.layouts.task_queues import DELAYED, get_claims_prefix
+from kvorum._toolkit.lowlevel import Batches
 from kvorum._toolkit.task_queue.holdings import Claim, HeldMessage, Holdings
-from kvorum._toolkit.task_queue.session import Session, get_claims_prefix
+from kvorum._toolkit.task_queue.session import Session
 from kvorum._toolkit.task_queue.sweeper import return_claims
-from kvorum._toolkit.task_queue.tickets import DELAYED_PREFIX, MAX_MOVES, Ticket, make_batches
-from kvorum.client import Delete, Entry, Get, Put
+from kvorum._toolkit.task_queue.tickets import Ticket
+from kvorum.client import Delete, Entry, Get, LeaseLost, Put
+
+_COMPARISONS_PER_TTL: Final = 4
+_PAUSE_PER_CLAIM_SECONDS: Final = 0.001
+"""Keeps a consumer with very many messages from spending its time on comparisons."""
+
+
+async def keep_comparing(session: Session, holdings: Holdings) -> NoReturn:
+    """Raise LeaseLost if the store does not have what the consumer holds, or has more.
+
+    A restore can bring back claims that it has finished, on a lease that it still renews. No error
+    or revision shows that reliably: a restore that bumps the revision looks like a compaction.
+    """
+    while True:
+        pause = len(holdings.unsettled) * _PAUSE_PER_CLAIM_SECONDS
+        await asyncio.sleep(max(session.lease.ttl / _COMPARISONS_PER_TTL, pause))
+        async with session.claim_lock:
+            if not (await _has_same_claims(session, holdings) and await _has_own_keys(session)):
+                raise LeaseLost("the store was restored")
+
+
+async def _has_same_claims(session: Session, holdings: Holdings) -> bool:
+    """Messages can be settled during the scan, so the store may or may not have those."""
+    messages = *holdings.unsettled.values(), *holdings.to_delete.values(), *holdings.to_put_back
+    known = {(one.claim.key, one.claim.revision) for one in messages}
+    stored = {
+        (one.key, one.mod_revision) async for one in session.scan(get_claims_prefix(session.name))
+    }
+    held = (one.claim for one in holdings.unsettled.values() if one.claim.lease is session.lease)
+    return {(claim.key, claim.revision) for claim in held} <= stored <= known
+
+
+async def _has_own_keys(session: Session) -> bool:
+    found = await session.commit_each(map(Get, [session.alive_key, *session.places.values()]))
+    return found.keys() >= {session.alive_key, *session.places.values()}
 
 
 async def recover(session: Session, holdings: Holdings, former_names: Sequence[str]) -> None:
@@ -16,11 +54,13 @@ async def recover(session: Session, holdings: Holdings, former_names: Sequence[s
     # Also those that it is about to put back, or a sweeper would count an interruption.
     messages = {one.ticket.id: one for one in holdings.to_put_back} | holdings.unsettled
     while located := await _locate(session, messages, former_names):
-        for batch in make_batches(located, MAX_MOVES):
-            for message, claim in await _take_back(session, batch):
-                holdings.renew(message, claim)
-                del messages[message.ticket.id]
-    # What is left was never delivered, because the response to its claim was lost.
+        for batch in (batches := Batches(located, ops_per_item=2)):
+            with batches.shrink_if_refused(batch):
+                for message, claim in await _take_back(session, batch):
+                    holdings.renew(message, claim)
+                    del messages[message.ticket.id]
+    # What is left was never delivered, because the response to its claim was lost, or is back
+    # after a restore.
     for name in former_names:
         await return_claims(session, name, is_interrupted=False, when=[])
 
@@ -33,12 +73,11 @@ async def _locate(
     if not messages:
         return []
     found: dict[str, Entry] = {}
-    for prefix in (*map(get_claims_prefix, (session.name, *former_names)), DELAYED_PREFIX):
+    for prefix in (*map(get_claims_prefix, (session.name, *former_names)), DELAYED):
         found |= {Ticket.parse(one.key).id: one async for one in session.scan(prefix)}
     missing = [message.ticket for id, message in messages.items() if id not in found]
-    for tickets in make_batches(missing, MAX_MOVES):
-        waiting = await session.commit(*(Get(prefix=one.waiting_prefix) for one in tickets))
-        found |= {Ticket.parse(key).id: entry for key, entry in waiting.found.items()}
+    waiting = await session.commit_each(Get(prefix=one.waiting_prefix) for one in missing)
+    found |= {Ticket.parse(key).id: entry for key, entry in waiting.items()}
     return [(message, found[id]) for id, message in messages.items() if id in found]
 
 

@@ -4,10 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
+from functools import partial
 from typing import Final
 
 from kvorum._toolkit.aio.call_context import RecipeCallContext
+from kvorum._toolkit.layouts.task_queues import ALIVE, CONSUMERS, get_claims_prefix
+from kvorum._toolkit.lowlevel import Batches
+from kvorum._toolkit.once import HistoryLost, Once
 from kvorum._toolkit.task_queue.tickets import STORED_TASKS, Ticket
 from kvorum.client import CommitResult, Condition, Entry, Key, Lease, Put, TxnGuard, TxnOp
 from kvorum.client.errors import LeaseLost, QuotaExceeded
@@ -16,31 +20,22 @@ from kvorum.client.txn_ops import Scan
 
 log: Final = logging.getLogger(__name__)
 
-SPACE_RETRY_SECONDS: Final = 1.0
 _PAGE_SIZE: Final = 2000
 
 
-def get_alive_key(consumer: str) -> Key:
-    return Key(f"state/alive/{consumer}")
-
-
-def get_consumer_key(consumer: str) -> str:
-    return f"state/consumers/{consumer}"
-
-
-def get_claims_prefix(consumer: str) -> str:
-    return f"claims/{consumer}/"
-
-
 class Session:
-    """Its requests wait through outages, and raise LeaseLost once the lease has ended."""
+    """Its requests wait through outages and for space, and raise LeaseLost once the lease has
+    ended."""
 
     def __init__(self, context: RecipeCallContext, lease: Lease) -> None:
         self.context, self.lease = context, lease
         self.name = f"{lease.id:x}"
-        self.alive_key = get_alive_key(self.name)
-        self.revision = 0
-        """The revision of the latest response."""
+        self.alive_key = Key(ALIVE.make_key(self.name))
+        self.consumer_key = CONSUMERS.make_key(self.name)
+        self.places: dict[str, str] = {}
+        """Its key in the line of each queue."""
+        self.claim_lock = asyncio.Lock()
+        """Held while the store may have a claim or a place that the consumer does not know yet."""
 
     @property
     def is_alive(self) -> Condition:
@@ -60,8 +55,8 @@ class Session:
         keeps sweepers away from their claims. ``about`` is the consumer's description."""
         names = self.name, *former_names
         await self.commit_unless_later(
-            Put(get_consumer_key(self.name), ""),
-            *(Put(get_alive_key(one), about, lease=self.lease) for one in names),
+            Put(self.consumer_key, ""),
+            *(Put(ALIVE.make_key(one), about, lease=self.lease) for one in names),
         )
 
     async def commit_unless_later(self, *ops: TxnOp) -> CommitResult:
@@ -71,15 +66,24 @@ class Session:
     async def commit(
         self, *ops: TxnOp, when: Sequence[TxnGuard] = (), otherwise: Sequence[TxnOp] = ()
     ) -> CommitResult:
-        while True:
-            try:
-                result = await self.context.commit(*ops, when=when, otherwise=tuple(otherwise))
-            except QuotaExceeded as error:  # giving up the lease would not help
-                log.error("This worker is waiting for space: %s", error)
-                await asyncio.sleep(SPACE_RETRY_SECONDS)
-            else:
-                self.revision = result.revision
-                return result
+        """A write must fence itself (see `RecipeCallContext.commit`)."""
+        commit = partial(self.context.commit, *ops, when=when, otherwise=tuple(otherwise))
+        return await self._wait_for_space(commit)
+
+    async def commit_once(self, once: Once) -> CommitResult:
+        """For a write that may happen twice, but not late."""
+        return await self._wait_for_space(partial(self.context.run, once.commit))
+
+    async def _wait_for_space(self, attempt: Callable[[], Awaitable[CommitResult]]) -> CommitResult:
+        return await self.context.retry_while_unavailable(attempt, QuotaExceeded, HistoryLost)
+
+    async def commit_each(self, ops: Iterable[TxnOp]) -> dict[str, Entry]:
+        """Commit any number of independent operations, and return what they have found."""
+        found: dict[str, Entry] = {}
+        for batch in (batches := Batches(ops)):
+            with batches.shrink_if_refused(batch):
+                found |= (await self.commit(*batch)).found
+        return found
 
     async def scan(self, prefix: str) -> AsyncIterator[Entry]:
         """Yield all entries with this prefix, without their values."""

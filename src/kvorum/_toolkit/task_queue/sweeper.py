@@ -9,21 +9,20 @@ from functools import partial
 from math import inf
 from typing import Final, NoReturn
 
-from kvorum._toolkit.task_queue.holdings import Holdings
-from kvorum._toolkit.task_queue.session import (
-    Session,
-    get_alive_key,
+from kvorum._toolkit.keys import Folder
+from kvorum._toolkit.layouts.task_queues import (
+    ALIVE,
+    BODIES,
+    CONSUMERS,
+    DELAYED,
+    STATE,
     get_claims_prefix,
-    get_consumer_key,
 )
-from kvorum._toolkit.task_queue.tickets import (
-    DELAYED_PREFIX,
-    MAX_MOVES,
-    Ticket,
-    get_due_time,
-    make_batches,
-)
-from kvorum.client import CommitResult, Delete, Entry, Get, TxnGuard
+from kvorum._toolkit.lowlevel import Batches, IsEmpty
+from kvorum._toolkit.task_queue.holdings import Holdings
+from kvorum._toolkit.task_queue.session import Session
+from kvorum._toolkit.task_queue.tickets import Ticket, get_due_time
+from kvorum.client import CommitResult, Delete, Entry, Get, Key, TxnGuard
 from kvorum.client.errors import Compacted
 from kvorum.client.txn_ops import Scan
 from kvorum.common.clocks import boottime
@@ -31,6 +30,7 @@ from kvorum.common.clocks import boottime
 GRACE_SECONDS = 5.0
 """How long consumers have after an outage to reconnect, and take back their messages."""
 _LOOKS_PER_TTL: Final = 4
+_PAGE_KEYS: Final = 60
 _OUTAGE_SHARE_OF_TTL: Final = 0.5
 """A gap between two looks that counts as an outage. One that ends leases lasts two thirds."""
 
@@ -64,7 +64,7 @@ class Sweeper:
 
     async def _look(self) -> CommitResult:
         state = await self._session.commit_unless_later(
-            Get(prefix="state/consumers/"), Scan("state/alive/"), Scan(DELAYED_PREFIX, MAX_MOVES)
+            Get(prefix=CONSUMERS.prefix), Scan(ALIVE.prefix), Scan(DELAYED, _PAGE_KEYS)
         )
         now = boottime()
         if now - self._looked_at > self._session.lease.ttl * _OUTAGE_SHARE_OF_TTL:
@@ -81,7 +81,7 @@ class Sweeper:
             since = self._dead_since.setdefault(name, self._looked_at)
             grace = min(self._grace_ends_at, since + GRACE_SECONDS) - self._looked_at
             if has_closed or grace <= 0:
-                is_dead = [get_alive_key(name).missing]
+                is_dead = [Key(ALIVE.make_key(name)).missing]
                 await return_claims(
                     self._session, name, is_interrupted=not has_closed, when=is_dead
                 )
@@ -92,7 +92,7 @@ class Sweeper:
     async def _return_due_messages(self, state: CommitResult) -> float:
         """Return the seconds until there is more to do."""
         now = time.time()
-        delayed = [entry for key, entry in state.found.items() if key.startswith(DELAYED_PREFIX)]
+        delayed = [entry for key, entry in state.found.items() if key.startswith(DELAYED)]
         if due := [entry for entry in delayed if get_due_time(entry.key) <= now]:
             await move_back(self._session, due, is_interrupted=False, when=[])
         return get_due_time(delayed[0].key) - now if delayed else inf
@@ -105,55 +105,59 @@ class Sweeper:
         if (grace := self._grace_ends_at - boottime()) > 0:
             return grace
         self._has_offered = True
-        delayed = self._session.scan(DELAYED_PREFIX)
+        delayed = self._session.scan(DELAYED)
         postponed = [entry async for entry in delayed if Ticket.parse(entry.key).is_postponed]
-        for entries in make_batches(postponed, MAX_MOVES):
-            await move_back(self._session, entries, is_interrupted=False, when=[])
+        await move_back(self._session, postponed, is_interrupted=False, when=[])
         return inf
 
     async def _notice_finished_messages(self) -> None:
         """The consumer from which a message was taken over may still finish it. It then changes
         its key below ``state/``, which leads here."""
         taken_over = [one for one in self._holdings.unsettled.values() if one.ticket.interruptions]
-        for messages in make_batches(taken_over, MAX_MOVES):
-            keys = [message.ticket.body_key for message in messages]
-            scans = (Scan("bodies/", start=key, end=f"{key}\0") for key in keys)
-            bodies = await self._session.commit(*scans)
-            for message in messages:
-                message.is_finished_elsewhere = message.ticket.body_key not in bodies.found
+        keys = [message.ticket.body_key for message in taken_over]
+        bodies = await self._session.commit_each(
+            Scan(BODIES, start=key, end=f"{key}\0") for key in keys
+        )
+        for message in taken_over:
+            message.is_finished_elsewhere = message.ticket.body_key not in bodies
 
     async def _wait_for_change(self, revision: int, seconds: float) -> None:
         context = self._session.context
-        async with context.db.watch(prefix="state/", after=revision) as changes:
+        async with context.db.watch(prefix=STATE, after=revision) as changes:
             await context.poll_event(changes, seconds)
 
 
 def _list_dead_consumers(state: CommitResult) -> dict[str, bool]:
     """Return their names, and whether they have closed in an orderly way."""
-    consumers = {
-        key.rpartition("/")[2]: bool(entry.raw)
-        for key, entry in state.found.items()
-        if key.startswith("state/consumers/")
-    }
-    return {name: one for name, one in consumers.items() if get_alive_key(name) not in state.found}
+    entries = CONSUMERS.select(state.found.values())
+    consumers = {CONSUMERS.get_leaf(entry.key): bool(entry.raw) for entry in entries}
+    return {name: one for name, one in consumers.items() if ALIVE.make_key(name) not in state.found}
 
 
 async def return_claims(
     session: Session, consumer: str, *, is_interrupted: bool, when: Sequence[TxnGuard]
 ) -> None:
     """Move all of a consumer's claims back and forget it, but only while ``when`` is true."""
-    scan = Scan(get_claims_prefix(consumer), MAX_MOVES)
+    scan = Scan(get_claims_prefix(consumer), _PAGE_KEYS)
     while (claims := await session.commit(scan, when=when)).found:
         await move_back(session, [*claims.found.values()], is_interrupted=is_interrupted, when=when)
-    if claims:
-        await session.commit(Delete(get_consumer_key(consumer)), Delete(get_alive_key(consumer)))
+    await forget(session, consumer, when=when)
+
+
+async def forget(session: Session, consumer: str, *, when: Sequence[TxnGuard]) -> bool:
+    """Delete a consumer's keys, unless it has claims. One that is on its way then has no effect."""
+    claims = Folder(get_claims_prefix(consumer), ".+")
+    deletes = Delete(ALIVE.make_key(consumer)), Delete(CONSUMERS.make_key(consumer))
+    return bool(await session.commit(*deletes, when=[*when, IsEmpty(claims.prefix, claims.end)]))
 
 
 async def move_back(
     session: Session, entries: Sequence[Entry], *, is_interrupted: bool, when: Sequence[TxnGuard]
 ) -> None:
-    await session.commit(
-        *(Delete(entry.key) for entry in entries),
-        *(Ticket.parse(entry.key).put_back(is_interrupted=is_interrupted) for entry in entries),
-        when=[*when, *entries],
-    )
+    for batch in (batches := Batches(entries, ops_per_item=2)):
+        with batches.shrink_if_refused(batch):
+            await session.commit(
+                *(Delete(one.key) for one in batch),
+                *(Ticket.parse(one.key).put_back(is_interrupted=is_interrupted) for one in batch),
+                when=[*when, *batch],
+            )

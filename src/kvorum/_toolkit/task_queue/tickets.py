@@ -4,28 +4,18 @@ from __future__ import annotations
 
 import random
 import time
-from collections.abc import Sequence
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 from kvorum._toolkit.large_values import delete_parts
+from kvorum._toolkit.layouts.task_queues import BODIES, DELAYED, QUEUES, SPLIT_SUFFIX
 from kvorum.client import Delete, Put
 from kvorum.client.backoff import get_retry_delay
 
-T = TypeVar("T")
-
 MAX_PRIORITY: Final = 255
-MAX_MOVES: Final = 60
-"""Messages per transaction. Each takes two of the 128 operations that etcd allows by default."""
-MAX_DELETIONS: Final = 30
-"""Messages per transaction, if each takes up to four operations."""
-SPLIT_SUFFIX: Final = "+split"
-"""Follows the name of a queue or topic in the keys of messages that are stored in parts. Consumers
-that cannot read parts do not look there. No name contains a plus sign."""
 FRESH_SUFFIX: Final = ".0.0"
 """Ends the key of a ticket that has no ETA, and was never interrupted."""
 SENT_DIGITS: Final = slice(2, 16)
 """The part of a ticket's ID after the priority: its sender's time in microseconds."""
-DELAYED_PREFIX: Final = "state/delayed/"
 STORED_TASKS: Final = "the store of tasks and results"
 """How errors refer to all of the keys."""
 
@@ -57,12 +47,12 @@ class Ticket(NamedTuple):
 
     @property
     def body_key(self) -> str:
-        return f"bodies/{self.id}.{self.size}"
+        return f"{BODIES}{self.id}.{self.size}"
 
     @property
     def waiting_prefix(self) -> str:
         """What its key starts with while it is in the queue, whatever has happened to it."""
-        return f"queues/{self.queue}/{self.id}."
+        return f"{QUEUES}{self.queue}/{self.id}."
 
     @property
     def base_queue(self) -> str:
@@ -87,14 +77,17 @@ class Ticket(NamedTuple):
         """Return the time since it was first postponed, or 0 if it never was."""
         return now + self.eta if self.is_postponed else 0
 
+    def enqueue(self) -> Put:
+        return Put(f"{QUEUES}{self}", "")
+
     def put_back(self, *, is_interrupted: bool) -> Put:
         """Only the first interruption is retried at once. The delays are random, so a message that
         kills its workers soon loses the company of those that were prefetched with it."""
         if not is_interrupted or self.eta > time.time():
-            return Put(f"queues/{self}", "")
+            return self.enqueue()
         ticket = self._replace(interruptions=self.interruptions + 1)
         if not self.interruptions:
-            return Put(f"queues/{ticket}", "")
+            return ticket.enqueue()
         return ticket._delay_until(time.time() + _vary(get_retry_delay(1, self.interruptions)))
 
     def postpone(self) -> Put:
@@ -108,13 +101,13 @@ class Ticket(NamedTuple):
 
     def pass_on(self) -> Put:
         """Like `postpone`, but offer it to the next consumer at once."""
-        return Put(f"queues/{self._mark_postponed(time.time())}", "")
+        return self._mark_postponed(time.time()).enqueue()
 
     def _mark_postponed(self, now: float) -> Ticket:
         return self._replace(eta=-int(now)) if 0 <= self.eta <= now else self
 
     def _delay_until(self, due: float) -> Put:
-        return Put(f"{DELAYED_PREFIX}{due:016.3f}/{self}", "")
+        return Put(f"{DELAYED}{due:016.3f}/{self}", "")
 
 
 def _vary(seconds: float) -> float:
@@ -125,14 +118,5 @@ def get_due_time(delayed_key: str) -> float:
     return float(delayed_key.split("/")[2])
 
 
-def list_waiting_prefixes(queue: str) -> tuple[str, str]:
-    """Return the prefixes of a queue's whole messages, and of its split ones."""
-    return f"queues/{queue}/", f"queues/{queue}{SPLIT_SUFFIX}/"
-
-
 def get_base_queue(waiting_key: str) -> str:
     return waiting_key.split("/")[1].removesuffix(SPLIT_SUFFIX)
-
-
-def make_batches(items: Sequence[T], size: int) -> list[Sequence[T]]:
-    return [items[start : start + size] for start in range(0, len(items), size)]

@@ -13,9 +13,9 @@ from functools import partial
 from typing import Any, Final, NamedTuple, TypeVar
 
 from kvorum._toolkit.aio.waiting_line import POLL_SECONDS, Place
+from kvorum._toolkit.layouts.task_queues import QUEUES, list_waiting_prefixes
 from kvorum._toolkit.task_queue.lookout import Lookout
 from kvorum._toolkit.task_queue.session import Session
-from kvorum._toolkit.task_queue.tickets import list_waiting_prefixes
 from kvorum.client import CommitResult, Entry
 from kvorum.client.errors import Compacted
 from kvorum.client.txn_ops import Scan
@@ -51,7 +51,7 @@ def scan_queue(queue: str, limit: int) -> list[Scan]:
 
 def list_tickets(result: CommitResult) -> list[Entry]:
     """Return what `scan_queue` has found, in the order of priority and age."""
-    tickets = (entry for key, entry in result.found.items() if key.startswith("queues/"))
+    tickets = (entry for key, entry in result.found.items() if key.startswith(QUEUES))
     return sorted(tickets, key=lambda entry: entry.key.rpartition("/")[2])
 
 

@@ -99,7 +99,7 @@ class Channel(PublishingChannel):
             deliver = partial(transport.post, self._deliver_broadcast, queue, kind, pattern)
             for prefix in broadcasts.list_prefixes(exchange, kind, pattern):
                 follow = partial(broadcasts.follow, transport.async_db, prefix, after, deliver)
-                watches.append(transport.start_task(follow))
+                watches.append(transport.start_task(follow, transport.post))
         bindings.update(dict.fromkeys(bindings))  # a later consumer must not get these again
         return watches
 

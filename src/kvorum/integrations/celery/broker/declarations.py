@@ -2,18 +2,28 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from celery.exceptions import ImproperlyConfigured
 from celery.worker.state import maybe_shutdown
 from kombu.transport import virtual
 from kombu.transport.base import to_rabbitmq_queue_arguments
 
+from kvorum._toolkit.blocking.outages import keep_trying
+from kvorum._toolkit.deletion import plan_deletion
+from kvorum._toolkit.layouts.task_queues import (
+    BINDINGS,
+    ROUTING_FENCE,
+    get_bound_queue,
+    list_waiting_prefixes,
+)
+from kvorum._toolkit.lowlevel import run
+from kvorum._toolkit.once import Fence, HistoryLost, Once
 from kvorum._toolkit.task_queue.purge import purge
-from kvorum._toolkit.task_queue.tickets import SPLIT_SUFFIX
-from kvorum.client import OutcomeUnknown, QuotaExceeded, Unavailable
+from kvorum.client import Delete, Error, OutcomeUnknown, Put, QuotaExceeded, Unavailable
 from kvorum.integrations.celery.accepted_work import is_accepted_work, is_in_task
 from kvorum.integrations.celery.broker.routing import (
     escape,
@@ -21,11 +31,13 @@ from kvorum.integrations.celery.broker.routing import (
     make_binding_key,
     make_listener_key,
 )
-from kvorum.integrations.celery.store import check_format, keep_trying
+from kvorum.integrations.celery.store import check_format
 from kvorum.integrations.celery.time_limits import outlast_time_limits
 
 if TYPE_CHECKING:
     from kvorum.integrations.celery.broker.transport import Transport
+
+T = TypeVar("T")
 
 
 def _is_stored(queue: str, exchange_type: str, *, is_durable: bool) -> bool:
@@ -34,6 +46,22 @@ def _is_stored(queue: str, exchange_type: str, *, is_durable: bool) -> bool:
     if exchange_type == "topic":
         return is_task_queue(queue)
     return exchange_type == "direct" and is_durable
+
+
+def _wait_like_message(attempt: Callable[[], T], *also: type[Error]) -> T:
+    """A sender declares a queue before its first message, so that must wait like the message."""
+
+    def attempt_unless_stopping() -> T:
+        maybe_shutdown()  # this may be a worker that is still starting
+        return attempt()
+
+    if is_in_task():
+        return outlast_time_limits(partial(keep_trying, attempt, "a task", also=also))
+    if not is_accepted_work():
+        return attempt()
+    with suppress(OutcomeUnknown, Unavailable, *also):
+        return attempt()
+    return keep_trying(attempt_unless_stopping, "a task", also=also)
 
 
 class DeclaringChannel(virtual.Channel):  # type: ignore[misc]
@@ -58,47 +86,28 @@ class DeclaringChannel(virtual.Channel):  # type: ignore[misc]
 
     def _count(self, queue: str) -> int:
         check_format(self._db)
-        names = escape(queue), escape(queue) + SPLIT_SUFFIX
-        return sum(self._db.count(prefix=f"queues/{name}/") for name in names)
+        return sum(self._db.count(prefix=one) for one in list_waiting_prefixes(escape(queue)))
 
     def queue_bind(self, queue: str, exchange: str = "", routing_key: str = "", **_: Any) -> None:
-        def bind() -> None:
-            self._bind(queue, exchange, routing_key)
-
-        def bind_unless_stopping() -> None:
-            maybe_shutdown()  # this may be a worker that is still starting
-            bind()
-
-        # A sender declares a queue before its first message, so this must wait like the message.
-        if is_in_task():
-            outlast_time_limits(partial(keep_trying, bind, QuotaExceeded))
-        elif is_accepted_work():
-            try:
-                bind()
-            except (OutcomeUnknown, QuotaExceeded, Unavailable):
-                keep_trying(bind_unless_stopping, QuotaExceeded)
-        else:
-            bind()
-
-    def _bind(self, queue: str, exchange: str, routing_key: str) -> None:
         declared = self.state.exchanges.get(exchange, {"type": "direct", "durable": True})
         kind, bindings = declared["type"], self.connection.temporary.get(queue)
         if bindings is None or _is_stored(queue, kind, is_durable=declared["durable"]):
-            self._record(make_binding_key(exchange, queue, routing_key or ""), kind)
+            self._record(make_binding_key(exchange, queue, routing_key or ""), kind, QuotaExceeded)
         elif not bindings.get((exchange, routing_key)):
             if kind != "direct":  # those are for replies, and each has another key
                 with suppress(QuotaExceeded):  # a full store must not keep a worker from starting
                     self._record(make_listener_key(exchange, routing_key or ""), kind)
-            bindings[exchange, routing_key] = self._db.revision()
+            bindings[exchange, routing_key] = _wait_like_message(self._db.revision)
 
-    def _record(self, key: str, kind: str) -> None:
-        check_format(self._db)
-        if not self._db.get(key):
-            self._db.put(key, kind, retry=True)
+    def _record(self, key: str, kind: str, *also: type[Error]) -> None:
+        _wait_like_message(partial(check_format, self._db))
+        if not _wait_like_message(partial(self._db.get, key)):
+            once = Once(Fence(ROUTING_FENCE), put := Put(key, kind), witness=put)
+            _wait_like_message(partial(run, self._db, once.commit), HistoryLost, *also)
 
     def queue_unbind(self, queue: str, exchange: str = "", routing_key: str = "", **_: Any) -> None:
         check_format(self._db)
-        self._db.delete(make_binding_key(exchange, queue, routing_key or ""), retry=True)
+        run(self._db, plan_deletion, [Delete(make_binding_key(exchange, queue, routing_key or ""))])
 
     def queue_purge(self, queue: str, **_: Any) -> int:
         check_format(self._db)
@@ -109,9 +118,9 @@ class DeclaringChannel(virtual.Channel):  # type: ignore[misc]
             return
         check_format(self._db)
         if not (if_empty and self._count(queue)):
-            for entry in self._db.range(prefix="bindings/"):
-                if entry.key.split("/")[2] == escape(queue):
-                    self._db.delete(entry.key, retry=True)
+            for entry in self._db.range(prefix=BINDINGS):
+                if get_bound_queue(entry.key) == escape(queue):
+                    run(self._db, plan_deletion, [Delete(entry.key)])
             self.queue_purge(queue)
 
     def _matches(self, kind: str, pattern: str, routing_key: str) -> bool:

@@ -10,13 +10,15 @@ from datetime import datetime
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, TypeAlias, TypeVar
 
-from kombu.exceptions import ChannelError
+from kombu.exceptions import ChannelError, OperationalError
 from kombu.utils import json
 
+from kvorum._toolkit.blocking.outages import keep_trying
 from kvorum._toolkit.large_values import ValueTooLarge
-from kvorum._toolkit.space import Level
+from kvorum._toolkit.layouts.task_queues import BINDINGS, LISTENERS
+from kvorum._toolkit.lowlevel import is_oversized
+from kvorum._toolkit.once import HistoryLost
 from kvorum._toolkit.task_queue.messages import Broadcast, Message
-from kvorum._toolkit.task_queue.publisher import Publisher, send_broadcast
 from kvorum._toolkit.task_queue.tickets import MAX_PRIORITY
 from kvorum.client import (
     Client,
@@ -32,7 +34,7 @@ from kvorum.client import (
 from kvorum.integrations.celery.accepted_work import get_running_task, is_accepted_work, is_in_task
 from kvorum.integrations.celery.broker.declarations import DeclaringChannel
 from kvorum.integrations.celery.broker.routing import Route, escape, find_route, is_fanout_for_tasks
-from kvorum.integrations.celery.store import check_format, is_too_large, keep_trying, log
+from kvorum.integrations.celery.store import check_format, log
 from kvorum.integrations.celery.time_limits import outlast_time_limits
 
 if TYPE_CHECKING:
@@ -46,11 +48,6 @@ _collector: Final = ContextVar[tuple[Client, Outbox] | None]("collector", defaul
 """The store whose messages this thread is holding back, and those messages."""
 _EVENT_PAUSE_SECONDS: Final = 10.0
 """How long events are dropped after one has failed, because each would block Celery's loop."""
-_MAX_COPIES, _MAX_COPIES_BYTES = 32, 1 << 20
-"""For a message with several queues. These fit into one request with etcd's default limits."""
-_MAX_EXEMPT_BYTES: Final = 4096
-"""Commands and replies up to this size ignore the limits on space, so that an operator can still
-ping, revoke and shut down."""
 
 
 def _encode(message: dict[str, Any]) -> bytes:
@@ -83,7 +80,7 @@ def _is_retry(headers: dict[str, Any], request: Any) -> bool:
 
 
 def _explain(error: Error, size: int) -> Error:
-    if not isinstance(error, ValueTooLarge) and not is_too_large(error):
+    if not isinstance(error, ValueTooLarge) and not is_oversized(error):
         return error
     cause = "the limit is 32 MiB" if isinstance(error, ValueTooLarge) else error.message
     return InvalidRequest(
@@ -93,13 +90,13 @@ def _explain(error: Error, size: int) -> Error:
 
 
 def _run(attempt: Callable[[], T], *, waits: bool) -> T:
-    return outlast_time_limits(partial(keep_trying, attempt)) if waits else attempt()
+    return outlast_time_limits(partial(keep_trying, attempt, "a task")) if waits else attempt()
 
 
 class PublishingChannel(DeclaringChannel):
     def __init__(self, connection: Transport, **options: Any) -> None:
         super().__init__(connection, **options)
-        self._publisher = Publisher(connection.db)
+        self._publisher = connection.publisher
         self._drops_events_until = 0.0
 
     @contextmanager
@@ -129,14 +126,16 @@ class PublishingChannel(DeclaringChannel):
     def basic_publish(self, message: Any, exchange: str, routing_key: str, **_: Any) -> None:
         message["properties"]["delivery_info"].update(exchange=exchange, routing_key=routing_key)
         headers, data = message["headers"], _encode(message)
-        destination = message, data, exchange, routing_key or ""
+        address = partial(self._address, message, data, exchange, routing_key or "")
         try:
             if _is_event(headers):
-                self._send_event(*destination)
+                self._send_event(address, len(data))
             elif _is_control(headers):
-                self._send_control(*destination)
+                _run(partial(self._send_at_once, address), waits=is_in_task())
             else:
-                self._send_work(*destination)
+                self._send_work(address)
+        except HistoryLost as error:
+            raise OperationalError(str(error)) from error  # kombu must not retry this
         except InvalidRequest as error:
             problem = _explain(error, len(data))
             if (task := get_running_task()) and _is_retry(headers, task.request):
@@ -144,52 +143,41 @@ class PublishingChannel(DeclaringChannel):
                 task.backend.mark_as_failure(task.request.id, problem, request=task.request)
             raise problem from None
 
-    def _send_work(self, message: Any, data: bytes, exchange: str, routing_key: str) -> None:
+    def _send_work(self, address: Callable[[], Outbox]) -> None:
         waits = is_accepted_work()
-        outbox = _run(partial(self._address, message, data, exchange, routing_key), waits=waits)
+        outbox = _run(address, waits=waits)
         if (collector := _collector.get()) and collector[0] is self._db:
             collector[1].extend(outbox)
-            return
-        # In one transaction, a retry cannot repeat the copies that have arrived.
-        fits = len(outbox) <= _MAX_COPIES and len(outbox) * len(data) <= _MAX_COPIES_BYTES
-        for batch in [outbox] if fits else ([one] for one in outbox):
-            _run(partial(self._publisher.publish, batch, is_accepted_work=waits), waits=waits)
+        else:
+            _run(partial(self._publisher.publish, outbox, is_accepted_work=waits), waits=waits)
 
-    def _send_control(self, message: Any, data: bytes, exchange: str, routing_key: str) -> None:
-        level = None if len(data) <= _MAX_EXEMPT_BYTES else Level.RESERVE
-
-        def send() -> None:
-            self._send_at_once(self._address(message, data, exchange, routing_key), level)
-
-        _run(send, waits=is_in_task())
-
-    def _send_event(self, message: Any, data: bytes, exchange: str, routing_key: str) -> None:
+    def _send_event(self, address: Callable[[], Outbox], size: int) -> None:
         if time.monotonic() < self._drops_events_until:
             return
         try:
-            self._send_at_once(self._address(message, data, exchange, routing_key), Level.NEW_WORK)
+            self._send_at_once(address)
         except InvalidRequest as error:
-            log.warning("An event is dropped: %s", _explain(error, len(data)))
+            log.warning("An event is dropped: %s", _explain(error, size))
         except (OutcomeUnknown, QuotaExceeded, Unavailable) as error:
             log.warning("Events are dropped: %s", error)
             self._drops_events_until = time.monotonic() + _EVENT_PAUSE_SECONDS
 
-    def _send_at_once(self, outbox: Outbox, level: Level | None) -> None:
-        for one in outbox:
-            if isinstance(one, Broadcast):
-                send_broadcast(self._db, one, level)
-            else:
-                self._publisher.publish([one], is_accepted_work=False)
+    def _send_at_once(self, address: Callable[[], Outbox]) -> None:
+        self._publisher.publish(address(), is_accepted_work=False)
 
     def _address(self, message: Any, data: bytes, exchange: str, routing_key: str) -> Outbox:
         """Return a copy of the message for each of its destinations. Raises ChannelError if there
         is none."""
         route = self._read_route(exchange, routing_key)
         priority, eta = _get_priority(message), _get_eta(message)
-        outbox: Outbox = [Message(escape(queue), data, priority, eta) for queue in route.queues]
-        if route.has_listeners or self._is_always_broadcast(exchange, message["headers"]):
-            outbox.append(Broadcast(escape(exchange), escape(routing_key.partition(".")[0]), data))
+        queues, headers = sorted(route.queues), message["headers"]
+        outbox: Outbox = [Message(escape(queue), data, priority, eta) for queue in queues]
+        if route.has_listeners or self._is_always_broadcast(exchange, headers):
+            subject = escape(routing_key.partition(".")[0])
+            outbox.append(Broadcast(escape(exchange), subject, data, _is_control(headers)))
         if not outbox:
+            # A restore may have removed a binding, which kombu would not declare a second time.
+            self.connection.client.declared_entities.clear()
             raise ChannelError(f"no queue is bound to {exchange!r} with the key {routing_key!r}")
         return outbox
 
@@ -197,7 +185,7 @@ class PublishingChannel(DeclaringChannel):
         if not exchange:
             return Route({routing_key}, has_listeners=False)
         check_format(self._db)
-        reads = (Get(prefix=f"{kind}/{escape(exchange)}/") for kind in ("bindings", "listeners"))
+        reads = (Get(prefix=f"{kind}{escape(exchange)}/") for kind in (BINDINGS, LISTENERS))
         entries = self._db.commit(*reads).found.values()
         return find_route(entries, lambda kind, pattern: self._matches(kind, pattern, routing_key))
 

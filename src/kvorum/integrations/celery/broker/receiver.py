@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, NoReturn
+from typing import TYPE_CHECKING, Any
 
 from kvorum._toolkit.descriptions import Description
 from kvorum._toolkit.task_queue.consumer import Consumer
@@ -60,7 +60,7 @@ class Receiver:
         )
         if description is not None:
             self._consumer.description = description
-        self._task = transport.start_task(self._run)
+        self._task = transport.start_task(self._consumer.run, self._post)
 
     def attach(self, transport: Transport, deliver: Callable[[Delivery, bytes], bool]) -> None:
         """``deliver`` is called in Celery's thread, and returns whether it has found a callback."""
@@ -84,27 +84,18 @@ class Receiver:
 
     # The client's thread
 
-    async def _run(self) -> None:
-        try:
-            await self._consumer.run()
-        except Exception as error:
-            self._transport.post(_raise_cause, error)
+    def _post(self, *call: Any) -> None:
+        self._transport.post(*call)
 
     def _receive(self, message: HeldMessage, data: bytes) -> None:
         assert self._deliver is not None
         delivery = Delivery(self, message)
         self.deliveries.add(delivery)
-        self._transport.post(self._deliver, delivery, data)
+        self._post(self._deliver, delivery, data)
 
     def _notice_loss(self) -> None:
         def report() -> bool:
             self._on_lost()
             return False
 
-        self._transport.post(report)
-
-
-def _raise_cause(error: BaseException) -> NoReturn:
-    while isinstance(error, ExceptionGroup):
-        error = error.exceptions[0]
-    raise error
+        self._post(report)

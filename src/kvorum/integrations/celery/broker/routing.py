@@ -1,9 +1,4 @@
-"""Decides where a message goes.
-
-``bindings/EXCHANGE/QUEUE/PATTERN`` binds a stored queue. ``listeners/EXCHANGE/PATTERN`` shows that
-a temporary queue has been bound, so that messages which match must be broadcast. The value of both
-is the type of the exchange.
-"""
+"""Decides where a message goes."""
 
 from __future__ import annotations
 
@@ -14,6 +9,7 @@ from urllib.parse import quote, unquote
 
 from celery._state import _get_active_apps
 
+from kvorum._toolkit.layouts.task_queues import BINDINGS, LISTENERS
 from kvorum.client import Entry
 
 escape: Final = partial(quote, safe="")
@@ -25,11 +21,11 @@ class Route(NamedTuple):
 
 
 def make_binding_key(exchange: str, queue: str, pattern: str) -> str:
-    return "/".join(map(escape, ("bindings", exchange, queue, pattern)))
+    return BINDINGS + "/".join(map(escape, (exchange, queue, pattern)))
 
 
 def make_listener_key(exchange: str, pattern: str) -> str:
-    return "/".join(map(escape, ("listeners", exchange, pattern)))
+    return LISTENERS + "/".join(map(escape, (exchange, pattern)))
 
 
 def find_route(entries: Iterable[Entry], matches: Callable[[str, str], bool]) -> Route:
@@ -37,10 +33,10 @@ def find_route(entries: Iterable[Entry], matches: Callable[[str, str], bool]) ->
     ``matches`` gets the type of the exchange and a pattern."""
     queues, has_listeners = set(), False
     for entry in entries:
-        kind, _, *names, pattern = map(unquote, entry.key.split("/"))
+        _, _, *names, pattern = map(unquote, entry.key.split("/"))
         if matches(entry.text, pattern):
             queues.update(names)
-            has_listeners |= kind == "listeners"
+            has_listeners |= entry.key.startswith(LISTENERS)
     return Route(queues, has_listeners)
 
 

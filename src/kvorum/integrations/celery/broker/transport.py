@@ -10,12 +10,13 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import cached_property, partial
 from math import inf
-from typing import Any, Final
+from typing import Any, Final, NoReturn
 
 from celery.exceptions import ImproperlyConfigured
 from kombu.transport import virtual
 
 from kvorum._toolkit.lowlevel import get_background, get_view, to_async
+from kvorum._toolkit.task_queue.publisher import Publisher
 from kvorum.client import AsyncClient, Client, OutcomeUnknown, Unavailable
 from kvorum.integrations.celery.accepted_work import is_in_task
 from kvorum.integrations.celery.broker.channel import Channel
@@ -28,6 +29,12 @@ from kvorum.version import VERSION
 _CLOSE_SECONDS: Final = 10.0
 _BUSY_POLL_SECONDS: Final = 0.02
 """Celery only passes on the acknowledgments of other threads when it has stopped waiting."""
+
+
+def _raise_cause(error: BaseException) -> NoReturn:
+    while isinstance(error, ExceptionGroup):
+        error = error.exceptions[0]
+    raise error
 
 
 class Transport(virtual.Transport):  # type: ignore[misc]
@@ -71,6 +78,15 @@ class Transport(virtual.Transport):  # type: ignore[misc]
             raise ImproperlyConfigured(problem)
         return get_broker_client(self.client.hostname)
 
+    @cached_property
+    def publisher(self) -> Publisher:
+        """It belongs to kombu's connection, which replaces its transport and channels before it
+        retries a message. Only the same publisher knows whether that has already been sent."""
+        publisher: Publisher | None = getattr(self.client, "kvorum_publisher", None)
+        if publisher is None or publisher.db is not self.db:
+            publisher = self.client.kvorum_publisher = Publisher(self.db)
+        return publisher
+
     def establish_connection(self) -> Any:
         # A task's message waits for the server, and its process may not have needed one yet.
         if not get_view(self.db).session.has_reached_server and not is_in_task():
@@ -95,17 +111,16 @@ class Transport(virtual.Transport):  # type: ignore[misc]
         with suppress(RuntimeError):  # the program is exiting
             get_background(self.db).call_soon(partial(function, *arguments))
 
-    def start_task(self, work: Callable[[], Awaitable[None]]) -> asyncio.Task[None]:
-        """Run this in the client's thread, and raise its error in Celery's."""
-
-        def fail(error: BaseException) -> bool:
-            raise error.exceptions[0] if isinstance(error, ExceptionGroup) else error
+    def start_task(
+        self, work: Callable[[], Awaitable[None]], post: Callable[..., None]
+    ) -> asyncio.Task[None]:
+        """Run this in the client's thread, and ``post`` its error to Celery's."""
 
         async def run() -> None:
             try:
                 await work()
             except Exception as error:
-                self.post(fail, error)
+                post(_raise_cause, error)
 
         async def start() -> asyncio.Task[None]:
             return background.transport.start_task(run())
