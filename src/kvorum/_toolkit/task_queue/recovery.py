@@ -13,6 +13,10 @@ from kvorum._toolkit.task_queue.session import Session
 from kvorum._toolkit.task_queue.sweeper import return_claims
 from kvorum._toolkit.task_queue.tickets import Ticket
 from kvorum.client import Delete, Entry, Get, LeaseLost, Put
+from kvorum.client.operations.kv import SessionWithOptions
+from kvorum.client.plan import Plan
+from kvorum.client.rpc_methods import TIME_TO_LIVE
+from kvorum.pb import etcdserverpb as pb
 
 _COMPARISONS_PER_TTL: Final = 4
 _PAUSE_PER_CLAIM_SECONDS: Final = 0.001
@@ -45,8 +49,16 @@ async def _has_same_claims(session: Session, holdings: Holdings) -> bool:
 
 
 async def _has_own_keys(session: Session) -> bool:
-    found = await session.commit_each(map(Get, [session.alive_key, *session.places.values()]))
+    """Also delete the other keys on its lease, such as places that it has left."""
+    leased = await session.context.run(_plan_leased_keys, session.lease.id)
+    own = {session.alive_key, *session.places.values()}
+    found = await session.commit_each([*map(Get, own), *map(Delete, leased - own)])
     return found.keys() >= {session.alive_key, *session.places.values()}
+
+
+def _plan_leased_keys(view: SessionWithOptions, lease: int) -> Plan[set[str]]:
+    response = yield from view.call(TIME_TO_LIVE, pb.LeaseTimeToLiveRequest(ID=lease, keys=True))
+    return set(map(view.namespace.to_client_key, response.keys))
 
 
 async def recover(session: Session, holdings: Holdings, former_names: Sequence[str]) -> None:
