@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import signal
+import subprocess
 import time
 from collections import Counter
+from pathlib import Path
 
 import pytest
 from celery.exceptions import NotRegistered
@@ -13,9 +15,11 @@ from kvorum import Delete, Put
 from kvorum._toolkit.task_queue.tickets import Ticket
 from kvorum.testing import Factory
 from tests.e2e.celery.workers import Site, SiteFactory, signal_worker, stop_warmly
+from tests.harness.member_process import MemberFactory
 from tests.harness.polling import HANG_SECONDS, wait_for
 
 TTL = 2
+RESTORE_FLAGS = ("--name=", "--data-dir=", "--initial-cluster=", "--initial-advertise-peer-urls=")
 POOLS = [
     "prefork",
     *(pytest.param(pool, marks=pytest.mark.long) for pool in ("threads", "solo", "gevent")),
@@ -138,6 +142,40 @@ def test_new_connection_keeps_running_tasks(make_site: SiteFactory, pool: str) -
     site.wait_until_drained()
     stop_warmly(worker)
     assert count_starts(site) == dict.fromkeys(["running", *waiting], 1)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("is_bumped", [False, True])
+@pytest.mark.parametrize("has_lease", [False, True])
+def test_restore_runs_the_claimed_tasks_again(
+    make_site: SiteFactory,
+    shared_server_factory: MemberFactory,
+    kvorum: Path,
+    tmp_path: Path,
+    is_bumped: bool,
+    has_lease: bool,
+) -> None:
+    """Without ``has_lease``, the backup only has the claims of a previous worker."""
+    member = shared_server_factory(kvorum).start()
+    site = make_site(f"etcd://{member.endpoint}/", kvorum_ttl=5 * TTL)
+    worker = site.start_worker("--pool=threads")
+    site.send("hold", "task")
+    wait_for_start(site, "task")
+    site.db.cluster.snapshot(tmp_path / "backup.db")
+    release(site)
+    site.wait_until_drained()
+    if not has_lease:
+        stop_warmly(worker)
+        site.start_worker("--pool=threads")
+    member.kill()
+    member.data_dir = tmp_path / "restored"
+    flags = [flag for flag in member.build_command() if flag.startswith(RESTORE_FLAGS)]
+    flags += ["--bump-revision=1000000", "--mark-compacted"] * is_bumped
+    restore = [f"{kvorum}utl", "snapshot", "restore", tmp_path / "backup.db", *flags]
+    subprocess.run(restore, check=True, capture_output=True)
+    member.start()
+    wait_for_start(site, "task", 2)
+    site.wait_until_drained()
 
 
 def test_unknown_task_waits_for_another_worker_for_a_day(make_site: SiteFactory) -> None:

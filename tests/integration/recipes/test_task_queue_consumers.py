@@ -20,6 +20,7 @@ from kvorum._toolkit.task_queue.holdings import Holdings, Outcome
 from kvorum._toolkit.task_queue.purge import purge
 from kvorum._toolkit.task_queue.tickets import Ticket, get_due_time
 from kvorum.client.plan import Plan
+from kvorum.integrations.celery.broker.routing import escape
 from tests.harness.async_runner import async_test
 from tests.harness.member_process import MemberProcess
 from tests.harness.polling import HANG_SECONDS, LONG_TTL
@@ -264,6 +265,19 @@ async def test_purge_deletes_split_and_delayed_messages_of_its_queue(site: Site)
         assert site.count("bodies/") == 42
         assert purge(site.db, "q-2") == 42
         assert site.is_empty()
+
+
+@async_test
+async def test_names_of_queues_do_not_interfere(site: Site) -> None:
+    names = "q", "q/r", "q+split", "fence", "fence-receipt", "receipt", "q-", "~", ""
+    async with site:
+        for number, queue in enumerate(map(escape, names)):
+            site.publish(str(number), queue)
+            site.publish("purged", queue)
+        for number, queue in enumerate(map(escape, names)):
+            worker = await site.start_worker(queue, limit=1)
+            await until(lambda: worker.held, "the delivery")  # noqa: B023
+            assert (worker.received, purge(site.db, queue)) == ([str(number)], 1)
 
 
 @async_test

@@ -44,7 +44,7 @@ class Claimer:
         self, session: Session, holdings: Holdings, deliver: Deliver, group: asyncio.TaskGroup
     ) -> None:
         self._session, self._holdings, self._deliver = session, holdings, deliver
-        self._group = group
+        self._group, self._places = group, session.places
         self._gate, self._lookout = ClaimGate(session), Lookout(session)
         self._lookout_task: asyncio.Task[None] | None = None
         self._queues: set[str] = set()
@@ -74,12 +74,10 @@ class Claimer:
     async def leave_lines(self) -> None:
         """Leave the lines in which this consumer delays others. If it is full, it still stays in
         those of empty queues, or each message would cost two requests for each of them."""
-        queues = self._session.places.keys() - self._queues
+        queues = self._places.keys() - self._queues
         if self._holdings.room <= 0:
-            queues |= self._session.places.keys() & self._wanting_turn
-        await self._session.commit_each(
-            [Delete(self._session.places.pop(queue)) for queue in queues]
-        )
+            queues |= self._places.keys() & self._wanting_turn
+        await self._session.commit_each([Delete(self._places.pop(queue)) for queue in queues])
 
     async def _consume(self, queue: str) -> None:
         waiter = Waiter(self._session, self._lookout, queue)
@@ -99,7 +97,7 @@ class Claimer:
                 await self._holdings.wait_for_room()
                 self._wanting_turn.discard(queue)
                 if not (tickets := self._previews[queue].take()):
-                    if view is None or queue not in self._session.places:
+                    if view is None or queue not in self._places:
                         view = await self._claim_and_look(queue, [])
                     tickets = view.list_own_tickets() if view else []
                 if tickets:
@@ -111,7 +109,7 @@ class Claimer:
             self._wanting_turn.discard(queue)
 
     def _leave_lines_if_full(self) -> None:
-        if self._holdings.room <= 0 and not self._wanting_turn.isdisjoint(self._session.places):
+        if self._holdings.room <= 0 and not self._wanting_turn.isdisjoint(self._places):
             self._holdings.has_changed.set()
 
     async def _claim_and_look(self, queue: str, entries: Sequence[Entry]) -> View | None:
@@ -120,13 +118,12 @@ class Claimer:
         session, line = self._session, WaitingLine(f"{WAITING}{queue}/", watched=1)
         room = max(self._holdings.room, 0)
         batch = choose_batch(entries, room)
-        old = self._session.places.pop(queue, None)
+        old = self._places.pop(queue, None)
         if len(batch) >= room:
             own = None
         elif batch or old is None:
-            own = line.make_key(
-                get_view(session.context.db).session.timeline.revision, session.lease
-            )
+            revision = get_view(session.context.db).session.timeline.revision
+            own = line.make_key(revision, session.lease)
         else:
             own = old
         looks, preview = self._choose_looks(queue, line, own), self._previews[queue]
@@ -137,7 +134,7 @@ class Claimer:
             else:
                 result = await self._join(own, looks)
             if key := (old if result is None else own):
-                self._session.places[queue] = key
+                self._places[queue] = key
         self._claiming = None
         if not (result and result.counts):  # the looks are lost together with a response
             preview.pause()

@@ -47,7 +47,6 @@ class Consumer:
         self._holdings = Holdings()
         self._queues: set[str] = set()
         self._former_names: deque[str] = deque(maxlen=_MAX_FORMER_SESSIONS)
-        self._former_places: list[str] = []
         self._dead_since: dict[str, float] = {}
         self._has_finished_late = False
         """Whether it has finished a message that another consumer may be about to start."""
@@ -79,7 +78,7 @@ class Consumer:
                 pass
             deleter.cancel()
             counter.cancel()
-        await self.failures.save()
+        await self.failures.close()
 
     # Deleting needs neither a lease nor space
 
@@ -123,11 +122,8 @@ class Consumer:
                 await self._consume(session)
                 await self._put_back_all(session)
                 has_closed = True
-        except* (LeaseLost, Unavailable) as errors:
-            cause = errors.exceptions[0]
-            log.warning(
-                "This worker has lost its lease, so others may take over its tasks: %s", cause
-            )
+        except* (LeaseLost, Unavailable):
+            log.warning("This worker has lost its lease, so others may take over its tasks")
         return has_closed
 
     def _notice_loss(self) -> None:
@@ -136,14 +132,10 @@ class Consumer:
 
     async def _recover(self, session: Session) -> None:
         former_names = [name for name in self._former_names if name != session.name]
-        if not former_names:
-            return
-        await recover(session, self._holdings, former_names)
+        if former_names:
+            await recover(session, self._holdings, former_names)
         self._former_names.clear()
         self._former_names.append(session.name)
-        # The store may keep the old lease for much longer than the client has.
-        await session.commit_each(map(Delete, self._former_places))
-        self._former_places.clear()
 
     async def _consume(self, session: Session) -> None:
         """Return when the consumer is closing."""
@@ -152,18 +144,15 @@ class Consumer:
             sweeper = group.create_task(Sweeper(session, self._holdings, self._dead_since).run())
             comparer = group.create_task(keep_comparing(session, self._holdings))
             claimer = Claimer(session, self._holdings, self._deliver, group)
-            try:
-                while not self._is_closing:
-                    has_changed.clear()
-                    if not session.lease.held:
-                        raise LeaseLost("the consumer's lease has ended")
-                    claimer.set_queues(self._queues)
-                    await claimer.leave_lines()
-                    await self._put_back_settled(session)
-                    await self._announce_late_finish(session)
-                    await has_changed.wait()
-            finally:
-                self._former_places += session.places.values()
+            while not self._is_closing:
+                has_changed.clear()
+                if not session.lease.held:
+                    raise LeaseLost("the consumer's lease has ended")
+                claimer.set_queues(self._queues)
+                await claimer.leave_lines()
+                await self._put_back_settled(session)
+                await self._announce_late_finish(session)
+                await has_changed.wait()
             sweeper.cancel()
             comparer.cancel()
             claimer.cancel()

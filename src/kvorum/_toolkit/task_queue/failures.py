@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections import Counter
+from functools import partial
 from secrets import token_hex
 from typing import Final, NoReturn
 
@@ -12,8 +13,9 @@ from kvorum._toolkit.aio.call_context import RecipeCallContext
 from kvorum._toolkit.layouts.task_queues import FAILURES
 from kvorum._toolkit.lowlevel import Batches
 from kvorum._toolkit.task_queue.session import log
-from kvorum.client import AsyncClient, Error, Key, Put
+from kvorum.client import AsyncClient, Error, Key, Put, QuotaExceeded
 
+_DESCRIPTION: Final = "the count of failed tasks"
 _HOUR_SECONDS: Final = 3600
 _KEPT_SECONDS: Final = 24 * _HOUR_SECONDS
 _PAUSE_SECONDS: Final = 5.0
@@ -33,7 +35,6 @@ class FailureCounter:
         """By key, for this hour."""
         self._unsaved: dict[str, int] = {}
         self._has_failures = asyncio.Event()
-        self._has_warned = False
 
     def add(self, queue: str) -> None:
         if (hour := int(time.time()) // _HOUR_SECONDS) > self._hour:
@@ -46,27 +47,25 @@ class FailureCounter:
     async def run(self) -> NoReturn:
         while True:
             await self._has_failures.wait()
-            await self.save()
-            if not self._unsaved:
-                self._has_failures.clear()
+            self._has_failures.clear()
+            await self._save(RecipeCallContext(self._db, _DESCRIPTION, None), QuotaExceeded)
             await asyncio.sleep(_PAUSE_SECONDS)
 
-    async def save(self) -> None:
-        """Try once. The counts must never keep a consumer from its work."""
+    async def close(self) -> None:
+        await self._save(RecipeCallContext.without_waiting(self._db, _DESCRIPTION, None))
+
+    async def _save(self, context: RecipeCallContext, *also: type[Error]) -> None:
+        """The counts must never keep a consumer from its work."""
         try:
             for batch in (batches := Batches(list(self._unsaved.items()))):
                 with batches.shrink_if_refused(batch):
-                    await self._save_batch(dict(batch))
+                    save = partial(self._save_batch, context, dict(batch))
+                    await context.retry_while_unavailable(save, *also)
         except Error as error:
-            if not self._has_warned:
-                log.warning("The number of failed tasks cannot be stored yet: %s", error)
-            self._has_warned = True
-        else:
-            self._has_warned = False
+            log.warning("The number of failed tasks cannot be stored yet: %s", error)
 
-    async def _save_batch(self, counts: dict[str, int]) -> None:
+    async def _save_batch(self, context: RecipeCallContext, counts: dict[str, int]) -> None:
         puts = [Put(key, str(count), ttl=_KEPT_SECONDS) for key, count in counts.items()]
-        context = RecipeCallContext.without_waiting(self._db, "the count of failed tasks", None)
         is_saved = False
         while not is_saved:
             # A request that arrives late must not replace a higher count.

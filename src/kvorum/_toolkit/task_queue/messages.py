@@ -51,8 +51,3 @@ class Broadcast(NamedTuple):
             return f"{BROADCASTS}{self.topic}/{self.subject}"
         # A key of its own, because the next write to a key deletes the parts of the previous one.
         return f"{BROADCASTS}{self.topic}{SPLIT_SUFFIX}/{self.subject}/{token_hex(8)}"
-
-
-def list_broadcast_prefixes(topic: str, subject: str) -> list[str]:
-    """Return what to watch for the broadcasts whose subjects start with ``subject``."""
-    return [f"{BROADCASTS}{topic}/{subject}", f"{BROADCASTS}{topic}{SPLIT_SUFFIX}/{subject}"]

@@ -79,6 +79,11 @@ class Publisher:
         self._unfinished: _Call | None = None
         """The last call, if it has failed, but may have sent something."""
 
+    def list_unfinished(self, body: bytes) -> list[Message | Broadcast]:
+        """Return what to publish in order to retry the last call, if it had this body."""
+        messages = self._unfinished.messages if self._unfinished else ()
+        return [message for message in messages if message.body == body]
+
     def publish(
         self,
         messages: Sequence[Message | Broadcast],

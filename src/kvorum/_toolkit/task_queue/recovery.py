@@ -9,7 +9,7 @@ from typing import Final, NoReturn
 from kvorum._toolkit.layouts.task_queues import DELAYED, get_claims_prefix
 from kvorum._toolkit.lowlevel import Batches
 from kvorum._toolkit.task_queue.holdings import Claim, HeldMessage, Holdings
-from kvorum._toolkit.task_queue.session import Session
+from kvorum._toolkit.task_queue.session import Session, log
 from kvorum._toolkit.task_queue.sweeper import return_claims
 from kvorum._toolkit.task_queue.tickets import Ticket
 from kvorum.client import Delete, Entry, Get, LeaseLost, Put
@@ -33,27 +33,33 @@ async def keep_comparing(session: Session, holdings: Holdings) -> NoReturn:
         pause = len(holdings.unsettled) * _PAUSE_PER_CLAIM_SECONDS
         await asyncio.sleep(max(session.lease.ttl / _COMPARISONS_PER_TTL, pause))
         async with session.claim_lock:
-            if not (await _has_same_claims(session, holdings) and await _has_own_keys(session)):
+            is_same = await _has_same_claims(session, holdings) and await _has_places(session)
+            # If the lease has ended instead, its renewal reports that.
+            if not is_same and await session.commit(when=[session.is_alive]):
+                log.warning("The store was restored, so this worker starts over with a new lease")
                 raise LeaseLost("the store was restored")
+            await _delete_stray_keys(session, session.lease.id)
 
 
 async def _has_same_claims(session: Session, holdings: Holdings) -> bool:
     """Messages can be settled during the scan, so the store may or may not have those."""
     messages = *holdings.unsettled.values(), *holdings.to_delete.values(), *holdings.to_put_back
     known = {(one.claim.key, one.claim.revision) for one in messages}
-    stored = {
-        (one.key, one.mod_revision) async for one in session.scan(get_claims_prefix(session.name))
-    }
+    prefix = get_claims_prefix(session.name)
+    stored = {(one.key, one.mod_revision) async for one in session.scan(prefix)}
     held = (one.claim for one in holdings.unsettled.values() if one.claim.lease is session.lease)
     return {(claim.key, claim.revision) for claim in held} <= stored <= known
 
 
-async def _has_own_keys(session: Session) -> bool:
-    """Also delete the other keys on its lease, such as places that it has left."""
-    leased = await session.context.run(_plan_leased_keys, session.lease.id)
-    own = {session.alive_key, *session.places.values()}
-    found = await session.commit_each([*map(Get, own), *map(Delete, leased - own)])
-    return found.keys() >= {session.alive_key, *session.places.values()}
+async def _has_places(session: Session) -> bool:
+    found = await session.commit_each(map(Get, list(session.places.values())))
+    return all(key in found for key in session.places.values())
+
+
+async def _delete_stray_keys(session: Session, lease: int) -> None:
+    """Delete the keys on a lease that the session does not use, such as places that it has left."""
+    leased = await session.context.run(_plan_leased_keys, lease)
+    await session.commit_each(map(Delete, leased - {session.alive_key, *session.places.values()}))
 
 
 def _plan_leased_keys(view: SessionWithOptions, lease: int) -> Plan[set[str]]:
@@ -75,6 +81,8 @@ async def recover(session: Session, holdings: Holdings, former_names: Sequence[s
     # after a restore.
     for name in former_names:
         await return_claims(session, name, is_interrupted=False, when=[])
+        # The store may keep the old lease for much longer than the client has.
+        await _delete_stray_keys(session, int(name, 16))
 
 
 async def _locate(

@@ -9,7 +9,7 @@ from typing import NoReturn
 
 from kvorum._toolkit.aio.call_context import RecipeCallContext
 from kvorum._toolkit.large_values import read_async
-from kvorum._toolkit.task_queue.messages import list_broadcast_prefixes
+from kvorum._toolkit.layouts.task_queues import BROADCASTS, SPLIT_SUFFIX
 from kvorum.client import AsyncClient, Compacted
 from kvorum.integrations.celery.broker.routing import escape
 
@@ -18,7 +18,7 @@ def list_prefixes(exchange: str, kind: str, pattern: str) -> list[str]:
     """Return where the broadcasts are that can match a binding: the small ones, and the large."""
     word = pattern.partition(".")[0]
     subject = "" if kind == "fanout" or word in ("*", "#") else escape(word)
-    return list_broadcast_prefixes(escape(exchange), subject)
+    return [f"{BROADCASTS}{escape(exchange)}{suffix}/{subject}" for suffix in ("", SPLIT_SUFFIX)]
 
 
 async def follow(

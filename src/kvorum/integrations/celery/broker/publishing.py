@@ -9,6 +9,7 @@ from contextvars import ContextVar
 from datetime import datetime
 from functools import partial
 from typing import TYPE_CHECKING, Any, Final, TypeAlias, TypeVar
+from urllib.parse import unquote
 
 from kombu.exceptions import ChannelError, OperationalError
 from kombu.utils import json
@@ -33,7 +34,7 @@ from kvorum.client import (
 )
 from kvorum.integrations.celery.accepted_work import get_running_task, is_accepted_work, is_in_task
 from kvorum.integrations.celery.broker.declarations import DeclaringChannel
-from kvorum.integrations.celery.broker.routing import Route, escape, find_route, is_fanout_for_tasks
+from kvorum.integrations.celery.broker.routing import escape, is_fanout_for_tasks
 from kvorum.integrations.celery.store import check_format, log
 from kvorum.integrations.celery.time_limits import outlast_time_limits
 
@@ -168,11 +169,13 @@ class PublishingChannel(DeclaringChannel):
     def _address(self, message: Any, data: bytes, exchange: str, routing_key: str) -> Outbox:
         """Return a copy of the message for each of its destinations. Raises ChannelError if there
         is none."""
-        route = self._read_route(exchange, routing_key)
+        if retried := self._publisher.list_unfinished(data):
+            return retried
+        queues, has_listeners = self._read_route(exchange, routing_key)
         priority, eta = _get_priority(message), _get_eta(message)
-        queues, headers = sorted(route.queues), message["headers"]
+        headers = message["headers"]
         outbox: Outbox = [Message(escape(queue), data, priority, eta) for queue in queues]
-        if route.has_listeners or self._is_always_broadcast(exchange, headers):
+        if has_listeners or self._is_always_broadcast(exchange, headers):
             subject = escape(routing_key.partition(".")[0])
             outbox.append(Broadcast(escape(exchange), subject, data, _is_control(headers)))
         if not outbox:
@@ -181,13 +184,19 @@ class PublishingChannel(DeclaringChannel):
             raise ChannelError(f"no queue is bound to {exchange!r} with the key {routing_key!r}")
         return outbox
 
-    def _read_route(self, exchange: str, routing_key: str) -> Route:
+    def _read_route(self, exchange: str, routing_key: str) -> tuple[set[str], bool]:
+        """Return the stored queues that match, and whether temporary ones do."""
         if not exchange:
-            return Route({routing_key}, has_listeners=False)
+            return {routing_key}, False
         check_format(self._db)
         reads = (Get(prefix=f"{kind}{escape(exchange)}/") for kind in (BINDINGS, LISTENERS))
-        entries = self._db.commit(*reads).found.values()
-        return find_route(entries, lambda kind, pattern: self._matches(kind, pattern, routing_key))
+        queues, has_listeners = set(), False
+        for key, entry in self._db.commit(*reads).found.items():
+            _, _, *names, pattern = map(unquote, key.split("/"))
+            if self._matches(entry.text, pattern, routing_key):
+                queues.update(names)
+                has_listeners |= key.startswith(LISTENERS)
+        return queues, has_listeners
 
     def _is_always_broadcast(self, exchange: str, headers: dict[str, Any]) -> bool:
         """Whether it is no error that the message has no listeners yet."""

@@ -2,22 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Iterator
 from functools import partial
-from typing import Any, Final, NamedTuple
-from urllib.parse import quote, unquote
+from typing import Any, Final
+from urllib.parse import quote
 
 from celery._state import _get_active_apps
 
 from kvorum._toolkit.layouts.task_queues import BINDINGS, LISTENERS
-from kvorum.client import Entry
 
 escape: Final = partial(quote, safe="")
-
-
-class Route(NamedTuple):
-    queues: set[str]
-    has_listeners: bool
 
 
 def make_binding_key(exchange: str, queue: str, pattern: str) -> str:
@@ -26,18 +20,6 @@ def make_binding_key(exchange: str, queue: str, pattern: str) -> str:
 
 def make_listener_key(exchange: str, pattern: str) -> str:
     return LISTENERS + "/".join(map(escape, (exchange, pattern)))
-
-
-def find_route(entries: Iterable[Entry], matches: Callable[[str, str], bool]) -> Route:
-    """Return the route that the bindings and listeners of an exchange give to a message.
-    ``matches`` gets the type of the exchange and a pattern."""
-    queues, has_listeners = set(), False
-    for entry in entries:
-        _, _, *names, pattern = map(unquote, entry.key.split("/"))
-        if matches(entry.text, pattern):
-            queues.update(names)
-            has_listeners |= entry.key.startswith(LISTENERS)
-    return Route(queues, has_listeners)
 
 
 def _list_task_queues() -> Iterator[Any]:
