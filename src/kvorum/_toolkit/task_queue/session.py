@@ -13,7 +13,7 @@ from kvorum._toolkit.layouts.task_queues import ALIVE, CONSUMERS, get_claims_pre
 from kvorum._toolkit.lowlevel import Batches
 from kvorum._toolkit.once import HistoryLost, Once
 from kvorum._toolkit.task_queue.tickets import STORED_TASKS, Ticket
-from kvorum.client import CommitResult, Condition, Entry, Key, Lease, Put, TxnGuard, TxnOp
+from kvorum.client import CommitResult, Condition, Entry, Get, Key, Lease, Put, TxnGuard, TxnOp
 from kvorum.client.errors import LeaseLost, QuotaExceeded
 from kvorum.client.format_marker import FORMAT_KEY, refuse_if_later
 from kvorum.client.txn_ops import Scan
@@ -53,6 +53,8 @@ class Session:
     async def register(self, former_names: Sequence[str], about: bytes) -> None:
         """Also put this consumer's former sessions on the new lease. That ends their requests, and
         keeps sweepers away from their claims. ``about`` is the consumer's description."""
+        # The first request may carry the grant. If that arrives late, it must not bring keys back.
+        await self.commit(Get(self.alive_key))
         names = self.name, *former_names
         await self.commit_unless_later(
             Put(self.consumer_key, ""),
