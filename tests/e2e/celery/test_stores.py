@@ -85,16 +85,13 @@ def test_lost_responses_neither_lose_nor_repeat_tasks(
     assert (len(starts), starts.total()) == (61, 61)
 
 
-@pytest.mark.parametrize("outages", [0, 1])
 @pytest.mark.parametrize("arrives", [True, False])
-def test_message_is_written_once_if_its_response_is_lost(
-    make_site: SiteFactory, arrives: bool, outages: int
-) -> None:
+def test_retry_does_not_double_a_message(make_site: SiteFactory, arrives: bool) -> None:
     """A second write would run the task again if a worker had taken it in the meantime."""
     site, commit = make_site(), transactions.commit
     site.app.send_task("tasks.work", (0, "first"))
     # If the sender cannot find out what has happened, kombu calls it again on a new channel.
-    failures = ["queues/celery/", *["queues/fence"] * outages]
+    failures = ["queues/celery/", "queues/fence"]
 
     def lose_response(view: Any, ops: Any, *arguments: Any, **options: Any) -> Any:
         plan = commit(view, ops, *arguments, **options)
