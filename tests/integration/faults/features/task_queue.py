@@ -361,7 +361,7 @@ class Tasks(Broker):
         work = self._ack_all(0)
         if self.consumer is not None:
             self.consumer.cancel()
-            self._drain(0.1)
+            self._drain(1.5)  # a claim may still be waiting for its next attempt
         return work
 
     async def finish(self) -> Work:
