@@ -19,7 +19,7 @@ from kvorum._toolkit.task_queue.recovery import keep_comparing, recover
 from kvorum._toolkit.task_queue.session import Session, log
 from kvorum._toolkit.task_queue.sweeper import Sweeper, forget, return_claims
 from kvorum.client import AsyncClient, Delete, Get, Lease, Put
-from kvorum.client.errors import LeaseLost, QuotaExceeded, Unavailable
+from kvorum.client.errors import LeaseLost, OutcomeUnknown, QuotaExceeded, Unavailable
 from kvorum.client.lock_keys import get_host_and_pid
 
 _DESCRIPTION: Final = "the consumer of tasks"
@@ -87,7 +87,10 @@ class Consumer:
         while True:
             await self._holdings.has_deletions.wait()
             self._holdings.has_deletions.clear()
-            await self._delete_finished(context)
+            try:
+                await self._delete_finished(context)
+            except OutcomeUnknown:  # it hides a refusal, and a worker would take it for an outage
+                self._holdings.has_deletions.set()
             await asyncio.sleep(_DELETION_PAUSE_SECONDS)
 
     async def _delete_finished(self, context: RecipeCallContext) -> None:
