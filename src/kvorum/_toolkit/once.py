@@ -64,13 +64,20 @@ class Fence:
     def is_missing(self, entry: Entry | None) -> bool:
         return self._is_required and (entry is None or entry.raw != self.put.value)
 
-    def create(self, view: SessionWithOptions) -> Plan[None]:
+    def create(
+        self, view: SessionWithOptions, when: Sequence[TxnGuard], otherwise: Sequence[Get]
+    ) -> Plan[CommitResult | None]:
+        """Return a result only if ``when`` is false, for example because of a later format."""
         try:
-            yield from transactions.commit(view, (self.put,), (), (), method=RETRYABLE_TXN)
+            result = yield from transactions.commit(
+                view, (self.put,), when, otherwise, method=RETRYABLE_TXN
+            )
         except AccessDenied:
             self._is_required = False  # this role cannot stop a late request anyway
+            return None
         except OutcomeUnknown as error:
             raise convert_error(error, Unavailable) from None
+        return None if result else result
 
 
 class Once:
@@ -78,8 +85,8 @@ class Once:
     read. It has one more operation than you pass, and two more conditions.
 
     ``witness`` is one of the ``ops``, whose key never has that value otherwise. Without one, the
-    transaction overwrites the key ``FENCE-receipt``. A `Get` among the ``ops`` must be for one key,
-    and follow the writes.
+    transaction overwrites the key ``FENCE-receipt``. A `Get` among the ``ops`` must follow the
+    writes. After a lost response, one for a range finds nothing.
     """
 
     def __init__(
@@ -147,10 +154,8 @@ class Once:
             return result
         entry = result.found.pop(fence.key, None)
         if fence.is_missing(entry):
-            yield from fence.create(sender)
-        elif entry is None or entry.mod_revision <= seen:
-            return result
-        return None
+            return (yield from fence.create(sender, self._when, self._otherwise[1:]))
+        return result if entry is None or entry.mod_revision <= seen else None
 
     def _settle(
         self, view: SessionWithOptions, *, has_ended: bool = False
@@ -204,11 +209,9 @@ class Once:
 
     def _read_result(self, view: SessionWithOptions, revision: int) -> Plan[CommitResult]:
         found = {}
-        for op in self._ops:
-            if isinstance(op, Get):
-                assert op.key is not None
-                if entry := (yield from kv.get(view, op.key, None, revision)):
-                    found[entry.key] = entry
+        for key in (op.key for op in self._ops if isinstance(op, Get)):
+            if key is not None and (entry := (yield from kv.get(view, key, None, revision))):
+                found[entry.key] = entry
         return CommitResult(True, revision, found, 0)
 
 

@@ -6,7 +6,7 @@ import logging
 from time import monotonic
 from typing import Final
 
-from kvorum.client.errors import Error, Unavailable, convert_error
+from kvorum.client.errors import Error, QuotaExceeded, Unavailable, convert_error
 from kvorum.common.backoff import Backoff
 
 log: Final = logging.getLogger("kvorum.client")
@@ -43,7 +43,8 @@ class OutageBackoff:
         if remaining <= 0:
             raise convert_error(error, Unavailable) from None
         if not self._backoff.failures:
-            log.warning("%s is waiting for a server: %s", self._description, error)
+            what = "space" if isinstance(error, QuotaExceeded) else "a server"
+            log.warning("%s is waiting for %s: %s", self._description, what, error)
         return min(self._backoff.next_delay(), remaining)
 
     def reset(self) -> None:

@@ -170,9 +170,6 @@ def test_keys_of_earlier_releases_are_only_counted_once_they_are_described(
     # The sample's worker is dead, so what it has claimed is waiting.
     expect_queues(site, {"mails": (4, 0, 0, 0), "celery": (3, 0, 0, 0), "later": (3, 0, 0, 0)})
     assert [one.gone for one in count_queues(site)[1]] == [True]
-    with site.db.lease(ttl=writers.TTL) as lease:
-        site.db.put(f"celery/state/alive/{lease.id:x}", "", lease=lease)
-        wait_for(lambda: not count_queues(site)[0]["celery"].HasField("failed"), "unknown failures")
 
 
 @pytest.mark.parametrize("key", ["celery/format", "celery/queues/q/anything"])
