@@ -46,7 +46,7 @@ class Producer:
         state = yield from read(view, self.keys, Get(self.keys.fence))
         # Earlier releases write a fence that never expires.
         if self.fence.is_missing(next((one for one in state.found.values() if one.lease), None)):
-            yield from self.fence.create(view)
+            yield from self.fence.create(view, [self.keys.format.missing], ())
         return state.revision
 
     def prepare_requeue(self, view: SessionWithOptions, id: str) -> Plan[Once | None]:

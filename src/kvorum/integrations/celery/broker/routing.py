@@ -1,47 +1,25 @@
-"""Decides where a message goes.
-
-``bindings/EXCHANGE/QUEUE/PATTERN`` binds a stored queue. ``listeners/EXCHANGE/PATTERN`` shows that
-a temporary queue has been bound, so that messages which match must be broadcast. The value of both
-is the type of the exchange.
-"""
+"""Decides where a message goes."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Iterator
 from functools import partial
-from typing import Any, Final, NamedTuple
-from urllib.parse import quote, unquote
+from typing import Any, Final
+from urllib.parse import quote
 
 from celery._state import _get_active_apps
 
-from kvorum.client import Entry
+from kvorum._toolkit.layouts.task_queues import BINDINGS, LISTENERS
 
 escape: Final = partial(quote, safe="")
 
 
-class Route(NamedTuple):
-    queues: set[str]
-    has_listeners: bool
-
-
 def make_binding_key(exchange: str, queue: str, pattern: str) -> str:
-    return "/".join(map(escape, ("bindings", exchange, queue, pattern)))
+    return BINDINGS + "/".join(map(escape, (exchange, queue, pattern)))
 
 
 def make_listener_key(exchange: str, pattern: str) -> str:
-    return "/".join(map(escape, ("listeners", exchange, pattern)))
-
-
-def find_route(entries: Iterable[Entry], matches: Callable[[str, str], bool]) -> Route:
-    """Return the route that the bindings and listeners of an exchange give to a message.
-    ``matches`` gets the type of the exchange and a pattern."""
-    queues, has_listeners = set(), False
-    for entry in entries:
-        kind, _, *names, pattern = map(unquote, entry.key.split("/"))
-        if matches(entry.text, pattern):
-            queues.update(names)
-            has_listeners |= kind == "listeners"
-    return Route(queues, has_listeners)
+    return LISTENERS + "/".join(map(escape, (exchange, pattern)))
 
 
 def _list_task_queues() -> Iterator[Any]:
