@@ -31,13 +31,14 @@ pickles.
 """
 
 import json
+import logging
 import os
 import pickle
 from collections.abc import Callable
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from functools import partial
-from time import monotonic, sleep, time
+from time import monotonic, time
 from typing import Any
 from urllib.parse import quote
 
@@ -46,8 +47,14 @@ from torch.distributed.elastic import rendezvous as api
 from torch.distributed.elastic.rendezvous import dynamic_rendezvous as dynamic
 from torch.distributed.elastic.utils.store import barrier
 
-from kvorum import Client, Delete, Entry, Error, Get, Key, OutcomeUnknown, Put, Unavailable
-from kvorum.client.backoff import OutageBackoff, log
+from kvorum import Client, Delete, Entry, Error, Get, Key, Put
+from kvorum._toolkit.blocking.outages import keep_trying
+from kvorum._toolkit.lowlevel import run
+from kvorum._toolkit.once import Fence, Once
+
+log = logging.getLogger("kvorum.client")
+
+_MIN_OUTAGE_SECONDS = 2.0  # a quicker request cannot have cost a node its heartbeats
 
 
 class _RendezvousBackend(dynamic.RendezvousBackend):
@@ -55,7 +62,8 @@ class _RendezvousBackend(dynamic.RendezvousBackend):
 
     def __init__(self, db: Client, params: Any) -> None:
         self.db = db
-        self.put = partial(Put[bytes], ttl=params.get_as_int("ttl", 600))
+        ttl = params.get_as_int("ttl", 600)
+        self.put, self._fence = partial(Put[bytes], ttl=ttl), Fence("fence", b"torchrun", ttl)
         self.recovered_at = 0.0  # when the last outage ended
         self._outage_timeout = 0  # so that a wrong address fails quickly
         self._last_valid_state = b""
@@ -63,20 +71,21 @@ class _RendezvousBackend(dynamic.RendezvousBackend):
         self._outage_timeout = params.get_as_int("outage_timeout", 3600)
 
     def commit(self, *ops: Any, **options: Any) -> Any:
-        """Retry a transaction until a server responds."""
-        backoff, failed = OutageBackoff("torchrun", monotonic() + self._outage_timeout), False
+        """Read, or change an existing entry that is in the conditions."""
+        return self._wait_for_server(partial(self.db.commit, *ops, **options))
+
+    def write_once(self, *ops: Any, **options: Any) -> Any:
+        receipt = self.put("receipt", os.urandom(8).hex())
+        once = Once(self._fence, receipt, *ops, witness=receipt, **options)
+        return self._wait_for_server(partial(run, self.db, once.commit))
+
+    def _wait_for_server(self, attempt: Callable[[], Any]) -> Any:
+        started_at = monotonic()
         try:
-            while True:
-                try:
-                    result = self.db.commit(*ops, **options)
-                    break
-                except (Unavailable, OutcomeUnknown) as error:
-                    failed = True
-                    sleep(backoff.next_delay(error))
+            result = keep_trying(attempt, "torchrun", deadline=started_at + self._outage_timeout)
         except Error as error:
             raise api.RendezvousConnectionError(str(error)) from None
-        if failed:
-            backoff.reset()
+        if monotonic() - started_at > _MIN_OUTAGE_SECONDS:
             self.recovered_at = time()
         return result
 
@@ -84,11 +93,12 @@ class _RendezvousBackend(dynamic.RendezvousBackend):
         return self._decode_state(self.commit(Get("state")).found.get("state"))
 
     def set_state(self, state: bytes, token: int | None = None) -> tuple[bytes, int, bool] | None:
-        ops = [self.put("state", _state_to_json(state)), Get("state")]
-        if not token:  # an earlier job may have had the same ID
-            ops.append(Delete(prefix="store/"))
-        unchanged = Key("state").mod_revision == (token or 0)
-        result = self.commit(*ops, when=unchanged, otherwise=Get("state"))
+        ops = self.put("state", _state_to_json(state)), Get("state")
+        options = {"when": [Key("state").mod_revision == (token or 0)], "otherwise": [Get("state")]}
+        if token:
+            result = self.commit(*ops, **options)
+        else:  # an earlier job may have had the same ID
+            result = self.write_once(Delete(prefix="store/"), *ops, **options)
         current = self._decode_state(result.found.get("state"))
         return current and (*current, result.succeeded)
 
@@ -149,7 +159,7 @@ class _RendezvousStore(dist.Store):
         self._backend = backend
 
     def set(self, key: str, value: bytes) -> None:
-        self._backend.commit(self._backend.put(f"store/{key}", value))
+        self._backend.write_once(self._backend.put(f"store/{key}", value))
 
     def get(self, key: str, timeout: timedelta | None = None) -> Any:
         backend, key, started_at = self._backend, f"store/{key}", time()
@@ -170,17 +180,13 @@ class _RendezvousStore(dist.Store):
             self.get(key, timeout)
 
     def add(self, key: str, amount: int) -> int:
-        # The receipt keeps a repeated request from counting twice.
-        backend, key, receipt = self._backend, f"store/{key}", Key(f"added/{os.urandom(16).hex()}")
-        reads = Get(key), Get(receipt)
-        found: dict[str, Entry] = {}
-        while receipt not in found:
-            old = found.get(key)
-            new = str(int(old.raw if old else 0) + amount)
-            when = [old or Key(key).missing, receipt.missing]
-            writes = backend.put(key, new), backend.put(receipt, new)
-            found = backend.commit(*writes, *reads, when=when, otherwise=reads).found
-        return int(found[receipt].raw)
+        backend, key, old = self._backend, Key(f"store/{key}"), None
+        while True:
+            total = int(old.raw if old else 0) + amount
+            put, unchanged = backend.put(key, str(total)), old or key.missing
+            if result := backend.write_once(put, when=[unchanged], otherwise=[Get(key)]):
+                return total
+            old = result.found.get(key)
 
 
 def _join_with_retries(join: Callable[[], Any], timeout: int) -> Any:

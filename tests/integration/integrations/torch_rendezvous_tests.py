@@ -29,7 +29,11 @@ from torch.distributed.elastic import rendezvous as api
 from torch.distributed.elastic.rendezvous import dynamic_rendezvous as dynamic
 from torch.distributed.elastic.rendezvous.registry import get_rendezvous_handler
 
-from kvorum import Client, OutcomeUnknown
+from kvorum import Client
+from kvorum.client.blocking.transport import Transport
+from kvorum.client.rpc_methods import TXN
+from kvorum.common.status_codes import Code
+from kvorum.http2.core.grpc_headers import RpcError
 from kvorum.integrations.torch import _state_from_json, _state_to_json
 from tests.harness.certificates import CertificateAuthority
 from tests.harness.doc_example_runner import DocExampleRunner, extract_doc_examples
@@ -153,15 +157,15 @@ def test_add_counts_once_when_responses_are_lost(
     node: NodeFactory, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     stores = [node()._store for _ in range(4)]
-    commit, calls = Client.commit, count()
+    send, calls = Transport._send, count()
 
-    def lossy_commit(*args: Any, **options: Any) -> Any:
-        result = commit(*args, **options)
-        if result and next(calls) % 2:
-            raise OutcomeUnknown("lost")
-        return result
+    def send_lossily(transport: Transport, request: Any) -> Any:
+        response = send(transport, request)
+        if request.path == TXN.path and next(calls) % 3 == 2:
+            raise RpcError(Code.UNAVAILABLE, "lost")
+        return response
 
-    monkeypatch.setattr(Client, "commit", lossy_commit)
+    monkeypatch.setattr(Transport, "_send", send_lossily)
     with ThreadPoolExecutor(4) as pool:
         totals = pool.map(lambda store: store.add("n", 2), stores * 5)
         assert sorted(totals) == list(range(2, 42, 2))
