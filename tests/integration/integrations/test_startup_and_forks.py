@@ -13,7 +13,11 @@ import pytest
 from apscheduler.schedulers.background import BackgroundScheduler
 from celery import Celery
 
-from kvorum import AccessDenied, Client, OutcomeUnknown, Unavailable
+from kvorum import AccessDenied, Client, Unavailable
+from kvorum.client.blocking.transport import Transport
+from kvorum.client.rpc_methods import TXN
+from kvorum.common.status_codes import Code
+from kvorum.http2.core.grpc_headers import RpcError
 from kvorum.integrations.apscheduler import KvorumJobStore
 from kvorum.integrations.celery import Scheduler
 from kvorum.integrations.settings import live
@@ -91,18 +95,24 @@ def test_start_is_short_if_instance_is_not_ready(
 def test_initial_job_is_added_once_if_response_is_lost(
     db: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def lose_response(client: Client, *ops: Any, **options: Any) -> None:
-        monkeypatch.undo()
-        client.commit(*ops, **options)
-        assert client.delete("jobs/first")  # another scheduler has run it
-        raise OutcomeUnknown("no response")
+    send, has_lost = Transport._send, []
 
-    monkeypatch.setattr(Client, "commit", lose_response)
-    scheduler = create_scheduler(db, "first", "removed", "kept")
+    def lose_response_and_connection(transport: Transport, request: Any) -> Any:
+        if not has_lost:
+            response = send(transport, request)
+            if request.path != TXN.path:
+                return response
+            has_lost.append(True)
+        raise RpcError(Code.UNAVAILABLE, "no response")
+
+    monkeypatch.setattr(Transport, "_send", lose_response_and_connection)
+    scheduler = create_scheduler(db.with_options(timeout=1), "first", "removed", "kept")
     scheduler.start(paused=True)
+    monkeypatch.undo()
+    assert db.delete("apscheduler/jobs/first")  # another scheduler has run it
     scheduler.remove_job("removed")
     scheduler.shutdown()
-    assert [entry.key for entry in db.range()] == ["apscheduler/jobs/kept"]
+    assert [entry.key for entry in db.range(prefix="apscheduler/j")] == ["apscheduler/jobs/kept"]
 
 
 def test_wrong_password_is_raised(member: Member, db: Client) -> None:

@@ -28,6 +28,9 @@ Changes
     that was already claimed. A job is deleted after its last run, so adding it again creates a new
     job.
 
+    A change that has returned or raised an error never takes effect later, unless the error is
+    OutcomeUnknown. After a lost response, the store writes its key ``fence`` to stop the request.
+
 Starting before the cluster
     If no server responds within the client's timeout, ``start`` logs a warning and returns. For a
     client from ``embed`` that is not ready, it waits two seconds. It raises other errors, such as a

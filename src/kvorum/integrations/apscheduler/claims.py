@@ -16,8 +16,23 @@ from time import monotonic, time
 from typing import Any, NamedTuple
 from urllib.parse import unquote
 
-from kvorum import Client, Delete, Entry, Error, Get, InvalidRequest, LeaseLost, Put, WatchEvent
+from apscheduler.schedulers.base import STATE_PAUSED
+
+from kvorum import (
+    Client,
+    Delete,
+    Entry,
+    Error,
+    Get,
+    InvalidRequest,
+    Lease,
+    LeaseLost,
+    Put,
+    WatchEvent,
+)
+from kvorum._toolkit.blocking.call_context import RecipeCallContext
 from kvorum._toolkit.lowlevel import FORMAT_KEY, LaterFormat
+from kvorum.client import CommitResult
 from kvorum.integrations._startup import RETRY_SECONDS
 from kvorum.integrations.apscheduler.outages import (
     MAX_FAILOVER_SECONDS,
@@ -67,7 +82,7 @@ class RunClaimer:
     ) -> None:
         self._db, self._scheduler, self._alias, self._logger = db, scheduler, alias, logger
         self._serializer, self._at_least_once, self._ttl = serializer, at_least_once, ttl
-        self._job_cache: dict[tuple[str, int], Any] = {}  # None if invalid or already claimed
+        self._job_cache: dict[str, tuple[Entry, Any]] = {}  # None if invalid or already claimed
         self._running: dict[str, Any] = {}
         self._pending_claim: Any = None  # kept until its outcome is known
         self._failed = False
@@ -75,16 +90,15 @@ class RunClaimer:
         self._blocked_jobs: list[Any] = []  # those at their max_instances
         self._hooked_executors: list[Any] = []
         self._leases = ExitStack()
+        self._lease: Lease | None = None  # granted for the first claim, which a full store refuses
         self._arrivals: dict[str, tuple[int, float]] = {}  # each key's last revision, and when
         self.outages = OutageLog()
         self.is_connected = False
 
     def connect(self) -> None:
-        with self.outages.measure(), ExitStack() as leases:
-            self._lease = leases.enter_context(self._db.lease(ttl=self._ttl))
+        with self.outages.measure():
             self._mirror = self._db.mirror(on_change=self._on_change, max_age=self._ttl).acquire()
-            self._first_revision = self._mirror.revision
-            self._leases = leases.pop_all()
+        self._first_revision = self._mirror.revision
         self.is_connected = True
 
     def _on_change(self, change: WatchEvent) -> None:
@@ -104,7 +118,7 @@ class RunClaimer:
             for entry, job in self._iter_claimable_jobs():
                 if get_due_timestamp(job) > now.timestamp() or (jobs and monotonic() > deadline):
                     break
-                self._job_cache[entry.key, entry.mod_revision] = None
+                self._job_cache[entry.key] = entry, None
                 try:
                     self._pending_claim = self._prepare_claim(entry, job, now.astimezone(UTC))
                 except Exception as error:
@@ -179,10 +193,10 @@ class RunClaimer:
             kind, _, name = key.partition("/")
             is_free = f"claims/{name}" not in entries and name not in self._running
             if kind == "jobs" or (kind == "runs" and is_free):
-                version = key, entry.mod_revision
-                job = self._job_cache[version] = (
-                    cache[version] if version in cache else self._serializer.deserialize(entry)
-                )
+                # A mirror has new objects after a restore, which may have undone a claim.
+                cached, job = cache.get(key, (None, None))
+                job = job if cached is entry else self._serializer.deserialize(entry)
+                self._job_cache[key] = entry, job
                 if job and (kind == "runs" or run_counts[job.id] < job.max_instances):
                     candidates.append((entry, job))
                 elif job:
@@ -241,34 +255,40 @@ class RunClaimer:
         """Send the prepared claim. An earlier attempt may have succeeded without a response."""
         if not self._pending_claim:
             return []
-        if not self._lease.held:
-            self._replace_lease()
         entry, job, name, ops = self._pending_claim
-        key, lease = f"claims/{name}", self._lease.id
+        key, lease = f"claims/{name}", self._get_lease()
         try:
-            with self.outages.measure():
-                result = self._db.commit(
-                    *ops,
-                    Put(key, "", lease=lease),
-                    when=[entry, FORMAT_KEY.missing],
-                    otherwise=Get(key),
-                    retry=True,
-                )
+            result = self._commit(
+                *ops,
+                Put(key, "", lease=lease),
+                Get(key),
+                when=[entry, FORMAT_KEY.missing],
+                otherwise=Get(key),
+            )
         except InvalidRequest as error:  # for example, it is too large
             self._pending_claim = None
             self._logger.error("skipping %s: %r", entry.key, error)
             return []
         self._pending_claim = None
-        if not result and not (result.found and result.found[key].lease == lease):
+        job.claim = result.found.get(key)
+        if not job.claim or job.claim.lease != lease.id or name in self._running:
             return []
         self._running[name] = job
         return [job]
 
-    def _replace_lease(self) -> None:
+    def _commit(self, *ops: Any, **options: Any) -> CommitResult:
+        """Send a transaction that requires an existing entry, and changes or deletes it."""
         with self.outages.measure():
-            with suppress(LeaseLost):
-                self._leases.close()
-            self._lease = self._leases.enter_context(self._db.lease(ttl=self._ttl))
+            context = RecipeCallContext.without_waiting(self._db, "a scheduler", None)
+            return context.commit(*ops, **options)
+
+    def _get_lease(self) -> Lease:
+        if self._lease is None or not self._lease.held:
+            with self.outages.measure():
+                with suppress(LeaseLost):
+                    self._leases.close()
+                self._lease = self._leases.enter_context(self._db.lease(ttl=self._ttl))
+        return self._lease
 
     def _hook_executor_success(self, executor: Any) -> None:
         """Detect runs that a custom executor reports as successful, but without any event."""
@@ -313,7 +333,24 @@ class RunClaimer:
                 self._release_claim(name, job)
 
     def _release_claim(self, name: str, job: Any) -> None:
-        kinds = ["claims", "runs"] if job.done else ["claims"]
-        with self.outages.measure():
-            self._db.commit(*(Delete(f"{kind}/{name}") for kind in kinds), retry=True)
+        # Another scheduler may be repeating the run, with a claim of the same name.
+        end = [Delete(f"runs/{name}")] if job.done else []
+        self._commit(Delete(job.claim.key), *end, when=job.claim, otherwise=end)
         self._running.pop(name, None)
+
+    def compare_with_store(self) -> None:
+        """Release the claims that no run uses. A restore brings back those of finished runs, and a
+        paused scheduler neither starts a pending claim nor retries a release."""
+        with self._scheduler._jobstores_lock:  # held from each claim until its run is submitted
+            entries = dict(self._mirror.items())
+            if self._scheduler.state == STATE_PAUSED:
+                self._pending_claim, self._job_cache = None, {}
+                self.release_ended_runs()
+            if any(entries.get(key) is not old for key, (old, _) in self._job_cache.items()):
+                self._scheduler.wakeup()
+            used = [job.claim for job in self._running.copy().values()]
+            pending_key = self._pending_claim and f"claims/{self._pending_claim[2]}"
+            for key, entry in entries.items():
+                is_own = self._lease is not None and entry.lease == self._lease.id
+                if is_own and entry not in used and key != pending_key:
+                    self._commit(Delete(key), when=entry)

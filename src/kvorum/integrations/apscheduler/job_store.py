@@ -5,16 +5,16 @@ import threading
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from datetime import UTC, datetime, timedelta
-from typing import Any, NamedTuple
-from urllib.parse import quote
-from uuid import uuid4
+from typing import Any
 
 from apscheduler import events
 from apscheduler.jobstores.base import BaseJobStore, ConflictingIdError, JobLookupError
 
-from kvorum import Delete, Error, Get, InvalidRequest, Key, Put, Transaction
-from kvorum._toolkit.lowlevel import FORMAT_KEY, LaterFormat, refuse_if_later
-from kvorum.client import CommitResult, TxnOp
+from kvorum import Delete, Error, Get, InvalidRequest
+from kvorum._toolkit.deletion import plan_deletion
+from kvorum._toolkit.lowlevel import FORMAT_KEY, Scan, refuse_if_later, run
+from kvorum._toolkit.space import Level
+from kvorum.client import CommitResult
 from kvorum.integrations._scheduler_utils import UrlOrClient, connect_with_prefix
 from kvorum.integrations._startup import (
     OUTAGE_ERRORS,
@@ -22,29 +22,16 @@ from kvorum.integrations._startup import (
     get_log_level,
     get_startup_timeout,
 )
+from kvorum.integrations.apscheduler.changes import JobChange, make_job_key
 from kvorum.integrations.apscheduler.claims import ClaimedJobTrigger, RunClaimer
 from kvorum.integrations.apscheduler.serialization import (
-    NEXT_RUN_TIME,
     STORED_JOBS,
     JobSerializer,
-    StoredJob,
     get_due_timestamp,
-    is_same_trigger,
-    to_json,
 )
 
 _JOB_ENDED_EVENTS = events.EVENT_JOB_EXECUTED | events.EVENT_JOB_ERROR | events.EVENT_JOB_MISSED
-
-
-class _InitialJob(NamedTuple):
-    """A job that was added before the scheduler started."""
-
-    job: Any
-    state: dict[str, Any]
-    replace_existing: bool
-    marker: Key
-    """Written with the job. If the response is lost, the job may have had its only run before the
-    retry, which must not add it again."""
+_RETRY_MESSAGE = "cannot store or run jobs yet, will keep trying: %s"
 
 
 class KvorumJobStore(BaseJobStore):  # type: ignore[misc]
@@ -103,38 +90,47 @@ class KvorumJobStore(BaseJobStore):  # type: ignore[misc]
             ttl=self._ttl,
             logger=self._logger,
         )
-        self._unstored_jobs: list[_InitialJob] = []
+        self._unstored_jobs: list[JobChange] = []
         self._is_start_deferred = False
         self._start_lock, self._stopped = threading.Lock(), threading.Event()
         self._pid = os.getpid()
-        try:
+        with self._starting():
             self._probe_cluster()
             self._claims.connect()
-        except OUTAGE_ERRORS as error:
-            self._defer_start(error)
         scheduler.add_listener(self._claims.on_job_ended, _JOB_ENDED_EVENTS)
+        threading.Thread(
+            target=self._maintain, args=(self._stopped,), name="kvorum-jobs", daemon=True
+        ).start()
+
+    @contextmanager
+    def _starting(self) -> Iterator[None]:
+        """Surround a step of the scheduler's start. If that fails, nobody calls `shutdown`."""
+        try:
+            yield
+        except OUTAGE_ERRORS as error:
+            self._logger.warning(_RETRY_MESSAGE, error)
+            self._is_start_deferred = True
+        except BaseException:
+            self._close()
+            raise
 
     def _probe_cluster(self) -> None:
         with self._claims.outages.measure():
             self._db.with_options(timeout=get_startup_timeout(self._url)).get("jobs/")
 
-    def _defer_start(self, error: Exception) -> None:
-        """Continue in a thread, because the scheduler may be paused, or run in an event loop."""
-        self._logger.warning("cannot store or run jobs yet, will keep trying: %s", error)
-        self._is_start_deferred = True
-        threading.Thread(
-            target=self._retry_start, args=(self._stopped, error), name="kvorum-jobs", daemon=True
-        ).start()
-
-    def _retry_start(self, stopped: threading.Event, last_error: Exception) -> None:
-        while not stopped.wait(RETRY_SECONDS) and self._is_waiting_for_cluster:
+    def _maintain(self, stopped: threading.Event) -> None:
+        """Do in a thread what must also happen while the scheduler is paused or idle."""
+        last_error: Exception | None = None
+        while not stopped.wait(RETRY_SECONDS):
             try:
-                self._probe_cluster()  # without the lock, which the application's calls need
-                self._finish_start()
+                if self._is_start_deferred:
+                    self._probe_cluster()  # without the lock, which the application's calls need
+                    self._finish_start()
+                self._claims.compare_with_store()
+                last_error = None
             except Exception as error:
                 if type(error) is not type(last_error) and not stopped.is_set():
-                    message = "cannot store or run jobs yet, will keep trying: %s"
-                    self._logger.log(get_log_level(error), message, error)
+                    self._logger.log(get_log_level(error), _RETRY_MESSAGE, error)
                 last_error = error
 
     @property
@@ -152,7 +148,7 @@ class KvorumJobStore(BaseJobStore):  # type: ignore[misc]
             while self._unstored_jobs:
                 initial = self._unstored_jobs[0]
                 try:
-                    self._store_initial_job(initial)
+                    initial.commit(self._db, Level.RESERVE)
                 except (ConflictingIdError, InvalidRequest) as error:
                     self._logger.error("cannot add job %r: %s", initial.job.id, error)
                 del self._unstored_jobs[0]
@@ -165,70 +161,52 @@ class KvorumJobStore(BaseJobStore):  # type: ignore[misc]
             self._finish_start()
             yield
 
-    def _commit(self, *ops: TxnOp) -> CommitResult:
+    def _read(self, *reads: Get) -> CommitResult:
         """Raises InvalidRequest if a later release has taken over the jobs."""
-        return refuse_if_later(self._db.commit(*ops, when=FORMAT_KEY.missing), STORED_JOBS)
+        return refuse_if_later(self._db.commit(*reads, when=FORMAT_KEY.missing), STORED_JOBS)
 
-    def _create(self, absent: Sequence[Key], *ops: TxnOp) -> CommitResult:
-        """Like `_commit`, but only if these keys are missing. Otherwise, read them."""
-        keys = *absent, FORMAT_KEY
-        when, reads = [key.missing for key in keys], [Get(key) for key in keys]
-        result = self._db.commit(*ops, when=when, otherwise=reads)
-        if FORMAT_KEY in result.found:
-            raise LaterFormat.of(STORED_JOBS)
-        return result
+    def _delete(self, *deletes: Delete, reads: Sequence[Get] = ()) -> CommitResult:
+        with self._use_store():
+            result = run(self._db, plan_deletion, deletes, [FORMAT_KEY.missing], reads)
+        return refuse_if_later(result, STORED_JOBS)
 
     def _add_initial_job(self, job: Any, *, replace_existing: bool) -> None:
-        marker = Key(f"added/{uuid4().hex}")
-        initial = _InitialJob(job, self._serializer.serialize(job), replace_existing, marker)
-        with self._claims.outages.measure(), self._start_lock:
+        with self._claims.outages.measure(), self._start_lock, self._starting():
+            change = JobChange(job, self._serializer, may_add=True, may_replace=replace_existing)
+            self._unstored_jobs.append(change)
             if not self._is_start_deferred:
-                try:
-                    self._store_initial_job(initial)
-                except OUTAGE_ERRORS as error:
-                    self._defer_start(error)
-            if self._is_start_deferred:
-                self._unstored_jobs.append(initial)
-
-    def _store_initial_job(self, initial: _InitialJob) -> None:
-        job, state, replace_existing, marker = initial
-        key = _make_job_key(job.id)
-        result = self._create([key, marker], Put(key, to_json(state)), Put(marker, ""))
-        if result or marker in result.found:
-            with suppress(Error):  # a leftover marker has no effect
-                self._db.commit(Delete(marker), retry=True)
-        elif replace_existing:
-            self._conflicting_job = job
-            self._db.transact(self._merge_job_update, job, state)
-        else:
-            raise ConflictingIdError(job.id)
+                change.commit(self._db, Level.RESERVE)  # this scheduler may be needed to free space
+                self._unstored_jobs.clear()
 
     def shutdown(self) -> None:
         if not self._scheduler:
             return
-        self._stopped.set()
-        self._scheduler.remove_listener(self._claims.on_job_ended)
         if self._is_waiting_for_cluster and self._unstored_jobs:
             try:
                 self._probe_cluster()
                 self._finish_start()
-            except (Error, JobLookupError) as error:
+            except Error as error:
                 ids = [initial.job.id for initial in self._unstored_jobs]
                 self._logger.error("shutting down before the jobs %s were stored: %s", ids, error)
         if self._claims.is_connected:
             with suppress(Error):
                 self._claims.release_ended_runs()
+        self._close()
+
+    def _close(self) -> None:
+        self._stopped.set()
+        self._scheduler.remove_listener(self._claims.on_job_ended)
         self._db.close()
 
     def lookup_job(self, job_id: str) -> Any:
-        key = _make_job_key(job_id)
+        key = make_job_key(job_id)
         with self._use_store():
-            entry = self._commit(Get(key)).found.get(key)
+            entry = self._read(Get(key)).found.get(key)
         return entry and self._serializer.deserialize(entry)
 
     def get_all_jobs(self) -> list[Any]:
         with self._use_store():
-            self._commit()
+            self._read()
             entries = list(self._db.range(prefix="jobs/"))
         jobs = filter(None, map(self._serializer.deserialize, entries))
         return sorted(jobs, key=get_due_timestamp)
@@ -238,53 +216,33 @@ class KvorumJobStore(BaseJobStore):  # type: ignore[misc]
             if pending is job:  # the scheduler is starting
                 self._add_initial_job(job, replace_existing=replace_existing)
                 return
-        key, state = _make_job_key(job.id), self._serializer.serialize(job)
-        with self._use_store():
-            is_added = self._create([key], Put(key, to_json(state)))
-        if not is_added:
+        change = JobChange(job, self._serializer, may_add=True, may_replace=False)
+        try:
+            with self._use_store():
+                change.commit(self._db)
+        except ConflictingIdError:
             self._conflicting_job = job  # with replace_existing, update_job follows
-            raise ConflictingIdError(job.id)
+            raise
 
     def update_job(self, job: Any) -> None:
         if not isinstance(job.trigger, ClaimedJobTrigger):  # the claim has already advanced it
-            state = self._serializer.serialize(job)
+            may_add, self._conflicting_job = job is self._conflicting_job, None
+            change = JobChange(job, self._serializer, may_add=may_add, may_replace=True)
             with self._use_store():
-                self._db.transact(self._merge_job_update, job, state)
+                change.commit(self._db)
         elif not job.trigger.next_time:
             removed = events.JobEvent(events.EVENT_JOB_REMOVED, job.id, self._alias)
             self._scheduler._dispatch_event(removed)
 
-    def _merge_job_update(self, tx: Transaction, job: Any, new: dict[str, Any]) -> None:
-        if tx.get(FORMAT_KEY):
-            raise LaterFormat.of(STORED_JOBS)
-        if not (entry := tx.get(_make_job_key(job.id))):
-            raise JobLookupError(job.id)
-        if current := self._serializer.deserialize(entry):
-            old = current.stored
-            if isinstance(job, StoredJob):  # modify_job: write only what it changed
-                new = {name: new[name] for name in new if new[name] != job.stored.get(name)}
-            elif job is self._conflicting_job and is_same_trigger(new["trigger"], old["trigger"]):
-                new = new | {"trigger": old["trigger"], NEXT_RUN_TIME: old[NEXT_RUN_TIME]}
-            new, last = old | new, current.last
-            if (
-                new[NEXT_RUN_TIME] != old[NEXT_RUN_TIME]
-                and last
-                and get_due_timestamp(job) <= last.timestamp()
-            ):
-                # The job was claimed meanwhile.
-                new[NEXT_RUN_TIME] = job.trigger.get_next_fire_time(last, last)
-        tx.put(entry.key, to_json(new))
-
     def remove_job(self, job_id: str) -> None:
-        ops = Delete(_make_job_key(job_id)), Delete(prefix=_make_job_key(job_id, "runs") + "/")
-        with self._use_store():
-            deleted = self._commit(*ops).deleted
-        if not deleted:
+        key, runs = make_job_key(job_id), make_job_key(job_id, "runs") + "/"
+        if not self._delete(
+            Delete(key), Delete(prefix=runs), reads=(Get(key), Scan(runs, 1))
+        ).found:
             raise JobLookupError(job_id)
 
     def remove_all_jobs(self) -> None:
-        with self._use_store():
-            self._commit(Delete(prefix="jobs/"), Delete(prefix="runs/"))
+        self._delete(Delete(prefix="jobs/"), Delete(prefix="runs/"))
 
     def get_due_jobs(self, now: datetime) -> list[Any]:
         """Claim the jobs that are due, and return those that this scheduler got."""
@@ -294,7 +252,3 @@ class KvorumJobStore(BaseJobStore):  # type: ignore[misc]
         if self._is_start_deferred:
             return datetime.now(UTC) + timedelta(seconds=RETRY_SECONDS)
         return self._claims.get_next_run_time()
-
-
-def _make_job_key(job_id: str, kind: str = "jobs") -> Key:
-    return Key(f"{kind}/{quote(job_id, safe='')}")
