@@ -3,29 +3,23 @@ same rule here as in the process that waits for it."""
 
 from __future__ import annotations
 
-import re
-from collections.abc import Iterator
 from typing import Final, NamedTuple
 
-from kvorum._toolkit.descriptions import ABOUT_SUFFIX, Description, Kind
+from kvorum._toolkit.descriptions import Description, Kind
+from kvorum._toolkit.layouts.locks import LockKeys, make_lease_key
 from kvorum._toolkit.survey.keys import MAX_KEY_BYTES, StoreKeys, read_description
-from kvorum.client.lock_keys import is_host_and_pid
+from kvorum.client import Entry
+from kvorum.client.lock_keys import belongs_to_other_name, is_host_and_pid
+from kvorum.client.namespace import key_to_bytes, key_to_str
+from kvorum.client.results import decode_entries
 from kvorum.pb import insightpb as pb
 from kvorum.pb.mvccpb import KeyValue
 
 MAX_NAME_BYTES: Final = 80
 """A longer value is not shown as its key's name. A host name has up to 64 bytes."""
 
-_ABOUT: Final = ABOUT_SUFFIX.encode()
-_SUFFIXES: Final = {
-    Kind.SEMAPHORE: (b"/%x",),
-    Kind.READ_WRITE_LOCK: (b"/read/%x", b"/write/%x"),
-    Kind.BARRIER: (b"/%x" + _ABOUT,),
-    Kind.PARTITIONS: (b"/%x" + _ABOUT,),
-}
-"""What follows a recipe's name in the key with a description, given the lease."""
-_SIDE: Final = re.compile(rb"(read|write)/-?[0-9a-f]{1,20}")
-"""Go's ``RWMutex`` names its keys after the time instead of the lease."""
+_ENDINGS: Final = LockKeys("")
+"""What follows a recipe's name in its keys."""
 
 
 class Recipe(NamedTuple):
@@ -51,18 +45,27 @@ class LockReport(NamedTuple):
 
 def list_described_suffixes(lease: int) -> tuple[bytes, ...]:
     """Return the endings of those keys on a lease that are worth passing to `find_recipe`."""
-    return b"/%x" % lease, b"/%x%b" % (lease, _ABOUT)
+    return make_lease_key(_ENDINGS.prefix, lease).encode(), _ENDINGS.make_about_key(lease).encode()
+
+
+def _list_suffixes(kind: Kind, lease: int) -> list[str]:
+    """Return what can follow a recipe's name in the key with its description."""
+    if kind is Kind.SEMAPHORE:
+        return [make_lease_key(_ENDINGS.prefix, lease)]
+    if kind is Kind.READ_WRITE_LOCK:
+        return [make_lease_key(side.prefix, lease) for side in (_ENDINGS.readers, _ENDINGS.writers)]
+    return [_ENDINGS.make_about_key(lease)] if kind in (Kind.BARRIER, Kind.PARTITIONS) else []
 
 
 def find_recipe(entry: KeyValue) -> Recipe | None:
     """Return what a key says that it takes part in. It is of the kind UNDESCRIBED if it is merely
     named after its lease, as those of etcd's locks are, and others too."""
     if (description := Description.decode(entry.value)) is not None:
-        for suffix in _SUFFIXES.get(description.kind, ()):
-            if entry.key.endswith(suffix % entry.lease):
+        for suffix in map(str.encode, _list_suffixes(description.kind, entry.lease)):
+            if entry.key.endswith(suffix):
                 kind = pb.HeldLock.Kind.Value(description.kind.name)
-                return Recipe(entry.key.removesuffix(suffix % entry.lease), kind)
-    elif entry.key.endswith(suffix := b"/%x" % entry.lease):
+                return Recipe(entry.key.removesuffix(suffix), kind)
+    elif entry.key.endswith(suffix := make_lease_key(_ENDINGS.prefix, entry.lease).encode()):
         kind = pb.HeldLock.LOCK if is_host_and_pid(entry.value) else pb.HeldLock.UNDESCRIBED
         return Recipe(entry.key.removesuffix(suffix), kind)
     return None
@@ -84,35 +87,53 @@ def _read_name(value: bytes) -> str:
 
 def survey(store: StoreKeys, recipe: Recipe) -> LockReport:
     report = LockReport(pb.HeldLock(name=recipe.name, kind=recipe.kind), [])
-    entries = store.list_leased(recipe.name + b"/")
+    keys = LockKeys(key_to_str(recipe.name))
+    pairs = {key_to_str(pair.key): pair for pair in store.list_leased(key_to_bytes(keys.prefix))}
+    entries = decode_entries(pairs.values(), 0, bytes)
+
+    def describe(entry: Entry, kind: Kind) -> pb.Waiter:
+        about = read_description(pairs.get(keys.make_about_key(entry.lease)), kind)
+        report.lock.capacity = report.lock.capacity or (about.capacity if about else 0)
+        return make_waiter(pairs[entry.key], about.by if about else "")
+
     if recipe.kind == pb.HeldLock.BARRIER:
-        _add_parties(report, entries)
+        parties = keys.select_waiting_parties(entries)
+        report.lock.waiting.extend([describe(entry, Kind.BARRIER) for entry in parties])
     elif recipe.kind == pb.HeldLock.PARTITIONS:
-        _add_partition_workers(report, entries)
+        workers = [describe(entry, Kind.PARTITIONS) for entry in keys.select_workers(entries)]
+        _add_partition_workers(report.lock, keys, entries, workers)
     else:
-        _add_contenders(report, entries)
+        _add_contenders(report, keys, entries, pairs)
     return report
 
 
-def _add_contenders(report: LockReport, entries: list[KeyValue]) -> None:
-    """Every older key below the name is in the way, except that only writers stop a reader."""
-    lock, prefix = report.lock, report.lock.name + b"/"
-    writers = prefix + b"write/"
-    older_writers, foreign = 0, b""
-    for older, entry in enumerate(entries):
-        suffix = entry.key.removeprefix(prefix)
-        if side := _SIDE.fullmatch(suffix):
-            waiter = make_waiter(entry)
-            waiter.mode = side[1].decode()
-            ahead = (writers, older_writers) if waiter.mode == "read" else (prefix, older)
-            _place(report, waiter, *ahead, permits=1)
-        elif suffix == b"%x" % entry.lease:
-            _place(report, make_waiter(entry), prefix, older, permits=_get_permits(lock, entry))
-        elif not (foreign or lock.waiting):
-            foreign = entry.key
-        older_writers += entry.key.startswith(writers)
-    if lock.waiting:
-        lock.blocker = foreign[:MAX_KEY_BYTES]
+def _add_contenders(
+    report: LockReport, keys: LockKeys, entries: list[Entry], pairs: dict[str, KeyValue]
+) -> None:
+    """Every older contender is in the way, except that only writers stop a reader. Data stops only
+    the plain locks and elections."""
+    lock, contenders = report.lock, {entry.key for entry in keys.select_contenders(entries)}
+    older = older_writers = 0
+    foreign = b""
+    for entry in entries:
+        pair, is_writer = pairs[entry.key], keys.writers.owns(entry.key)
+        if entry.key not in contenders:
+            if not (foreign or lock.waiting or belongs_to_other_name(entry, keys.name)):
+                foreign = pair.key
+            continue
+        waiter = make_waiter(pair)
+        if keys.readers.owns(entry.key):
+            waiter.mode = "read"
+            _place(report, waiter, keys.writers.prefix, older_writers, permits=1)
+        elif is_writer:
+            waiter.mode = "write"
+            _place(report, waiter, keys.prefix, older, permits=1)
+        elif foreign and Description.decode(pair.value) is None:
+            lock.waiting.append(waiter)
+            lock.blocker = foreign[:MAX_KEY_BYTES]
+        else:
+            _place(report, waiter, keys.prefix, older, permits=_get_permits(lock, pair))
+        older, older_writers = older + 1, older_writers + is_writer
 
 
 def _get_permits(lock: pb.HeldLock, entry: KeyValue) -> int | None:
@@ -124,47 +145,29 @@ def _get_permits(lock: pb.HeldLock, entry: KeyValue) -> int | None:
 
 
 def _place(
-    report: LockReport, waiter: pb.Waiter, blockers: bytes, older: int, *, permits: int | None
+    report: LockReport, waiter: pb.Waiter, blockers: str, older: int, *, permits: int | None
 ) -> None:
     if permits is None:
         (report.lock.unknown if older else report.lock.holders).append(waiter)
     elif older < permits:
         report.lock.holders.append(waiter)
-        report.turns.append(Turn(report.lock.holders[-1], blockers, permits - older - 1))
+        report.turns.append(
+            Turn(report.lock.holders[-1], key_to_bytes(blockers), permits - older - 1)
+        )
     else:
         report.lock.waiting.append(waiter)
 
 
-def _iter_participants(
-    lock: pb.HeldLock, entries: list[KeyValue], prefix: bytes, kind: Kind
-) -> Iterator[tuple[KeyValue, pb.Waiter]]:
-    """Yield the keys that are named after their leases, with the names in their descriptions."""
-    by_key = {entry.key: entry for entry in entries}
-    for entry in entries:
-        if entry.key == b"%b%x" % (prefix, entry.lease):
-            about = by_key.get(b"%b/%x%b" % (lock.name, entry.lease, _ABOUT))
-            if description := read_description(about, kind):
-                lock.capacity = lock.capacity or description.capacity
-            yield entry, make_waiter(entry, description.by if description else "")
-
-
-def _add_parties(report: LockReport, entries: list[KeyValue]) -> None:
-    """A party that was released, or has given up, has a value."""
-    lock = report.lock
-    parties = _iter_participants(lock, entries, lock.name + b"/", Kind.BARRIER)
-    lock.waiting.extend([waiter for entry, waiter in parties if not entry.value])
-
-
-def _add_partition_workers(report: LockReport, entries: list[KeyValue]) -> None:
-    lock, owned = report.lock, dict[int, list[KeyValue]]()
-    owners = lock.name + b"/owners/"
-    for entry in entries:
-        if entry.key.startswith(owners) and re.fullmatch(rb"\d{1,4}", entry.key[len(owners) :]):
-            owned.setdefault(entry.lease, []).append(entry)
-    for _, worker in _iter_participants(lock, entries, lock.name + b"/workers/", Kind.PARTITIONS):
+def _add_partition_workers(
+    lock: pb.HeldLock, keys: LockKeys, entries: list[Entry], workers: list[pb.Waiter]
+) -> None:
+    owned = dict[int, list[Entry]]()
+    for entry in keys.owners.select(entries):
+        owned.setdefault(entry.lease, []).append(entry)
+    for worker in workers:
         if partitions := owned.get(worker.lease):
-            worker.partitions.extend(sorted(int(one.key[len(owners) :]) for one in partitions))
+            worker.partitions.extend(
+                sorted(int(keys.owners.get_leaf(one.key)) for one in partitions)
+            )
             worker.since.revision = partitions[-1].create_revision
-            lock.holders.append(worker)
-        else:
-            lock.waiting.append(worker)
+        (lock.holders if partitions else lock.waiting).append(worker)

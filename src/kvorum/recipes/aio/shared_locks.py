@@ -6,23 +6,13 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext, suppress
 from functools import partial
 from math import inf
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
 from kvorum._toolkit.aio.call_context import RecipeCallContext, check_client_type
 from kvorum._toolkit.descriptions import Kind, describe_process
+from kvorum._toolkit.layouts.locks import LockKeys, make_lease_key
 from kvorum._toolkit.lowlevel import Scan, check_int, check_nonempty_str
-from kvorum.client import (
-    AsyncClient,
-    CommitResult,
-    Compacted,
-    Entry,
-    Get,
-    Key,
-    Lease,
-    LeaseLost,
-    Put,
-)
-from kvorum.client.lock_keys import check_has_lease, is_contender, warn_about_foreign_key
+from kvorum.client import AsyncClient, CommitResult, Compacted, Entry, Get, Lease, LeaseLost, Put
 from kvorum.recipes.claim_types import Claim
 
 _WATCHING_WAITERS: Final = 8
@@ -51,7 +41,7 @@ class AsyncSemaphore:
 
     def __init__(self, db: AsyncClient[Any], name: str, permits: int) -> None:
         self._db = check_client_type(db)
-        self._name = check_nonempty_str("name", name)
+        self._keys = LockKeys(check_nonempty_str("name", name))
         self._permits = check_int("permits", permits, 1)
 
     def take(
@@ -71,13 +61,10 @@ class AsyncSemaphore:
         This keeps waiting through outages. After one that lasts longer than `ttl`, the process
         continues at the end of the queue.
 
-        Every older key that starts with ``name + "/"`` counts as a holder. If such a key has no
-        lease, this raises InvalidRequest.
+        Locks, elections and read-write locks with the same name count as holders too.
         """
-        keys = _QueueKeys(self._name, own=f"{self._name}/", blockers=f"{self._name}/")
-        return _acquire_in_order(
-            self._db, keys, permits=self._permits, ttl=ttl, timeout=timeout, on_lost=on_lost
-        )
+        position = _Position(self._keys, self._keys.prefix, self._keys.prefix, self._permits)
+        return _acquire_in_order(self._db, position, ttl=ttl, timeout=timeout, on_lost=on_lost)
 
 
 class AsyncReadWriteLock:
@@ -100,7 +87,7 @@ class AsyncReadWriteLock:
 
     def __init__(self, db: AsyncClient[Any], name: str) -> None:
         self._db = check_client_type(db)
-        self._name = check_nonempty_str("name", name)
+        self._keys = LockKeys(check_nonempty_str("name", name))
 
     def read(
         self,
@@ -111,8 +98,8 @@ class AsyncReadWriteLock:
     ) -> AbstractAsyncContextManager[Claim]:
         """Wait until no writer is ahead in the queue, and hold the lock for reading while the
         ``async with`` block runs. The arguments and errors are those of `AsyncSemaphore.take`."""
-        keys = _QueueKeys(self._name, own=f"{self._name}/read/", blockers=f"{self._name}/write/")
-        return _acquire_in_order(self._db, keys, ttl=ttl, timeout=timeout, on_lost=on_lost)
+        position = _Position(self._keys, self._keys.readers.prefix, self._keys.writers.prefix)
+        return _acquire_in_order(self._db, position, ttl=ttl, timeout=timeout, on_lost=on_lost)
 
     def write(
         self,
@@ -123,120 +110,111 @@ class AsyncReadWriteLock:
     ) -> AbstractAsyncContextManager[Claim]:
         """Wait until nobody is ahead in the queue, and hold the lock for writing while the
         ``async with`` block runs. The arguments and errors are those of `AsyncSemaphore.take`."""
-        keys = _QueueKeys(self._name, own=f"{self._name}/write/", blockers=f"{self._name}/")
-        return _acquire_in_order(self._db, keys, ttl=ttl, timeout=timeout, on_lost=on_lost)
-
-
-class _QueueKeys(NamedTuple):
-    name: str
-    own: str
-    """The prefix of the caller's key."""
-    blockers: str
-    """The prefix of the keys that it waits for."""
+        position = _Position(self._keys, self._keys.writers.prefix, self._keys.prefix)
+        return _acquire_in_order(self._db, position, ttl=ttl, timeout=timeout, on_lost=on_lost)
 
 
 @asynccontextmanager
 async def _acquire_in_order(
     db: AsyncClient[Any],
-    keys: _QueueKeys,
+    position: _Position,
     *,
-    permits: int = 0,
     ttl: int,
     timeout: float | None,  # noqa: ASYNC109
     on_lost: Callable[[], object] | None,
 ) -> AsyncIterator[Claim]:
-    """Join the queue, and wait until fewer than ``permits`` blockers are older than the caller's
-    key. A lock has no permits, and waits until there is none."""
-    context = RecipeCallContext(db, f"a queue position in {keys.own!r}", timeout)
-    value = describe_process(Kind.SEMAPHORE if permits else Kind.READ_WRITE_LOCK, permits)
-    position = _Position(context, keys, permits or 1, value)
+    context = RecipeCallContext(db, f"a queue position in {position.own_prefix!r}", timeout)
     # Without turns, a thousand tasks would each renew a lease while they wait.
     async with (
-        context.take_turn(permits) if permits else nullcontext(),
-        context.hold_lease(position.wait, ttl, on_lost) as claim,
+        context.take_turn(position.permits) if position.permits else nullcontext(),
+        context.hold_lease(partial(position.wait, context), ttl, on_lost) as claim,
     ):
         yield claim
 
 
 class _Position:
-    """A place in the queue. Only the first waiters watch all keys. The others watch the one before
-    their own, which is deleted, or written again when its owner has advanced far enough."""
+    """A place in the queue, with a key in ``own_prefix``. It waits until fewer than ``permits``
+    contenders in ``blockers`` are older. A lock has no permits, and waits until there is none.
 
-    def __init__(
-        self, context: RecipeCallContext, keys: _QueueKeys, permits: int, value: bytes
-    ) -> None:
-        self._context = context
-        self._value = value
-        self._name, self._own_prefix, self._blockers = keys
-        self._reported_keys: set[str] = set()
-        self._permits = permits
+    Only the first waiters watch all keys. The others watch the one before their own, which is
+    deleted, or written again when its owner has advanced far enough.
+    """
+
+    def __init__(self, keys: LockKeys, own_prefix: str, blockers: str, permits: int = 0) -> None:
+        self._keys, self.own_prefix, self._blockers = keys, own_prefix, blockers
+        self.permits, self._max_older = permits, max(permits - 1, 0)
+        self._value = describe_process(Kind.SEMAPHORE if permits else Kind.READ_WRITE_LOCK, permits)
         self._front = permits + _WATCHING_WAITERS if permits > 1 else 0
         """With up to this many older keys, a waiter watches all. With a single permit, nobody has
         to: its predecessor is the last to leave."""
+        self._limit = self._front + 3
+        """How many of the newest keys to read, or 0 for all. Besides the front, these are this
+        waiter's key, one more, and the key that may describe that one."""
 
-    async def wait(self, lease: Lease) -> Claim:
-        context, key = self._context, Key(f"{self._own_prefix}{lease.id:x}")
-        scan = partial(
-            Scan, self._blockers, self._front + 2, reverse=True, by_creation=True, with_values=True
-        )
-        state = await context.commit(
-            Put(key, self._value, lease=lease),
-            scan(),
-            Get(key),
-            when=key.missing,
-            otherwise=Get(key),
-        )
+    async def wait(self, context: RecipeCallContext, lease: Lease) -> Claim:
+        self._context, key = context, make_lease_key(self.own_prefix, lease.id)
+        put, read = Put(key, self._value, lease=lease), Get(key)
+        state = await context.commit(put, *self._scan(0), read, when=key.missing, otherwise=read)
         self._entry, self._must_signal = state.found[key], False
         is_current = state.succeeded
         while True:
             created = self._entry.create_revision
             if not is_current:
-                state = await context.commit(scan(created_by=created), Get(key))
+                state = await context.commit(*self._scan(created), read)
             if key not in state.found or state.found[key].create_revision != created:
                 raise LeaseLost(f"the queue position was lost: {key}")
             self._entry, is_current = state.found[key], False
-            # Newest first
-            older = {name: e for name, e in state.found.items() if e.create_revision < created}
-            self._check_blockers(older)
+            contenders = self._keys.select_contenders(state.found.values())
+            if 0 < self._limit <= len(state.found) != len(contenders):
+                self._limit = 0  # the keys of other recipes may have hidden some contenders
+                continue
+            older = {one.key: one for one in reversed(contenders) if one.create_revision < created}
             self._must_signal |= 0 < self._front <= len(older)
             with suppress(Compacted):  # some keys may have been deleted: check again
                 if await context.retry_while_unavailable(partial(self._advance, older, state)):
                     return Claim(lease, self._entry)
 
-    def _check_blockers(self, older: dict[str, Entry]) -> None:
-        """Raise InvalidRequest for a key without a lease. That also applies if a permit is free,
-        because the key would take one forever."""
-        for key, entry in older.items():
-            check_has_lease(entry, self._name)
-            must_wait = len(older) >= self._permits
-            if must_wait and not is_contender(entry, self._name) and key not in self._reported_keys:
-                self._reported_keys.add(key)
-                warn_about_foreign_key(entry, self._name)
+    def _scan(self, created_by: int) -> list[Scan]:
+        keys = self._keys
+        scan = partial(
+            Scan,
+            limit=self._limit,
+            reverse=True,
+            by_creation=True,
+            created_by=created_by,
+            with_values=True,
+        )
+        if self._limit or self._blockers != keys.prefix:
+            return [scan(self._blockers)]
+        start, end = keys.lease_range
+        return [
+            scan("", start=start, end=end),
+            scan(keys.readers.prefix),
+            scan(keys.writers.prefix),
+        ]
 
     async def _advance(self, older: dict[str, Entry], state: CommitResult) -> bool:
         """Return True when it is this waiter's turn, or False if the keys must be read again."""
         context, after = self._context, state.revision
         await self._signal(len(older))
-        if len(older) < self._permits:
+        if len(older) <= self._max_older:
             return True
         context.check_deadline()
         if len(older) > self._front:
             predecessor = next(iter(older))
             async with context.db.watch(predecessor, after=after) as changes:
-                seconds = state.counts[0] * _POLL_SECONDS_PER_KEY if self._front else inf
+                seconds = sum(state.counts[:-1]) * _POLL_SECONDS_PER_KEY if self._front else inf
                 await context.poll_event(changes, seconds)
             return False
         async with context.db.watch(prefix=self._blockers, after=after) as changes:
-            while len(older) >= self._permits:
+            while len(older) > self._max_older:
                 change = await context.wait_for_event(changes)
                 # New keys are behind this one in the queue, so they do not matter.
-                if change.entry is None:
+                if change.entry is None or not change.entry.lease:
                     if change.key == self._entry.key:
                         return False
                     older.pop(change.key, None)
                     await self._signal(len(older))
-                elif change.key in older:
-                    check_has_lease(change.entry, self._name)
         return True
 
     async def _signal(self, older: int) -> None:

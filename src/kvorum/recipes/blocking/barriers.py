@@ -9,8 +9,9 @@ from functools import partial
 from typing import Any, Final
 
 from kvorum._toolkit.blocking.call_context import RecipeCallContext, check_client_type
-from kvorum._toolkit.descriptions import Kind, make_about_put
-from kvorum._toolkit.lowlevel import check_int, check_nonempty_str
+from kvorum._toolkit.descriptions import Kind
+from kvorum._toolkit.layouts.locks import WAITING, LockKeys, make_lease_key
+from kvorum._toolkit.lowlevel import check_int, check_nonempty_str, get_view
 from kvorum.client import (
     Client,
     CommitResult,
@@ -22,14 +23,13 @@ from kvorum.client import (
     Lease,
     LeaseLost,
     Put,
+    Unavailable,
     WaitTimeout,
 )
 
 _MAX_PARTIES: Final = 128
 """A single transaction releases all parties. This is etcd's default for --max-txn-ops."""
-_WAITING_VALUE: Final = b""
-"""The value of a party's key while it is waiting. When it is released, the value is its number."""
-_ABANDONED_VALUE: Final = b"left"
+_ABANDONED: Final = b"left"
 """The value of a key that a party has given up, because its lease was lost."""
 
 
@@ -55,7 +55,7 @@ class Barrier:
         if not 1 <= check_int("parties", parties) <= _MAX_PARTIES:
             raise ValueError(f"parties must be 1 to {_MAX_PARTIES}, not {parties}")
         self._db = check_client_type(db)
-        self._name = check_nonempty_str("name", name)
+        self._keys = LockKeys(check_nonempty_str("name", name))
         self._parties = parties
 
     def wait(self, *, ttl: int = 10, timeout: float | None = None) -> int:
@@ -69,17 +69,20 @@ class Barrier:
         whether it was released in the meantime, and otherwise arrives again. It may have been
         counted if it raises LeaseLost, because that history was compacted, or Unavailable.
         """
-        context = RecipeCallContext(self._db, f"barrier {self._name!r}", timeout)
+        keys = self._keys
+        context = RecipeCallContext(self._db, f"barrier {keys.name!r}", timeout)
         arrivals: list[tuple[str, int]] = []
 
         def join_and_wait(lease: Lease) -> int:
-            number = self._find_missed_release(*arrivals[-1], context, ttl) if arrivals else None
-            if number is not None:
-                return number
-            key = self._make_key(lease.id)
+            if arrivals:
+                find = partial(_find_missed_release, context, *arrivals[-1])
+                if (number := context.retry_while_unavailable(find)) is not None:
+                    return number
+            key = make_lease_key(keys.prefix, lease.id)
             arrivals[:] = [(key, context.retry_while_unavailable(context.db.revision))]
-            about = make_about_put(self._name, lease, Kind.BARRIER, self._parties)
-            context.create_leased_key(key, lease, _WAITING_VALUE, about)
+            about = keys.make_about_put(lease, Kind.BARRIER, self._parties)
+            # Unlike the party's own key, its description stays until the lease ends.
+            context.commit(Put(key, WAITING, lease=lease), about, when=Key(about.key).missing)
             return self._wait_for_release(key, context)
 
         try:
@@ -87,17 +90,8 @@ class Barrier:
             with suppress(LeaseLost), context.hold_lease(join_and_wait, ttl) as number:
                 pass
         except Compacted:
-            raise LeaseLost(f"the slot at barrier {self._name!r} was lost in an outage") from None
+            raise LeaseLost(f"the slot at barrier {keys.name!r} was lost in an outage") from None
         return number
-
-    def _find_missed_release(
-        self, key: str, after: int, context: RecipeCallContext, ttl: int
-    ) -> int | None:
-        """Give up a key whose lease was lost. Return its number if it was released before that."""
-        values = context.fence_and_read_history(
-            key, Put(key, _ABANDONED_VALUE, ttl=ttl), key, after
-        )
-        return next((int(value) for value in values if value.isdigit()), None)
 
     def _wait_for_release(self, key: str, context: RecipeCallContext) -> int:
         """Wait until this party is released, and return its number."""
@@ -106,13 +100,13 @@ class Barrier:
                 state = self._release_if_full(context)
             try:
                 return context.retry_while_unavailable(
-                    partial(self._wait_for_number, state, key, context)
+                    partial(_wait_for_number, state, key, context)
                 )
             except Compacted:
                 continue
             except WaitTimeout:
                 withdrawal = context.commit(
-                    Delete(key), when=Key(key).value == _WAITING_VALUE, otherwise=Get(key)
+                    Delete(key), when=Key(key).value == WAITING, otherwise=Get(key)
                 )
                 if withdrawal:
                     raise
@@ -121,33 +115,38 @@ class Barrier:
     def _release_if_full(self, context: RecipeCallContext) -> CommitResult:
         """If enough parties are waiting, release those that came first. The last one to arrive
         always notices that there are enough. Return the state of the keys after that."""
+        start, end = self._keys.lease_range
         while True:
-            state = context.commit(Get(prefix=f"{self._name}/"))
-            ready = [entry for entry in state.found.values() if self._is_waiting_party(entry)]
-            if len(ready) < self._parties:
+            state = context.commit(Get(start=start, end=end))
+            oldest = self._keys.select_waiting_parties(state.found.values())[: self._parties]
+            if len(oldest) < self._parties:
                 return state
-            oldest = sorted(ready, key=lambda entry: entry.create_revision)[: self._parties]
             # Each key keeps its lease. Otherwise, it would remain when its owner dies.
             puts = [Put(e.key, str(number), lease=e.lease) for number, e in enumerate(oldest)]
             # Several parties may notice at the same time that enough are waiting. Only the first
             # can number the keys, because they have then changed for the others.
             context.commit(*puts, when=oldest)
 
-    def _is_waiting_party(self, entry: Entry) -> bool:
-        """Data and barriers with nested names can have keys below the name, too."""
-        is_party = entry.lease != 0 and entry.key == self._make_key(entry.lease)
-        return is_party and entry.value == _WAITING_VALUE
 
-    def _make_key(self, lease_id: int) -> str:
-        return f"{self._name}/{lease_id:x}"
+def _wait_for_number(state: CommitResult, key: str, context: RecipeCallContext) -> int:
+    entry = state.found.get(key)
+    with context.db.watch(key, after=state.revision) as changes:
+        while entry is not None and entry.value == WAITING:
+            entry = (context.wait_for_event(changes)).entry
+    return _parse_party_number(entry, key)
 
-    def _wait_for_number(self, state: CommitResult, key: str, context: RecipeCallContext) -> int:
-        """Wait until this party's key has a number."""
-        entry = state.found.get(key)
-        with context.db.watch(key, after=state.revision) as changes:
-            while entry is not None and entry.value == _WAITING_VALUE:
-                entry = (context.wait_for_event(changes)).entry
-        return _parse_party_number(entry, key)
+
+def _find_missed_release(context: RecipeCallContext, key: str, after: int) -> int | None:
+    """Give up a key whose lease was lost. Return its number if it was released before that."""
+    context.commit(Put(key, _ABANDONED, lease=context.lease))
+    entry, seconds = None, get_view(context.db).timeout
+    with context.db.watch(key, after=after) as changes:
+        while entry is None or entry.value == WAITING:
+            try:
+                entry = (changes.wait(seconds)).entry
+            except TimeoutError:
+                raise Unavailable("the server did not send the history in time") from None
+    return None if entry.value == _ABANDONED else int(entry.value)
 
 
 def _parse_party_number(entry: Entry | None, key: str) -> int:

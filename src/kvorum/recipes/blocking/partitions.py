@@ -6,33 +6,31 @@ from __future__ import annotations
 
 import random
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Any, Final
 
 from kvorum._toolkit.blocking.call_context import RecipeCallContext, check_client_type
-from kvorum._toolkit.descriptions import Kind, make_about_put
-from kvorum._toolkit.lowlevel import check_int, check_nonempty_str
+from kvorum._toolkit.descriptions import Kind
+from kvorum._toolkit.layouts.locks import LockKeys, make_lease_key
+from kvorum._toolkit.lowlevel import Batches, check_int, check_nonempty_str
 from kvorum.client import (
     Client,
-    CommitResult,
     Compacted,
     Delete,
     Entry,
     Get,
+    InvalidRequest,
     Key,
     Lease,
     LeaseLost,
     Put,
 )
-from kvorum.client.lock_keys import check_has_lease
 from kvorum.recipes.claim_types import Partition
 
 _MAX_PARTITIONS: Final = 1024
 """Every call of `PartitionAssignment.rebalance` reads one key for each partition."""
-_MAX_BATCH_OPS: Final = 64
-"""Partitions per transaction. By default, etcd allows 128 operations."""
 
 
 class Partitions:
@@ -56,7 +54,7 @@ class Partitions:
 
     def __init__(self, db: Client[Any], name: str, count: int) -> None:
         self._db = check_client_type(db)
-        self._name = check_nonempty_str("name", name)
+        self._keys = LockKeys(check_nonempty_str("name", name))
         self._count = check_int("count", count, 1, _MAX_PARTITIONS)
 
     @contextmanager
@@ -77,22 +75,26 @@ class Partitions:
 
         Raises ValueError if a running worker uses a different `count`.
         """
-        context = RecipeCallContext.without_waiting(self._db, f"a share of {self._name!r}", timeout)
+        keys = self._keys
+        context = RecipeCallContext.without_waiting(self._db, f"a share of {keys.name!r}", timeout)
 
         def register_worker(lease: Lease) -> PartitionAssignment:
-            key = _make_worker_key(self._name, lease.id)
-            about = make_about_put(self._name, lease, Kind.PARTITIONS, self._count)
-            context.create_leased_key(key, lease, b"%d" % self._count, about)
-            state = context.commit(Get(prefix=f"{self._name}/workers/"))
-            for worker in _list_workers(self._name, state):
+            key, read = (
+                make_lease_key(keys.workers.prefix, lease.id),
+                Get(prefix=keys.workers.prefix),
+            )
+            put = Put(key, b"%d" % self._count, lease=lease)
+            about = keys.make_about_put(lease, Kind.PARTITIONS, self._count)
+            state = context.commit(put, about, read, when=key.missing, otherwise=read)
+            for worker in keys.select_workers(state.found.values()):
                 if worker.lease == lease.id:
                     break  # later workers check for themselves
                 if worker.text != str(self._count):
                     raise ValueError(
-                        f"a running worker of {self._name!r} uses count={worker.text}, not"
+                        f"a running worker of {keys.name!r} uses count={worker.text}, not"
                         f" {self._count}: stop all workers before you change the count"
                     )
-            return PartitionAssignment(self._db, self._name, self._count, lease)
+            return PartitionAssignment(self._db, keys, self._count, lease)
 
         with context.hold_lease(register_worker, ttl, on_lost) as assignment:
             yield assignment
@@ -101,9 +103,9 @@ class Partitions:
 class PartitionAssignment:
     """One worker's share of the partitions. Only one thread or task at a time can use it."""
 
-    def __init__(self, db: Client[Any], name: str, count: int, lease: Lease) -> None:
+    def __init__(self, db: Client[Any], keys: LockKeys, count: int, lease: Lease) -> None:
         self._db = db
-        self._name = name
+        self._keys = keys
         self._count = count
         self._lease = lease
         self._in_use = threading.Lock()
@@ -112,6 +114,9 @@ class PartitionAssignment:
         self._releasing: list[Entry] = []
         """Partitions whose release may have been sent. Until a server has confirmed it, the request
         can still take effect, so they cannot be kept even if the share has grown again."""
+        self._claimed_with: Entry | None = None
+        """The worker's own entry in the condition of the last claim. Until that entry changes, a
+        late request can take partitions."""
 
     def rebalance(self, *, timeout: float | None = None) -> list[Partition]:
         """Release the partitions that exceed this worker's share, take free ones up to that share,
@@ -130,28 +135,23 @@ class PartitionAssignment:
             return self._rebalance(timeout)
 
     def _rebalance(self, timeout: float | None) -> list[Partition]:
-        context = RecipeCallContext(
-            self._db, f"a partition of {self._name!r}", timeout, self._lease
-        )
+        keys = self._keys
+        context = RecipeCallContext(self._db, f"a partition of {keys.name!r}", timeout, self._lease)
         while True:
             self._release_excess(context)
-            state = context.commit(
-                Get(prefix=f"{self._name}/owners/"), Get(prefix=f"{self._name}/workers/")
-            )
-            owners = {n: state.found.get(self._make_owner_key(n)) for n in range(self._count)}
-            for owner in filter(None, owners.values()):
-                check_has_lease(owner, self._name)
-            owned = {
-                n: entry for n, entry in owners.items() if entry and entry.lease == self._lease.id
-            }
-            free = [number for number, entry in owners.items() if entry is None]
-            share = self._compute_share(state)
-            retained = dict(list(owned.items())[:share])
-            self._update_partitions(retained)
+            state = context.commit(Get(prefix=keys.owners.prefix), Get(prefix=keys.workers.prefix))
+            owned, free = self._find_partitions(state.found)
+            worker, share = self._compute_share(keys.select_workers(state.found.values()))
+            self._update_partitions(dict(list(owned.items())[:share]))
             if len(owned) > share:
                 self._releasing = list(owned.values())[share:]
             elif len(owned) < share and free:
-                self._claim_partitions(free, share - len(owned), context)
+                # At random, so that workers that claim at once rarely choose the same ones.
+                self._claim(
+                    context, worker, random.sample(free, min(share - len(owned), len(free)))
+                )
+            elif worker == self._claimed_with:
+                context.commit(_rewrite(worker), when=worker)
             elif owned:
                 return [self._partitions[number] for number in owned]
             else:
@@ -160,20 +160,29 @@ class PartitionAssignment:
                         partial(self._wait_for_change, state.revision, context)
                     )
 
-    def _make_owner_key(self, number: int) -> Key:
-        return Key(f"{self._name}/owners/{number}")
+    def _find_partitions(self, found: Mapping[str, Entry]) -> tuple[dict[int, Entry], list[Key]]:
+        """Return this worker's partitions by their numbers, and the keys of the free ones."""
+        owned, free = {}, []
+        for number in range(self._count):
+            if (entry := found.get(key := f"{self._keys.owners.prefix}{number}")) is None:
+                free.append(Key(key))
+            elif entry.lease == self._lease.id:
+                owned[number] = entry
+            elif not entry.lease:
+                raise InvalidRequest(f"the key {key!r} occupies a partition: move or delete it")
+        return owned, free
 
-    def _compute_share(self, state: CommitResult) -> int:
-        """Return how many partitions this worker should have. The oldest workers get the
-        remainder. Raises LeaseLost if it is no longer one of the workers."""
-        workers = _list_workers(self._name, state)
+    def _compute_share(self, workers: list[Entry]) -> tuple[Entry, int]:
+        """Return this worker's entry, and how many partitions it should have. The oldest workers
+        get the remainder. Raises LeaseLost if it is no longer one of them."""
         # A worker with a different count is about to be rejected.
-        leases = [entry.lease for entry in workers if entry.text == str(self._count)]
-        if not self._lease.held or self._lease.id not in leases:
-            self._update_partitions({})
-            raise LeaseLost(f"this worker has lost its partitions of {self._name!r}")
-        per_worker, remainder = divmod(self._count, len(leases))
-        return per_worker + (leases.index(self._lease.id) < remainder)
+        workers = [entry for entry in workers if entry.text == str(self._count)]
+        for index, worker in enumerate(workers):
+            if worker.lease == self._lease.id and self._lease.held:
+                per_worker, remainder = divmod(self._count, len(workers))
+                return worker, per_worker + (index < remainder)
+        self._update_partitions({})
+        raise LeaseLost(f"this worker has lost its partitions of {self._keys.name!r}")
 
     def _update_partitions(self, retained: dict[int, Entry]) -> None:
         """Update the dictionary in place, because each `Partition` looks itself up in it."""
@@ -185,32 +194,27 @@ class PartitionAssignment:
                 partitions[number] = Partition(self._lease, entry, number, partitions)
 
     def _release_excess(self, context: RecipeCallContext) -> None:
-        while batch := self._releasing[:_MAX_BATCH_OPS]:
-            context.commit(*(Delete(entry.key) for entry in batch), when=batch)
-            del self._releasing[:_MAX_BATCH_OPS]
+        for batch in (batches := Batches(self._releasing)):
+            with batches.shrink_if_refused(batch):
+                context.commit(*(Delete(entry.key) for entry in batch), when=batch)
+        self._releasing = []
 
-    def _claim_partitions(self, free: list[int], count: int, context: RecipeCallContext) -> None:
-        # At random, so that workers that claim at the same time rarely choose the same ones.
-        keys = [
-            self._make_owner_key(n)
-            for n in random.sample(free, min(count, len(free), _MAX_BATCH_OPS))
-        ]
-        puts = [Put(key, "", lease=self._lease) for key in keys]
-        if not context.commit(*puts, when=[key.missing for key in keys]):
-            context.back_off()
+    def _claim(self, context: RecipeCallContext, worker: Entry, keys: list[Key]) -> None:
+        """Try to take as many of these partitions as fit into one transaction."""
+        self._claimed_with = worker
+        for batch in (batches := Batches(keys, other_ops=1)):
+            with batches.shrink_if_refused(batch):
+                puts = [Put(key, "", lease=self._lease) for key in batch]
+                when = [worker, *(key.missing for key in batch)]
+                if not context.commit(_rewrite(worker), *puts, when=when):
+                    context.back_off()
+                return
 
     def _wait_for_change(self, after: int, context: RecipeCallContext) -> None:
         """Wait until a worker has joined or left, or a partition has changed hands."""
-        with context.db.watch(prefix=f"{self._name}/", after=after) as changes:
+        with context.db.watch(prefix=self._keys.prefix, after=after) as changes:
             context.wait_for_event(changes)
 
 
-def _make_worker_key(name: str, lease_id: int) -> str:
-    return f"{name}/workers/{lease_id:x}"
-
-
-def _list_workers(name: str, state: CommitResult) -> list[Entry]:
-    """Return the workers' keys, oldest first, without any data that has the same prefix."""
-    leased = [entry for entry in state.found.values() if entry.lease]
-    workers = [entry for entry in leased if entry.key == _make_worker_key(name, entry.lease)]
-    return sorted(workers, key=lambda entry: entry.create_revision)
+def _rewrite(entry: Entry) -> Put:
+    return Put(entry.key, entry.raw, lease=entry.lease)
