@@ -77,7 +77,7 @@ class AsyncBarrier:
                 if (number := await context.retry_while_unavailable(find)) is not None:
                     return number
             key = make_lease_key(keys.prefix, lease.id)
-            arrivals[:] = [(key, await context.retry_while_unavailable(context.db.revision))]
+            arrivals[:] = [(key, (await context.commit(Get(key))).revision)]
             about = keys.make_about_put(lease, Kind.BARRIER, self._parties)
             # Unlike the party's own key, its description stays until the lease ends.
             await context.commit(Put(key, WAITING, lease=lease), about, when=Key(about.key).missing)

@@ -79,7 +79,7 @@ class Barrier:
                 if (number := context.retry_while_unavailable(find)) is not None:
                     return number
             key = make_lease_key(keys.prefix, lease.id)
-            arrivals[:] = [(key, context.retry_while_unavailable(context.db.revision))]
+            arrivals[:] = [(key, (context.commit(Get(key))).revision)]
             about = keys.make_about_put(lease, Kind.BARRIER, self._parties)
             # Unlike the party's own key, its description stays until the lease ends.
             context.commit(Put(key, WAITING, lease=lease), about, when=Key(about.key).missing)
