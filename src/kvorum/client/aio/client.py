@@ -11,6 +11,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Concatenate, Generic, ParamSpec, Self, TypeVar, cast, overload
 
 from kvorum.client.aio.admin import AsyncAuth, AsyncCluster
+from kvorum.client.aio.forms import Form
 from kvorum.client.aio.transport import Transport
 from kvorum.client.errors import Compacted
 from kvorum.client.lease import Lease
@@ -118,7 +119,7 @@ class AsyncTransaction(Generic[V]):
         return bool(await self._transport.run(transactions.commit(self._view, ops, guards, ())))
 
 
-class AsyncClient(Generic[V]):
+class AsyncClient(Form, Generic[V]):
     """A client for etcd and Kvorum servers.
 
     `endpoints` are the servers, such as ``"10.0.0.1:2379"``, or a single URL with all settings.
@@ -237,10 +238,10 @@ class AsyncClient(Generic[V]):
 
         return cast("AsyncClient[M]", self._derive(model=require_model_library(model)))
 
-    def _derive(self, **settings: object) -> Self:
+    def _derive(self, view: SessionWithOptions | None = None, **settings: object) -> Self:
         client = object.__new__(type(self))  # `copy` takes five times as long
         client.__dict__.update(self.__dict__)
-        client._view = self._view.replace(**settings)
+        client._view = (view or self._view).replace(**settings)
         client._is_derived = True
         return client
 
@@ -603,11 +604,12 @@ class AsyncClient(Generic[V]):
         it continues. To prevent late writes, pass ``when=lock`` to `commit`, or have other stores
         reject an old ``lock.token``.
 
-        `etcdctl lock` uses the same keys and respects these locks. As in etcd, the lock waits for
-        every older key that starts with ``name + "/"``. If such a key has no lease, this raises
-        InvalidRequest instead, and `kvorumctl lock` fails too, while `etcdctl` and the server's
-        lock service keep waiting. A key with a lease looks like a contender, so the lock ``user/1``
-        waits for data with a `ttl` and for the lock ``user/1/email``, and logs their keys.
+        `etcdctl lock` uses the same keys and respects these locks. Nested names such as ``user/1``
+        and ``user/1/email`` are independent, except for etcd's own clients, which wait for every
+        older key that starts with ``name + "/"``. If such a key has no lease, this raises
+        InvalidRequest, and `kvorumctl lock` fails too, while `etcdctl` and the server's lock
+        service keep waiting. Data with a `ttl` directly below the name looks like a contender, so
+        the lock waits for it, and logs its key.
         """
         from kvorum.client.lock_keys import get_host_and_pid
 
@@ -654,7 +656,8 @@ class AsyncClient(Generic[V]):
 
         Stopping the job or closing the client signals the function, and releases the leadership
         after it has returned. The function can use the client until then. After `stop_timeout`
-        seconds, the lease is left to expire instead.
+        seconds, the lease is left to expire instead. If you use the handle in an ``async with``
+        block, its end stops the job.
 
         The function runs in a task, which is cancelled if the leadership is lost.
 
