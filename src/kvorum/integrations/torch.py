@@ -75,8 +75,7 @@ class _RendezvousBackend(dynamic.RendezvousBackend):
         return self._wait_for_server(partial(self.db.commit, *ops, **options))
 
     def write_once(self, *ops: Any, **options: Any) -> Any:
-        receipt = self.put("receipt", os.urandom(8).hex())
-        once = Once(self._fence, receipt, *ops, witness=receipt, **options)
+        once = Once(self._fence, *ops, **options)
         return self._wait_for_server(partial(run, self.db, once.commit))
 
     def _wait_for_server(self, attempt: Callable[[], Any]) -> Any:

@@ -64,8 +64,8 @@ class AsyncBarrier:
         seconds; by default, this waits indefinitely. This party then does not count.
 
         This keeps waiting through outages. After one that lasts longer than `ttl`, it checks
-        whether it was released in the meantime, and otherwise arrives again. It may have been
-        counted if it raises LeaseLost, because that history was compacted, or Unavailable.
+        whether it was released in the meantime, and otherwise arrives again. It raises LeaseLost
+        if that history was compacted. After any error but WaitTimeout, it may have been counted.
         """
         keys = self._keys
         context = RecipeCallContext(self._db, f"barrier {keys.name!r}", timeout)
@@ -77,6 +77,7 @@ class AsyncBarrier:
                 if (number := await context.retry_while_unavailable(find)) is not None:
                     return number
             key = make_lease_key(keys.prefix, lease.id)
+            # The grant travels with this read. With the write, a late request could add a party.
             arrivals[:] = [(key, (await context.commit(Get(key))).revision)]
             about = keys.make_about_put(lease, Kind.BARRIER, self._parties)
             # Unlike the party's own key, its description stays until the lease ends.

@@ -66,8 +66,8 @@ class Barrier:
         seconds; by default, this waits indefinitely. This party then does not count.
 
         This keeps waiting through outages. After one that lasts longer than `ttl`, it checks
-        whether it was released in the meantime, and otherwise arrives again. It may have been
-        counted if it raises LeaseLost, because that history was compacted, or Unavailable.
+        whether it was released in the meantime, and otherwise arrives again. It raises LeaseLost
+        if that history was compacted. After any error but WaitTimeout, it may have been counted.
         """
         keys = self._keys
         context = RecipeCallContext(self._db, f"barrier {keys.name!r}", timeout)
@@ -79,6 +79,7 @@ class Barrier:
                 if (number := context.retry_while_unavailable(find)) is not None:
                     return number
             key = make_lease_key(keys.prefix, lease.id)
+            # The grant travels with this read. With the write, a late request could add a party.
             arrivals[:] = [(key, (context.commit(Get(key))).revision)]
             about = keys.make_about_put(lease, Kind.BARRIER, self._parties)
             # Unlike the party's own key, its description stays until the lease ends.
