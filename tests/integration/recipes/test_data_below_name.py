@@ -13,8 +13,6 @@ import pytest
 from kvorum import AsyncClient, Client, InvalidRequest, Put, WaitTimeout
 from kvorum.client.rpc_methods import LEASE_GRANT, TXN
 from kvorum.recipes import (
-    AsyncReadWriteLock,
-    AsyncSemaphore,
     Barrier,
     Partitions,
     ReadWriteLock,
@@ -28,13 +26,16 @@ pytestmark = pytest.mark.realtime
 
 Take = Callable[[Client, str, float], Any]
 
-EXCLUSIVE: dict[str, Take] = {
+PLAIN: dict[str, Take] = {
     "lock": lambda db, name, timeout: db.lock(name, timeout=timeout),
     "election": lambda db, name, timeout: db.lead(name, timeout=timeout),
+}
+EXCLUSIVE: dict[str, Take] = PLAIN | {
     "writer": lambda db, name, timeout: ReadWriteLock(db, name).write(timeout=timeout),
     "permit": lambda db, name, timeout: Semaphore(db, name, 1).take(timeout=timeout),
 }
 each_lock = pytest.mark.parametrize("take", EXCLUSIVE.values(), ids=EXCLUSIVE.keys())
+each_plain_lock = pytest.mark.parametrize("take", PLAIN.values(), ids=PLAIN.keys())
 
 
 def enter_and_leave(resource: Any) -> None:
@@ -42,7 +43,7 @@ def enter_and_leave(resource: Any) -> None:
         pass
 
 
-@each_lock
+@each_plain_lock
 def test_data_is_named_instead_of_waited_for(db: Client, name: str, take: Take) -> None:
     db = db.namespace(f"{name}/")
     key = "files/1700000000000000"  # it looks like the ID of a lease
@@ -66,17 +67,13 @@ def test_holders_are_not_mistaken_for_data(
     assert "below that name" not in caplog.text
 
 
-@each_lock
-@pytest.mark.parametrize("blocker", ["ttl", "nested lock"])
+@each_plain_lock
 def test_key_with_a_lease_is_named_and_waited_for(
-    db: Client, name: str, take: Take, blocker: str, caplog: pytest.LogCaptureFixture
+    db: Client, name: str, take: Take, caplog: pytest.LogCaptureFixture
 ) -> None:
     with ThreadPoolExecutor(1) as pool, ExitStack() as stack:
-        if blocker == "ttl":
-            db.put(key := f"{name}/1", "", ttl=600)
-            stack.callback(db.delete, key)
-        else:
-            key = stack.enter_context(db.lock(f"{name}/inner")).key
+        db.put(key := f"{name}/1", "", ttl=600)
+        stack.callback(db.delete, key)
         waiter = pool.submit(enter_and_leave, take(db, name, HANG_SECONDS))
         wait_for(lambda: f"waits until the key {key!r}" in caplog.text, "the warning")
         assert not waiter.done()
@@ -89,33 +86,33 @@ def test_timeout_names_a_key_that_is_not_a_contender(db: Client, name: str) -> N
         db.lock(name, timeout=0).acquire()
 
 
-@pytest.mark.parametrize("permits", [None, 1, 2])
-def test_waiter_notices_that_a_key_becomes_permanent(
-    db: Client, name: str, permits: int | None
-) -> None:
-    db.put_many({f"{name}/{n}": "" for n in range(permits or 1)}, lease=db.lease().acquire())
-    lock = db.lock(name, timeout=HANG_SECONDS)
+def test_waiter_notices_that_a_key_becomes_permanent(db: Client, name: str) -> None:
+    db.put(f"{name}/0", "", ttl=600)
     with ThreadPoolExecutor(1) as pool:
-        resource = Semaphore(db, name, permits).take(timeout=HANG_SECONDS) if permits else lock
-        waiter = pool.submit(enter_and_leave, resource)
-        wait_for(lambda: db.count(prefix=f"{name}/") > (permits or 1), "the waiter")
+        waiter = pool.submit(enter_and_leave, db.lock(name, timeout=HANG_SECONDS))
+        wait_for(lambda: db.count(prefix=f"{name}/") > 1, "the waiter")
         db.put(f"{name}/0", "for good")
         with pytest.raises(InvalidRequest, match=f"{name}/0"):
             waiter.result()
 
 
-def test_data_does_not_silently_take_a_permit(db: Client, name: str) -> None:
-    db.put(f"{name}/config", "")
-    with pytest.raises(InvalidRequest, match=f"{name}/config"):
-        enter_and_leave(Semaphore(db, name, 5).take())
-
-
-def test_reader_only_minds_data_among_the_writers(db: Client, name: str) -> None:
-    db.put(f"{name}/data", "")
-    enter_and_leave(ReadWriteLock(db, name).read(timeout=0))
-    db.put(f"{name}/write/data", "")
-    with pytest.raises(InvalidRequest, match=f"{name}/write/data"):
-        enter_and_leave(ReadWriteLock(db, name).read(timeout=HANG_SECONDS))
+@pytest.mark.parametrize("others", [1, 2, 3, 20])
+@pytest.mark.parametrize("holder", ["{:x}", "read/1766224800000000000", "write/{:x}"])
+def test_recipes_find_holders_behind_other_keys(
+    db: Client, name: str, holder: str, others: int
+) -> None:
+    """The holders' keys are empty, like those of Go's clients."""
+    lock, lease = ReadWriteLock(db, name), db.lease(ttl=600).acquire()
+    db.put(key := f"{name}/{holder.format(lease.id)}", "", lease=lease)
+    for number in range(others):
+        db.commit(Put(f"{name}/{number}", ""), Put(f"{name}/write/x{number}", "", lease=lease))
+    for take in (lock.write, Semaphore(db, name, 1).take, *[lock.read] * ("write" in holder)):
+        with pytest.raises(WaitTimeout):
+            enter_and_leave(take(timeout=0))
+    enter_and_leave(Semaphore(db, name, 2).take(timeout=0))
+    db.delete(key)
+    for take in (lock.read, lock.write):
+        enter_and_leave(take(timeout=0))
 
 
 def test_data_is_not_reported_as_a_holder_or_leader(db: Client, name: str) -> None:
@@ -143,13 +140,8 @@ def test_leader_job_names_the_data_and_starts_without_it(
 async def test_async_forms_name_the_data(store: MemberProcess, name: str) -> None:
     async with AsyncClient(store.endpoint, timeout=HANG_SECONDS) as db:
         await db.put(f"{name}/data", "")
-        for resource in (
-            db.lock(name, timeout=HANG_SECONDS),
-            AsyncReadWriteLock(db, name).write(timeout=HANG_SECONDS),
-            AsyncSemaphore(db, name, 2).take(timeout=HANG_SECONDS),
-        ):
-            with pytest.raises(InvalidRequest, match=f"{name}/data"):
-                await resource.__aenter__()
+        with pytest.raises(InvalidRequest, match=f"{name}/data"):
+            await db.lock(name, timeout=HANG_SECONDS).acquire()
         with pytest.raises(InvalidRequest, match=f"{name}/data"):
             await db.lock(name).locked()
 

@@ -10,7 +10,7 @@ from contextlib import AsyncExitStack
 
 import pytest
 
-from kvorum import AsyncClient, Client, WaitTimeout
+from kvorum import AsyncClient, Client, Delete, WaitTimeout
 from kvorum.recipes import AsyncSemaphore, Semaphore
 from tests.harness.async_runner import async_test
 from tests.harness.member_process import MemberProcess
@@ -112,12 +112,13 @@ def test_each_caller_applies_its_own_permits(db: Client, name: str) -> None:
         with Semaphore(db, name, permits).take(timeout=HANG_SECONDS):
             pass
 
-    lease = db.lease().acquire()
-    db.put_many({f"{name}/{number:016x}": "" for number in range(1, 12)}, lease=lease)
-    db.put(f"{name}/{'f' * 16}", "", lease=lease)
+    leases = [db.lease(ttl=600).acquire() for _ in range(12)]
+    keys = [f"{name}/{lease.id:x}" for lease in leases]
+    for key, lease in zip(keys, leases, strict=True):
+        db.put(key, "", lease=lease)
     with ThreadPoolExecutor(1) as pool:
         waiter = pool.submit(take, 2)
         wait_for(lambda: db.count(prefix=f"{name}/") == 13, "the waiter")
         take(20)
-        db.delete(prefix=f"{name}/00000000")
+        db.commit(*map(Delete, keys[:-1]))
         waiter.result()

@@ -66,7 +66,7 @@ class Semaphore:
         Locks, elections and read-write locks with the same name count as holders too.
         """
         position = _Position(self._keys, self._keys.prefix, self._keys.prefix, self._permits)
-        return _acquire_in_order(self._db, position, ttl=ttl, timeout=timeout, on_lost=on_lost)
+        return position.hold(self._db, ttl, timeout, on_lost)
 
 
 class ReadWriteLock:
@@ -101,7 +101,7 @@ class ReadWriteLock:
         """Wait until no writer is ahead in the queue, and hold the lock for reading while the
         ``with`` block runs. The arguments and errors are those of `Semaphore.take`."""
         position = _Position(self._keys, self._keys.readers.prefix, self._keys.writers.prefix)
-        return _acquire_in_order(self._db, position, ttl=ttl, timeout=timeout, on_lost=on_lost)
+        return position.hold(self._db, ttl, timeout, on_lost)
 
     def write(
         self,
@@ -113,25 +113,7 @@ class ReadWriteLock:
         """Wait until nobody is ahead in the queue, and hold the lock for writing while the
         ``with`` block runs. The arguments and errors are those of `Semaphore.take`."""
         position = _Position(self._keys, self._keys.writers.prefix, self._keys.prefix)
-        return _acquire_in_order(self._db, position, ttl=ttl, timeout=timeout, on_lost=on_lost)
-
-
-@contextmanager
-def _acquire_in_order(
-    db: Client[Any],
-    position: _Position,
-    *,
-    ttl: int,
-    timeout: float | None,
-    on_lost: Callable[[], object] | None,
-) -> Iterator[Claim]:
-    context = RecipeCallContext(db, f"a queue position in {position.own_prefix!r}", timeout)
-    # Without turns, a thousand tasks would each renew a lease while they wait.
-    with (
-        context.take_turn(position.permits) if position.permits else nullcontext(),
-        context.hold_lease(partial(position.wait, context), ttl, on_lost) as claim,
-    ):
-        yield claim
+        return position.hold(self._db, ttl, timeout, on_lost)
 
 
 class _Position:
@@ -143,8 +125,8 @@ class _Position:
     """
 
     def __init__(self, keys: LockKeys, own_prefix: str, blockers: str, permits: int = 0) -> None:
-        self._keys, self.own_prefix, self._blockers = keys, own_prefix, blockers
-        self.permits, self._max_older = permits, max(permits - 1, 0)
+        self._keys, self._own_prefix, self._blockers = keys, own_prefix, blockers
+        self._permits, self._max_older = permits, max(permits - 1, 0)
         self._value = describe_process(Kind.SEMAPHORE if permits else Kind.READ_WRITE_LOCK, permits)
         self._front = permits + _WATCHING_WAITERS if permits > 1 else 0
         """With up to this many older keys, a waiter watches all. With a single permit, nobody has
@@ -153,8 +135,25 @@ class _Position:
         """How many of the newest keys to read, or 0 for all. Besides the front, these are this
         waiter's key, one more, and the key that may describe that one."""
 
-    def wait(self, context: RecipeCallContext, lease: Lease) -> Claim:
-        self._context, key = context, make_lease_key(self.own_prefix, lease.id)
+    @contextmanager
+    def hold(
+        self,
+        db: Client[Any],
+        ttl: int,
+        seconds: float | None,
+        on_lost: Callable[[], object] | None,
+    ) -> Iterator[Claim]:
+        context = RecipeCallContext(db, f"a queue position in {self._own_prefix!r}", seconds)
+        self._context = context
+        # Without turns, a thousand tasks would each renew a lease while they wait.
+        with (
+            context.take_turn(self._permits) if self._permits else nullcontext(),
+            context.hold_lease(self._wait, ttl, on_lost) as claim,
+        ):
+            yield claim
+
+    def _wait(self, lease: Lease) -> Claim:
+        context, key = self._context, make_lease_key(self._own_prefix, lease.id)
         put, read = Put(key, self._value, lease=lease), Get(key)
         state = context.commit(put, *self._scan(0), read, when=key.missing, otherwise=read)
         self._entry, self._must_signal = state.found[key], False
