@@ -29,7 +29,7 @@ from apscheduler.triggers.cron import CronTrigger
 from apscheduler.triggers.date import DateTrigger
 from apscheduler.triggers.interval import IntervalTrigger
 
-from kvorum import Client, OutcomeUnknown
+from kvorum import Client, QuotaExceeded
 from kvorum.client.session import SharedConnectionState
 from kvorum.integrations.apscheduler import KvorumJobStore
 from kvorum.testing import Factory
@@ -431,22 +431,19 @@ def test_isolated_scheduler_at_least_once_runs_are_taken_over(
         isolated.shutdown()
 
 
-@pytest.mark.parametrize("arrives", [True, False])
-def test_claim_with_unknown_outcome_runs_job_once(fleet: APSchedulerGroup, arrives: bool) -> None:
+def test_jobs_leave_space_for_locks(
+    fleet: APSchedulerGroup, monkeypatch: pytest.MonkeyPatch
+) -> None:
     scheduler = fleet.start_scheduler(paused=True)
-    scheduler.add_job(record_call)
-    db = scheduler._lookup_jobstore("default")._db
-
-    def commit_without_response(*steps: Any, **options: Any) -> None:
-        del db.commit
-        if arrives:
-            db.commit(*steps, **options)
-        raise OutcomeUnknown("no response")
-
-    db.commit = commit_without_response
-    scheduler.resume()
-    fleet.wait_until_empty()
-    assert CALLS == [None]
+    scheduler.add_job(record_call, "interval", hours=1, id="a")
+    monkeypatch.setattr("kvorum.integrations.apscheduler.changes.has_room", lambda *_: False)
+    with pytest.raises(QuotaExceeded):
+        scheduler.add_job(record_call, id="b")
+    with pytest.raises(QuotaExceeded):
+        scheduler.modify_job("a", args=["x" * 1000])
+    scheduler.add_job(record_call, "interval", hours=2, id="a", replace_existing=True)
+    scheduler.pause_job("a").remove()
+    assert not fleet.db.count()
 
 
 def test_run_lost_by_executor_is_repeated(fleet: APSchedulerGroup) -> None:
