@@ -179,8 +179,13 @@ class KvorumJobStore(BaseJobStore):  # type: ignore[misc]
                 self._unstored_jobs.clear()
 
     def shutdown(self) -> None:
-        if not self._scheduler:
-            return
+        if self._scheduler:
+            try:
+                self._finish_work()
+            finally:
+                self._close()
+
+    def _finish_work(self) -> None:
         if self._is_waiting_for_cluster and self._unstored_jobs:
             try:
                 self._probe_cluster()
@@ -191,7 +196,6 @@ class KvorumJobStore(BaseJobStore):  # type: ignore[misc]
         if self._claims.is_connected:
             with suppress(Error):
                 self._claims.release_ended_runs()
-        self._close()
 
     def _close(self) -> None:
         self._stopped.set()
