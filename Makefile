@@ -97,6 +97,8 @@ power-cuts: setup etcd37 ## Cut the power under real file systems, and make disk
 	$(BIN)/python -m tests.e2e.power $(ARGS)
 chaos: setup ## Kill, pause and partition members under load (MINUTES=; needs root)
 	$(PYTEST_COMPILED) tests/e2e/chaos tests/interop/test_mixed_cluster_chaos.py -s --long --chaos-seconds $$(($(MINUTES) * 60))
+faults: setup etcd37 ## Try every fault at every request of the locks, recipes and integrations (ON_ETCD=1)
+	$(PYTEST_COMPILED) tests/integration/faults --long --dist load -k "test_every_fault and $(if $(ON_ETCD),,not )on_etcd"
 client-chaos: setup etcd37 ## Run the client under random faults, against Kvorum and etcd (MINUTES= each), and with planted bugs
 	$(PYTEST_COMPILED) tests/e2e/client_chaos -n0 -s --long --fault-seconds $$(($(MINUTES) * 60)) $(ARGS)
 sim: $(VENV)/.ready ## Simulate clusters (SEEDS=, SEED=); see sim/README.md

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from importlib import import_module
-from importlib.util import find_spec
 from typing import Final
 
 from tests.harness.faults import Feature
@@ -29,8 +28,6 @@ MODULES: Final = (
 def load_features(name: str) -> list[type[Feature]]:
     """Return the classes of a module that have scenarios."""
     path = f"tests.integration.faults.features.{name}"
-    if find_spec(path) is None:  # REMOVE when all modules exist
-        return []
     return [
         one
         for one in vars(import_module(path)).values()

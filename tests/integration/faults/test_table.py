@@ -22,8 +22,6 @@ def list_public_methods(cls: type) -> set[str]:
 @pytest.mark.parametrize("module", [name for name in MODULES if name != "toolkit"])
 def test_every_public_method_meets_the_faults(module: str) -> None:
     features = load_features(module)
-    if not features:  # REMOVE when all modules exist
-        return
     classes = [cls for feature in features for cls in feature.classes]
     assert classes, "list the classes that this module tests"
     calls = {scenario.call.name for feature in features for scenario in feature.scenarios}
@@ -41,8 +39,6 @@ def test_every_public_method_meets_the_faults(module: str) -> None:
 
 
 def test_every_recipe_is_in_the_table() -> None:
-    if not all(map(load_features, MODULES)):  # REMOVE when all modules exist
-        return
     listed = {cls for name in MODULES for one in load_features(name) for cls in one.classes}
     exported = (getattr(recipes, name) for name in recipes.__all__)
     assert not {cls for cls in exported if list_public_methods(cls)} - listed

@@ -11,7 +11,7 @@ from functools import partial
 from itertools import count
 from math import inf
 from time import monotonic, sleep
-from typing import Any, Final, NamedTuple, Self, TypeVar
+from typing import Any, Final, Self, TypeVar
 
 from kvorum._toolkit.blocking.outages import keep_trying
 from kvorum._toolkit.blocking.turns import Callers, Turn
@@ -25,7 +25,6 @@ from kvorum.client import (
     Lease,
     LeaseLost,
     ManagedResource,
-    OutcomeUnknown,
     Put,
     TxnGuard,
     TxnOp,
@@ -35,12 +34,11 @@ from kvorum.client import (
     WatchEvent,
 )
 from kvorum.client.aio.lease_resource import DeferredLease
-from kvorum.client.backoff import OutageBackoff, make_conflict_backoff
+from kvorum.client.backoff import make_conflict_backoff
 from kvorum.client.blocking.managed_resource import identity
 from kvorum.client.errors import convert_error
 from kvorum.client.internal import derive, get_view, manage_resource
 from kvorum.client.plan import Plan
-from kvorum.client.txn_ops import EQUAL, Condition
 from kvorum.client.validation import check_callback, check_seconds
 from kvorum.common.backoff import Backoff
 
@@ -53,23 +51,6 @@ _MIN_CONFLICT_RETRY_SECONDS: Final = 2.0
 _RETRY_SHARE: Final = 0.8
 """The part of a call's time in which it retries conflicts. A write that starts later could be cut
 short, and have an unknown outcome although the servers are healthy."""
-
-
-class Fence(NamedTuple):
-    """A key that a write depends on, as it was at ``revision``. ``prefix`` is that of this key and
-    the written ones."""
-
-    key: str
-    prefix: str
-    mod_revision: int
-    revision: int
-    value: bytes = b""
-    """What the key is overwritten with."""
-
-    @classmethod
-    def read_from(cls, state: CommitResult, key: str, prefix: str) -> Fence:
-        entry = state.found.get(key)
-        return cls(key, prefix, entry.mod_revision if entry else 0, state.revision)
 
 
 def check_client_type(db: Client[T]) -> Client[T]:
@@ -97,7 +78,6 @@ class RecipeCallContext:
         self._deadline = None if timeout is None else now + check_seconds("timeout", timeout)
         self._retry_until = max(self._deadline or inf, now + _MIN_CONFLICT_RETRY_SECONDS)
         """When to stop starting over after a conflict, or after the loss of the lease."""
-        self._outage_backoff: OutageBackoff | None = None
         self._conflict_backoff: Backoff | None = None
         self._caller = get_view(db)
         self._turn: Turn | None = None
@@ -194,19 +174,6 @@ class RecipeCallContext:
 
     # --- waiting for a server -------------------------------------------------------------------
 
-    def wait_before_retry(self, error: Error) -> None:
-        """Wait before the next attempt to reach a server. Raises LeaseLost, and Unavailable if the
-        time is up or the client has never reached a server, in which case its address may be
-        wrong."""
-        if not self._caller.session.expects_server:
-            raise convert_error(error, Unavailable) from None
-        self.check_lease()
-        if self._outage_backoff is None:
-            self._outage_backoff = OutageBackoff(self._description, self._deadline)
-        sleep(self._outage_backoff.next_delay(error))
-        if monotonic() >= (self._deadline or inf):
-            raise convert_error(error, Unavailable) from None
-
     def retry_while_unavailable(self, attempt: Callable[[], T], *also: type[Error]) -> T:
         """Repeat an attempt until a server responds (see `keep_trying`). A client that has never
         reached one tries once, because its address may be wrong."""
@@ -237,69 +204,6 @@ class RecipeCallContext:
         """Create a key that belongs to the lease, and is written only once. ``about`` describes
         it."""
         self.commit(Put(key, value, lease=lease), about, when=Key(key).missing)
-
-    def write_at_most_once(
-        self,
-        puts: list[Put],
-        *,
-        fence: Fence,
-        when: list[TxnGuard],
-        otherwise: tuple[TxnOp, ...] = (),
-    ) -> int:
-        """Write ``puts`` at most once, if ``when`` is true and the fence is unchanged. Return 0 if
-        they were not written. Otherwise, return their revision, or after a lost response that of
-        ``fence``.
-
-        If the response is lost, this overwrites the fence so that the request cannot succeed later,
-        and searches the history for the first put. No other process may write that key with that
-        value. Raises OutcomeUnknown if the time is up before that, or the history has been
-        compacted.
-        """
-        unchanged = Condition(fence.key, "mod_revision", EQUAL, fence.mod_revision)
-        try:
-            # If the server hangs, half of the time is left to find out what has happened.
-            db = derive(self.db, ends_at=self.get_halfway_time())
-            result = db.commit(*puts, when=[unchanged, *when], otherwise=otherwise)
-            return result.revision if result else 0
-        except Unavailable as error:
-            self.wait_before_retry(error)
-            return 0
-        except OutcomeUnknown as error:
-            unknown = error
-        try:
-            written = self.fence_and_read_history(
-                puts[0].key, Put(fence.key, fence.value), fence.prefix, fence.revision
-            )
-        except Error:
-            raise unknown from None
-        return fence.revision if get_view(self.db).encode_value(puts[0].value) in written else 0
-
-    def get_halfway_time(self) -> float | None:
-        """Return when half of the remaining time has passed, on the monotonic clock."""
-        ends_at = get_view(self.db).ends_at
-        return None if ends_at is None else (monotonic() + ends_at) / 2
-
-    def fence_and_read_history(
-        self, key: str | bytes, fence_put: Put, prefix: str, after: int
-    ) -> list[bytes]:
-        """Write ``fence_put``, and return the values that ``key`` was given between the revision
-        ``after`` and that write. Both keys must start with ``prefix``. Raises Compacted."""
-        end_revision = (self.commit(fence_put)).revision
-
-        def read_history() -> list[bytes]:
-            values = []
-            with self.db.watch(prefix=prefix, after=after) as changes:
-                try:
-                    while (
-                        change := changes.wait(get_view(self.db).get_request_timeout())
-                    ).revision < end_revision:
-                        if change.key == key and change.entry is not None:
-                            values.append(change.entry.value)
-                except TimeoutError:
-                    raise Unavailable("the server did not send the history in time") from None
-            return values
-
-        return self.retry_while_unavailable(read_history)
 
     @contextmanager
     def hold_lease(

@@ -17,7 +17,6 @@ from kvorum.client.errors import (
     Unavailable,
 )
 from kvorum.client.namespace import KeyNamespace, RequestRange, key_to_bytes, key_to_str
-from kvorum.client.operations.batches import is_oversized
 from kvorum.client.operations.shared_leases import (
     SharedLeasePool,
     note_reported_loss,
@@ -266,11 +265,3 @@ def resolve_delete_range(namespace: KeyNamespace, **selector: Any) -> RequestRan
             'an empty prefix matches every key: to delete them all, pass start="", end=None'
         )
     return namespace.resolve_range(**selector)
-
-
-def shrink_refused_batch(error: InvalidRequest, count: int) -> int:
-    """Return how many items to send after a server has refused ``count`` of them, because servers
-    do not publish their limits. Raises ``error`` if fewer items would not help."""
-    if count == 1 or not is_oversized(error):
-        raise error
-    return count // 2

@@ -108,10 +108,9 @@ class BatchPutWriter:
 
 
 def _encode_pair(view: SessionWithOptions, pair: Any) -> tuple[bytes, bytes]:
-    key: StrOrBytes
-    value: object
+    items: Any = () if isinstance(pair, _NON_PAIR_TYPES) else pair
     try:
-        key, value = () if isinstance(pair, _NON_PAIR_TYPES) else pair
+        key, value = items
     except (TypeError, ValueError):
         raise TypeError(f"expected a (key, value) pair, not {pair!r}") from None
     return view.encode_writable_key(key), view.encode_value(value)
