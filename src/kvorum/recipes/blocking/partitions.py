@@ -26,6 +26,7 @@ from kvorum.client import (
     Lease,
     LeaseLost,
     Put,
+    TxnGuard,
 )
 from kvorum.recipes.claim_types import Partition
 
@@ -205,7 +206,7 @@ class PartitionAssignment:
         for batch in (batches := Batches(keys, other_ops=1)):
             with batches.shrink_if_refused(batch):
                 puts = [Put(key, "", lease=self._lease) for key in batch]
-                when = [worker, *(key.missing for key in batch)]
+                when: list[TxnGuard] = [worker, *(key.missing for key in batch)]
                 if not context.commit(_rewrite(worker), *puts, when=when):
                     context.back_off()
                 return
