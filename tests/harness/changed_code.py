@@ -9,7 +9,8 @@ from typing import Final
 
 ROOT: Final = Path(__file__).parents[2]
 FEATURE_TESTS: Final = {
-    "src/kvorum/_toolkit/": "e2e/celery/ e2e/client_chaos/ e2e/django_cache/ integration/recipes/",
+    "src/kvorum/_toolkit/": "e2e/celery/ e2e/client_chaos/ e2e/django_cache/ integration/faults/"
+    " integration/integrations/ integration/recipes/",
     "src/kvorum/autocluster/": "e2e/join/ e2e/chaos/test_embed_join_faults.py",
     "src/kvorum/backup/": "e2e/backup/ e2e/up/test_backup e2e/up/test_re",
     "src/kvorum/bolt/": "interop/test_reading_etcd_snapshot interop/test_snapshot",

@@ -17,12 +17,7 @@ from enum import StrEnum
 from functools import lru_cache
 from typing import Final, NamedTuple
 
-from kvorum.client.lease import Lease
 from kvorum.client.lock_keys import get_host_and_pid
-from kvorum.client.txn_ops import Put
-
-ABOUT_SUFFIX: Final = ".about"
-"""See `make_about_put`."""
 
 _START: Final = b'{"kvorum": '
 _MAX_BYTES: Final = 4096
@@ -71,11 +66,6 @@ class Description(NamedTuple):
 def describe_process(kind: Kind, capacity: int = 0) -> bytes:
     """Return the value for a key on this process's lease."""
     return _describe_process(kind, capacity, os.getpid())
-
-
-def make_about_put(name: str, lease: Lease, kind: Kind, capacity: int) -> Put:
-    """Describe a process whose own key has a value that is in use."""
-    return Put(f"{name}/{lease.id:x}{ABOUT_SUFFIX}", describe_process(kind, capacity), lease=lease)
 
 
 @lru_cache(maxsize=64)

@@ -34,7 +34,10 @@ class Bug(NamedTuple):
         namespace = vars(import_module(self.module))
         source, edited = self.edit_source()
         line = source[: source.index(self.old) + len(self.old.rstrip())].count("\n") + 1
-        old, new = (compile(one, namespace["__file__"], "exec") for one in (source, edited))
+        old, new = (
+            compile(one, namespace["__file__"], "exec", dont_inherit=True)
+            for one in (source, edited)
+        )
         start = max(
             one.co_firstlineno for one in _list_functions(old) if one.co_firstlineno <= line
         )

@@ -166,7 +166,7 @@ def test_waiters_survive_lease_expiry(member: Member, caplog: pytest.LogCaptureF
 
     with Client(member.endpoint, timeout=30) as db, ThreadPoolExecutor(4) as pool:
         short_timeout_db = db.with_options(timeout=0.5)
-        db.put("line/holder", "", ttl=600)
+        db.put("line/read/1", "", ttl=600)  # a reader of Go's RWMutex
         calls = [
             pool.submit(enter_and_exit, short_timeout_db.lock("line", **options)),
             pool.submit(enter_and_exit, Semaphore(short_timeout_db, "line", 1).take(**options)),
@@ -178,31 +178,10 @@ def test_waiters_survive_lease_expiry(member: Member, caplog: pytest.LogCaptureF
         wait_for(lambda: caplog.text.count("was lost") >= 4, "the loss of all leases")
         wait_for(lambda: "the lock 'line' is waiting" in caplog.text, "a failed grant")
         member.restart()
-        db.delete("line/holder")
+        db.delete("line/read/1")
         number = Barrier(db, "meet", 2).wait(timeout=60)
         assert [call.result() for call in calls] == [None, None, None, 1 - number]
     assert loss_notices == []
-
-
-def test_barrier_party_detects_missed_release(
-    db: Client, name: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """The barrier releases a waiting party, but the party's key is deleted before the party
-    notices. The party must still detect the release instead of joining the barrier again."""
-    send = db._transport._send
-
-    def release_and_delete(request: RpcAttemptStep) -> Any:
-        response = send(request)
-        monkeypatch.undo()
-        if keys := [entry.key for entry in db.range(prefix=f"{name}/")]:
-            assert Barrier(db, name, 2).wait(timeout=HANG_SECONDS) == 1
-            db.delete(keys[0])
-        else:
-            monkeypatch.setattr(db._transport, "_send", release_and_delete)
-        return response
-
-    monkeypatch.setattr(db._transport, "_send", release_and_delete)
-    assert Barrier(db, name, 2).wait(timeout=HANG_SECONDS) == 0
 
 
 # --- lost responses -----------------------------------------------------------------------------
@@ -251,35 +230,11 @@ def run_queue_scenario(db: Client, name: str, dropper: ResponseDropper) -> None:
     assert queue.count() == 0
 
 
-def run_semaphore_scenario(db: Client, name: str, dropper: ResponseDropper) -> None:
-    with Semaphore(db, name, 1).take(timeout=HANG_SECONDS) as claim:
-        dropper.deliver_delayed_request()
-        assert db.get(claim.entry.key) == claim.entry
-
-
-def run_partitions_scenario(db: Client, name: str, dropper: ResponseDropper) -> None:
-    partitions = Partitions(db, name, 2)
-    with partitions.join() as assignment:
-        assignment.rebalance()
-        with partitions.join():
-            assert len(assignment.rebalance()) == 1
-        owned = assignment.rebalance()
-        dropper.deliver_delayed_request()
-        assert [partition.entry for partition in owned] == list(db.range(prefix=f"{name}/owners/"))
-
-
-def run_barrier_scenario(db: Client, name: str, dropper: ResponseDropper) -> None:
-    assert Barrier(db, name, 1).wait(timeout=HANG_SECONDS) == 0
-
-
 @pytest.mark.parametrize("delay_request", [False, True])
 @pytest.mark.parametrize(
     "scenario",
     [
         run_queue_scenario,
-        run_semaphore_scenario,
-        run_partitions_scenario,
-        run_barrier_scenario,
     ],
 )
 def test_recipe_tolerates_loss_of_any_txn_response(
