@@ -103,4 +103,6 @@ def test_crowd_needs_few_more_requests(
     threads = measure(member, kind, "threads", 8, 10, 60)
     print(f"{kind}: {alone:.1f} alone, {tasks:.1f} with tasks, {threads:.1f} with threads")
     # Processes still compete for a counter, and back off at random.
-    assert max(tasks, threads) <= (4 if kind == "counter" else 2) * alone
+    allowed = (4 if kind == "counter" else 2) * alone
+    # A waiter repeats a request if etcd applies it before the grant of its lease.
+    assert max(tasks, threads) <= allowed + (server != "kvorum")

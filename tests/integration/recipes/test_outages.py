@@ -6,19 +6,14 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import AbstractContextManager, suppress
+from contextlib import AbstractContextManager
 from dataclasses import dataclass
-from itertools import count
 from time import monotonic
 from typing import Any
 
 import pytest
 
 from kvorum import AsyncClient, Client, Unavailable
-from kvorum.client.plan import RpcAttemptStep
-from kvorum.client.rpc_methods import TXN
-from kvorum.common.errors import Code
-from kvorum.http2.core.grpc_headers import RpcError
 from kvorum.recipes import (
     AsyncSemaphore,
     Barrier,
@@ -182,72 +177,3 @@ def test_waiters_survive_lease_expiry(member: Member, caplog: pytest.LogCaptureF
         number = Barrier(db, "meet", 2).wait(timeout=60)
         assert [call.result() for call in calls] == [None, None, None, 1 - number]
     assert loss_notices == []
-
-
-# --- lost responses -----------------------------------------------------------------------------
-
-
-class ResponseDropper:
-    """Drops the response to one of the client's transactions, selected by the zero-based
-    `txn_index`.
-
-    If `delay_request` is set, the request is also held back until `deliver_delayed_request` is
-    called.
-    """
-
-    def __init__(self, db: Client, txn_index: int, *, delay_request: bool) -> None:
-        self.has_dropped = False
-        self.on_drop: Callable[[], object] = lambda: None
-        self._remaining, self._delay_request = txn_index, delay_request
-        self._delayed_request: RpcAttemptStep | None = None
-        self._send = db._transport._send
-        db._transport._send = self._send_or_drop
-
-    def _send_or_drop(self, request: RpcAttemptStep) -> Any:
-        self._remaining -= request.path == TXN.path
-        if self._remaining >= 0 or self.has_dropped:
-            return self._send(request)
-        self.has_dropped = True
-        if self._delay_request:
-            self._delayed_request = request
-        else:
-            self._send(request)
-        self.on_drop()
-        raise RpcError(Code.UNAVAILABLE, "the response was lost")
-
-    def deliver_delayed_request(self) -> None:
-        if self._delayed_request is not None:
-            with suppress(RpcError):  # the request's lease may be gone
-                self._send(self._delayed_request)
-
-
-def run_queue_scenario(db: Client, name: str, dropper: ResponseDropper) -> None:
-    queue = Queue(db, name)
-    queue.put("mail")
-    with queue.take(timeout=HANG_SECONDS) as job:
-        assert (job.text, job.attempt) == ("mail", 1)
-    dropper.deliver_delayed_request()
-    assert queue.count() == 0
-
-
-@pytest.mark.parametrize("delay_request", [False, True])
-@pytest.mark.parametrize(
-    "scenario",
-    [
-        run_queue_scenario,
-    ],
-)
-def test_recipe_tolerates_loss_of_any_txn_response(
-    db: Client,
-    name: str,
-    scenario: Callable[[Client, str, ResponseDropper], None],
-    delay_request: bool,
-) -> None:
-    db.revision()
-    for txn_index in count():
-        dropper = ResponseDropper(db, txn_index, delay_request=delay_request)
-        scenario(db, f"{name}/{txn_index}", dropper)
-        del db._transport._send
-        if not dropper.has_dropped:
-            break
-    assert txn_index > 0

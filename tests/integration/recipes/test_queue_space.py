@@ -14,7 +14,7 @@ from kvorum._toolkit import space
 from kvorum._toolkit.job_queue import room
 from kvorum.recipes import Queue
 from kvorum.testing import Factory
-from tests.harness.polling import HANG_SECONDS
+from tests.harness.polling import HANG_SECONDS, wait_for
 
 pytestmark = pytest.mark.realtime
 
@@ -70,9 +70,8 @@ def test_many_full_queues_are_drained_between_compactions(
     with queues[0].take():
         left += fill(queues[0]) - 1
     while left:
-        finished = sum(map(drain, queues))
-        assert finished
-        left -= finished
+        # A compaction frees the space in the background.
+        left -= wait_for(lambda: sum(map(drain, queues)) or None, "a job that fits")
         with db.lock("report", timeout=0):
             assert not db.cluster.status()[0].alarms
         db.cluster.compact(db.revision())

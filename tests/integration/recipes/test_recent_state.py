@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import random
 from collections import deque
+from collections.abc import Callable
 from contextlib import contextmanager, suppress
 from time import time
+from typing import Any
 from unittest.mock import patch
 
 import pytest
@@ -13,10 +15,12 @@ import pytest
 from kvorum import Client, Delete, LeaseLost, RateLimited, WaitTimeout
 from kvorum._toolkit import recent_state, space
 from kvorum.client.aio import keeper
+from kvorum.client.plan import RpcAttemptStep
 from kvorum.client.rpc_methods import LEASE_REVOKE, TXN
+from kvorum.common.status_codes import Code
+from kvorum.http2.core.grpc_headers import RpcError
 from kvorum.recipes import Counter, Queue, RateLimiter
 from tests.harness.polling import HANG_SECONDS
-from tests.integration.recipes.test_outages import ResponseDropper
 
 pytestmark = pytest.mark.realtime
 
@@ -41,6 +45,40 @@ def record_requests(db):
     with patch.object(session, "call", wraps=session.call) as spy:
         yield paths
     paths += [call.args[0].path for call in spy.call_args_list]
+
+
+class ResponseDropper:
+    """Drops the response to one of the client's transactions, selected by the zero-based
+    `txn_index`.
+
+    If `delay_request` is set, the request is also held back until `deliver_delayed_request` is
+    called.
+    """
+
+    def __init__(self, db: Client, txn_index: int, *, delay_request: bool) -> None:
+        self.has_dropped = False
+        self.on_drop: Callable[[], object] = lambda: None
+        self._remaining, self._delay_request = txn_index, delay_request
+        self._delayed_request: RpcAttemptStep | None = None
+        self._send = db._transport._send
+        db._transport._send = self._send_or_drop
+
+    def _send_or_drop(self, request: RpcAttemptStep) -> Any:
+        self._remaining -= request.path == TXN.path
+        if self._remaining >= 0 or self.has_dropped:
+            return self._send(request)
+        self.has_dropped = True
+        if self._delay_request:
+            self._delayed_request = request
+        else:
+            self._send(request)
+        self.on_drop()
+        raise RpcError(Code.UNAVAILABLE, "the response was lost")
+
+    def deliver_delayed_request(self) -> None:
+        if self._delayed_request is not None:
+            with suppress(RpcError):  # the request's lease may be gone
+                self._send(self._delayed_request)
 
 
 @contextmanager
@@ -130,7 +168,7 @@ def test_refusal_after_a_lowered_limit_reads_few_calls(db, name, limit):
     assert due - time() <= error.value.retry_after <= due - now + 0.002
 
 
-def test_calls_in_a_row_send_one_request_for_each_write(db, name):
+def test_calls_in_a_row_send_one_request_for_each_write(db, name, request):
     counter, queue = Counter(db, f"{name}/n"), Queue(db, f"{name}/q")
     limiter = RateLimiter(db, f"{name}/r", 100, per=3600)
 
@@ -145,7 +183,9 @@ def test_calls_in_a_row_send_one_request_for_each_write(db, name):
     use_all()
     with record_requests(db) as paths:
         use_all()
-    assert paths == [TXN.path] * 5 + [LEASE_REVOKE.path]
+    # etcd may apply the claim before its lease's grant, and the claim is then repeated.
+    allowed = (5,) if request.node.callspec.id == "kvorum" else (5, 6)
+    assert paths in [[TXN.path] * count + [LEASE_REVOKE.path] for count in allowed]
 
 
 def test_job_that_somebody_else_has_deleted_is_not_finished(db, name):
