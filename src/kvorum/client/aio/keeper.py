@@ -80,6 +80,7 @@ class Hold:
     def __init__(self, resource: Resource[Any], handle: object) -> None:
         self.resource = resource
         self.handle = weakref.ref(handle)
+        self.pid = os.getpid()
         self.context = copy_context()
         """The caller's context, in which ``on_lost`` must run."""
         self.acquiring: asyncio.Task[Any] | None = None
@@ -99,7 +100,6 @@ class Keeper:
         """Whether the task will soon look at the short holds, so that nobody has to wake it."""
         self._woken = asyncio.Event()
         self._is_closed = False
-        self._pid = os.getpid()
 
     # --- in any thread --------------------------------------------------------------------------
 
@@ -169,7 +169,7 @@ class Keeper:
     def start_release(self, hold: Hold) -> asyncio.Task[None] | None:
         """Return the task that releases a resource, or None if it is released."""
         self.claim(hold)
-        if hold not in self._holds or self._pid != os.getpid():  # a fork's copied loop may end
+        if hold not in self._holds or hold.pid != os.getpid():  # a fork's copied loop may end
             return None
         if hold.releasing is None or hold.releasing.done():  # cancelled before its first line
             hold.releasing = asyncio.create_task(self._release(hold))

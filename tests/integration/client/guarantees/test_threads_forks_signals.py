@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import pickle
 import select
@@ -12,7 +13,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from kvorum import Client, LeaseLost, Put
+from kvorum import AsyncClient, Client, LeaseLost, Put
 from kvorum.testing import Cluster, Factory, Member
 from tests.harness.hide_nonportable_apis import make_python_command, posix_only
 from tests.harness.polling import HANG_SECONDS
@@ -65,6 +66,26 @@ def test_forked_child_opens_its_own_connections(member: Member) -> None:
         assert lock.held
         assert db.commit(Put("a", "still"), when=lock)
         assert db.get("child", default="").text == "49"
+
+
+@posix_only("fork")
+def test_async_client_created_before_fork_releases_in_the_child(member: Member) -> None:
+    db = AsyncClient(member.endpoint)
+
+    async def count_keys_after_release() -> int:
+        async with db:
+            async with db.lock("l"), db.announce("a", ""):
+                pass
+            return len([entry async for entry in db.range()])
+
+    child = os.fork()
+    if not child:
+        exit_code = 1
+        try:
+            exit_code = asyncio.run(count_keys_after_release())
+        finally:
+            os._exit(exit_code)
+    assert os.waitpid(child, 0)[1] == 0
 
 
 def test_events_can_be_pickled_but_clients_cannot(member: Member) -> None:
