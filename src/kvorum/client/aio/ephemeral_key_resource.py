@@ -16,6 +16,7 @@ from kvorum.client.aio.retry_tasks import (
 from kvorum.client.aio.transport import Transport
 from kvorum.client.aio.watch_stream import WatchStream
 from kvorum.client.errors import (
+    AccessDenied,
     Compacted,
     Error,
     LeaseLost,
@@ -89,7 +90,11 @@ class EphemeralKeyResource(Resource["EphemeralKeyResource"]):
             request.compare.add(
                 key=put.key, target=pb.Compare.MOD, result=pb.Compare.LESS, mod_revision=seen + 1
             )
-            response = await self._transport.run(self._view.call(IDEMPOTENT_TXN, request))
+            try:
+                response = await self._transport.run(self._view.call(IDEMPOTENT_TXN, request))
+            except AccessDenied:  # a role that may only write cannot use conditions
+                del request.compare[:]
+                response = await self._transport.run(self._view.call(IDEMPOTENT_TXN, request))
             seen = response.header.revision
             if response.succeeded:
                 self._revision = seen

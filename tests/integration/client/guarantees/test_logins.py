@@ -65,6 +65,20 @@ def test_wrong_password_fails_only_the_calls_that_waited(member: Member, form: s
         client.call(client.db.revision)
 
 
+def test_role_that_may_only_write_can_announce(member: Member) -> None:
+    with Client(member.endpoint, timeout=60, **LOGIN) as root:
+        root.auth.add_role("service")
+        root.auth.grant_permission("service", prefix="services/", access="write")
+        root.auth.add_user("ada", password="pw")
+        root.auth.grant_role("ada", "service")
+        with (
+            Client(member.endpoint, timeout=60, user="ada", password="pw") as db,
+            db.announce("services/a", "starting") as announcement,
+        ):
+            announcement.update("ready")
+            assert root.get("services/a", default="").text == "ready"
+
+
 def test_login_that_hangs_affects_no_other_call(member: Member, form: str) -> None:
     with (
         FlakyProxy(member.port, 0) as relay,
