@@ -13,7 +13,7 @@ from time import monotonic
 from typing import Any, Final, Self, TypeVar
 
 from kvorum._toolkit.aio.outages import keep_trying
-from kvorum._toolkit.aio.turns import Callers, Turn
+from kvorum._toolkit.aio.turns import Turn
 from kvorum._toolkit.lowlevel import run_async
 from kvorum.client import (
     AsyncClient,
@@ -22,10 +22,8 @@ from kvorum.client import (
     CommitResult,
     Entry,
     Error,
-    Key,
     Lease,
     LeaseLost,
-    Put,
     TxnGuard,
     TxnOp,
     Unavailable,
@@ -94,10 +92,6 @@ class RecipeCallContext:
             context._retry_until = monotonic() + seconds * _RETRY_SHARE
         return context
 
-    def encode_value(self, value: object) -> bytes:
-        """Return a value as the caller's client, which may be typed, would store it."""
-        return self._caller.encode_value(value)
-
     def to_typed_entry(self, entry: Entry) -> Entry[Any]:
         """Return an entry as the caller's client would have read it."""
         model = self._caller.model
@@ -106,15 +100,15 @@ class RecipeCallContext:
     # --- waiting for other processes ------------------------------------------------------------
 
     @asynccontextmanager
-    async def take_turn(self, *key: object) -> AsyncIterator[Callers | None]:
+    async def take_turn(self, *key: object) -> AsyncIterator[None]:
         """Wait for the earlier callers with this client, description and key, so that only one of
-        them asks the server. Provide the callers, or None if the time is up first. The block then
-        runs anyway, because only the server can refuse. `hold_lease` ends the turn early."""
+        them asks the server. If the time is up first, the block runs anyway, because only the
+        server can refuse. `hold_lease` ends the turn early."""
         view = self._caller
         turn = self._turn = Turn((view.session, view.namespace.prefix, self._description, *key))
         try:
-            is_first = await turn.wait(min(self._deadline or inf, self._retry_until))
-            yield turn.callers if is_first else None
+            await turn.wait(min(self._deadline or inf, self._retry_until))
+            yield
         finally:
             turn.end()
 
@@ -204,11 +198,6 @@ class RecipeCallContext:
         return await self.retry_while_unavailable(
             partial(self.db.commit, *ops, when=when, otherwise=otherwise, retry=True)
         )
-
-    async def create_leased_key(self, key: str, lease: Lease, value: bytes, about: Put) -> None:
-        """Create a key that belongs to the lease, and is written only once. ``about`` describes
-        it."""
-        await self.commit(Put(key, value, lease=lease), about, when=Key(key).missing)
 
     @asynccontextmanager
     async def hold_lease(

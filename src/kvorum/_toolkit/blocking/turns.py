@@ -8,7 +8,7 @@ import os
 from collections import deque
 from contextlib import suppress
 from time import monotonic
-from typing import Final, TypeAlias
+from typing import Final
 from weakref import WeakValueDictionary
 
 from kvorum.client.blocking.stream_primitives import Flag, wait_for_flag
@@ -16,36 +16,33 @@ from kvorum.client.blocking.stream_primitives import Flag, wait_for_flag
 _CHECK_SECONDS: Final = 3.0
 """How often a caller looks whether it is first, in case an interrupt has lost its signal."""
 
-Callers: TypeAlias = deque["Turn"]
+_lines: Final[WeakValueDictionary[object, deque[Turn]]] = WeakValueDictionary()
 """The threads or tasks of one client that want the same thing, in order."""
-
-_callers: Final[WeakValueDictionary[object, Callers]] = WeakValueDictionary()
 
 
 class Turn:
     """One caller's place among those of this process with the same ``key``."""
 
     def __init__(self, key: object) -> None:
-        self.callers = _callers.setdefault((os.getpid(), key), deque())
+        self._callers = _lines.setdefault((os.getpid(), key), deque())
         self._flag: Flag | None = None
         """Most callers never wait, and need none."""
 
-    def wait(self, ends_at: float) -> bool:
-        """Join the callers. If the time is up before this one is first, leave and return False."""
-        callers = self.callers
+    def wait(self, ends_at: float) -> None:
+        """Join the callers. If the time is up before this one is first, leave them."""
+        callers = self._callers
         callers.append(self)
         if callers[0] is self:
-            return True
+            return
         flag = self._flag = Flag()
         while callers[0] is not self:
             if (left := ends_at - monotonic()) <= 0:
                 self.end()
-                return False
+                return
             wait_for_flag(flag, min(left, _CHECK_SECONDS))
-        return True
 
     def end(self) -> None:
         with suppress(ValueError, IndexError):  # it has ended before, or the others have left
-            self.callers.remove(self)
-            if self.callers and (flag := self.callers[0]._flag):
+            self._callers.remove(self)
+            if self._callers and (flag := self._callers[0]._flag):
                 flag.set()
