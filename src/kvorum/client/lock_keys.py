@@ -29,6 +29,8 @@ SCHEDULE_SUFFIX: Final = ".schedule"
 _READ_WRITE_SUFFIX: Final = re.compile("(read|write)/-?[0-9a-f]+")
 _READ_WRITE_VALUE: Final = b'{"kvorum": "read-write-lock"'
 """How a `ReadWriteLock` describes its keys. Those of Go and of earlier releases are empty."""
+_NO_LOCK_VALUE: Final = re.compile(rb'{"kvorum": "(queue|barrier|partitions)"')
+"""How the recipes that are no locks describe their keys."""
 
 
 def get_host_and_pid() -> str:
@@ -54,7 +56,7 @@ def belongs_to_other_name(entry: Entry[Any], name: StrOrBytes) -> bool:
     is_read_write = entry.raw.startswith(_READ_WRITE_VALUE)
     if _READ_WRITE_SUFFIX.fullmatch(suffix):
         return bool(entry.raw) and not is_read_write
-    return "/" in suffix or is_read_write
+    return "/" in suffix or is_read_write or bool(_NO_LOCK_VALUE.match(entry.raw))
 
 
 def check_has_lease(entry: Entry[Any], name: StrOrBytes) -> None:

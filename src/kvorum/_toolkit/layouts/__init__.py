@@ -1,1 +1,1 @@
-"""The keys of each recipe (see `keys`). Nothing here does I/O."""
+"""The keys of each recipe (see `kvorum._toolkit.keys`). Nothing here does I/O."""

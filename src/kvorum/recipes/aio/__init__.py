@@ -1,6 +1,6 @@
 """The async recipes, from which the blocking ones are generated.
 
-Recipes send every request through the toolkit's `call_context`, which decides how long they wait.
+Recipes send every request through a `RecipeCallContext`, which decides how long they wait.
 
 A recipe that has just written does not read first (`_toolkit.recent_state`). Instead, conditions
 check what it remembers: that the counter is unchanged, that others cannot have used up a rate

@@ -15,7 +15,7 @@ from kombu.exceptions import OperationalError
 
 from kvorum import AccessDenied, OutcomeUnknown
 from kvorum.integrations.celery import Transport
-from kvorum.integrations.celery.broker.channel import get_delivery
+from kvorum.integrations.celery.broker.channel import Channel, get_delivery
 from tests.harness.faults import ANY, Bug, Call, Feature, Model, Scenario, me, other
 
 TTL: Final = 8
@@ -238,6 +238,26 @@ HOLDING: Final = (other.publish("a"), me.consume(), me.receive())
 
 class Tasks(Broker):
     model = TaskModel()
+    classes = (Channel,)
+    covered = {
+        "basic_publish": "publish",
+        "commit_messages": "publish",
+        "basic_consume": "consume",
+        "basic_get": "consume",
+        "basic_ack": "ack",
+        "basic_reject": "requeue",
+        "settle": "ack",
+        "basic_cancel": "stop",
+        "close": "stop",
+        "queue_purge": "purge",
+        "queue_declare": "bind",
+        "queue_bind": "bind",
+        "queue_unbind": "unbind",
+        "queue_delete": "delete",
+    }
+    exempt = dict.fromkeys(
+        ("basic_qos", "borrow_receiver", "collect_messages", "exchange_declare"), "sends no request"
+    )
     scenarios = (
         *(
             Scenario(name, call, before=before, rival=[other.work()], after=[me.publish("b")])
