@@ -15,7 +15,7 @@ from kvorum import AsyncClient, Client, Put
 from kvorum._toolkit.large_values import MAX_SMALL_BYTES
 from kvorum._toolkit.layouts.task_queues import list_waiting_prefixes
 from kvorum._toolkit.space import Usage
-from kvorum._toolkit.task_queue import claim_gate, preview, sweeper, tickets, waiting
+from kvorum._toolkit.task_queue import claim_gate, preview, recovery, sweeper, tickets, waiting
 from kvorum._toolkit.task_queue.holdings import Holdings, Outcome
 from kvorum._toolkit.task_queue.purge import purge
 from kvorum._toolkit.task_queue.tickets import Ticket, get_due_time
@@ -407,3 +407,25 @@ def test_postponed_message_waits_ever_longer(monkeypatch: pytest.MonkeyPatch) ->
     assert delays == [1000, 1, 1, 2, 4, 8, 16, 32, 64, 128, 256, 300, 300]
     assert ticket.get_postponed_seconds(now) == now - started - 1000
     assert not ticket.interruptions
+
+
+@async_test
+async def test_comparison_keeps_the_place_of_a_claim_that_waits_for_it(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(recovery, "_COMPARISONS_PER_TTL", 1000 * LONG_TTL)
+    async with site:
+        worker = await site.start_worker()
+        await until(lambda: worker.session and worker.session.places, "the worker to wait")
+        session = worker.session
+        assert session is not None
+        async with session.claim_lock:
+            # The worker sees a ticket, but another one is faster.
+            site.publish("gone")
+            await asyncio.sleep(0.5)
+            purge(site.db, "q")
+            await recovery._delete_stray_keys(session, session.lease.id)
+        await asyncio.sleep(0.5)
+        site.publish("next")
+        await until(lambda: worker.received == ["next"], "the next message")
+        assert worker.session is session

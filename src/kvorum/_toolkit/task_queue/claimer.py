@@ -118,17 +118,17 @@ class Claimer:
         session, line = self._session, WaitingLine(f"{WAITING}{queue}/", watched=1)
         room = max(self._holdings.room, 0)
         batch = choose_batch(entries, room)
-        old = self._places.pop(queue, None)
-        if len(batch) >= room:
-            own = None
-        elif batch or old is None:
-            revision = get_view(session.context.db).session.timeline.revision
-            own = line.make_key(revision, session.lease)
-        else:
-            own = old
-        looks, preview = self._choose_looks(queue, line, own), self._previews[queue]
-        self._claiming = queue
+        preview, self._claiming = self._previews[queue], queue
         async with session.claim_lock:
+            old = self._places.pop(queue, None)  # with the lock, or it would look like a stray key
+            if len(batch) >= room:
+                own = None
+            elif batch or old is None:
+                revision = get_view(session.context.db).session.timeline.revision
+                own = line.make_key(revision, session.lease)
+            else:
+                own = old
+            looks = self._choose_looks(queue, line, own)
             if batch or old is not None or own is None:
                 result = await self._claim(batch, self._change_place(old, own), looks)
             else:
