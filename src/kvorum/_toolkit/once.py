@@ -28,8 +28,8 @@ from kvorum.client.operations import kv, transactions
 from kvorum.client.operations.kv import SessionWithOptions
 from kvorum.client.operations.transactions import TxnGuard
 from kvorum.client.plan import Plan
-from kvorum.client.results import CommitResult, Entry
-from kvorum.client.rpc_methods import RETRYABLE_TXN
+from kvorum.client.results import CommitResult, Entry, StrOrBytes
+from kvorum.client.rpc_methods import RANGE, RETRYABLE_TXN
 from kvorum.client.txn_ops import Condition, Get, Key, Put, TxnOp
 from kvorum.pb import etcdserverpb as pb
 
@@ -162,9 +162,12 @@ class Once:
     ) -> Plan[CommitResult | None]:
         """Return the result of the last request, or None if it has no effect. Unless it
         ``has_ended``, stop it first. Raises OutcomeUnknown."""
-        ops = (*(() if has_ended else (self._fence.put,)), Get(self._witness.key))
         try:
-            state = yield from transactions.commit(view, ops, (), (), method=RETRYABLE_TXN)
+            if has_ended:
+                state = yield from _read_key(view, self._witness.key)
+            else:
+                ops = self._fence.put, Get(self._witness.key)
+                state = yield from transactions.commit(view, ops, (), (), method=RETRYABLE_TXN)
             if state.revision < self._sent_after + (not has_ended):
                 raise Compacted(RESTORED_MESSAGE)
             revision = 0
@@ -213,6 +216,13 @@ class Once:
             if key is not None and (entry := (yield from kv.get(view, key, None, revision))):
                 found[entry.key] = entry
         return CommitResult(True, revision, found, 0)
+
+
+def _read_key(view: SessionWithOptions, key: StrOrBytes) -> Plan[CommitResult]:
+    """A full etcd 3.5 refuses every transaction, even one that only reads."""
+    response = yield from view.call(RANGE, pb.RangeRequest(key=view.namespace.to_server_key(key)))
+    found = {entry.key: entry for entry in view.to_entries(response.kvs)}
+    return CommitResult(True, response.header.revision, found, 0)
 
 
 def _has_time(view: SessionWithOptions) -> bool:
