@@ -104,7 +104,7 @@ class Once:
         self._fence, self._witness, self._ops = fence, witness, ops
         self._when, self._otherwise = when, (Get(fence.key), *otherwise)
         self._sent_after = 0
-        """The revision in the conditions of a request whose outcome is not known, or 0."""
+        """If a request's outcome is not known, a revision up to which it has had no effect."""
 
     def commit(self, view: SessionWithOptions) -> Plan[CommitResult]:
         """Return the result within the view's timeout. After a lost response, it has no count of
@@ -196,9 +196,8 @@ class Once:
         request = pb.WatchCreateRequest(
             key=first, range_end=last + b"\0", filters=[pb.WatchCreateRequest.NODELETE]
         )
-        revision = self._sent_after
-        while revision < end_revision:
-            request.start_revision = revision + 1
+        while self._sent_after < end_revision:
+            request.start_revision = self._sent_after + 1
             response = yield from view.session.read_history(request, view.get_request_timeout())
             if response.compact_revision:
                 if current is not None and current.raw == value:
@@ -207,7 +206,8 @@ class Once:
             for event in response.events:
                 if event.kv.key == key and event.kv.value == value:
                     return event.kv.mod_revision
-                revision = event.kv.mod_revision
+            if response.events:  # a long history may take several calls
+                self._sent_after = response.events[-1].kv.mod_revision
         return 0
 
     def _read_result(self, view: SessionWithOptions, revision: int) -> Plan[CommitResult]:
