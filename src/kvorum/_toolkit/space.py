@@ -23,7 +23,7 @@ from weakref import WeakKeyDictionary
 
 from kvorum.client.backoff import log
 from kvorum.client.errors import AccessDenied, Error, QuotaExceeded
-from kvorum.client.internal import get_view, run_plan, run_plan_async
+from kvorum.client.internal import get_view, run_plan
 from kvorum.client.operations import kv, transactions
 from kvorum.client.plan import Endpoint, Plan, SleepStep
 from kvorum.client.rpc_methods import IDEMPOTENT_TXN, STATUS
@@ -31,7 +31,7 @@ from kvorum.client.txn_ops import Get, Put
 from kvorum.pb import etcdserverpb as pb
 
 if TYPE_CHECKING:
-    from kvorum.client import AsyncClient, Client
+    from kvorum.client import Client
     from kvorum.client.operations.kv import SessionWithOptions
 
 OVERHEAD_BYTES: Final = 400
@@ -301,11 +301,6 @@ def get_usage(db: Client[Any]) -> Usage:
     """Return a reading that is a few seconds old at most, and newer if space is short. Raises the
     client's errors."""
     return run_plan(db, plan_usage(get_view(db)))
-
-
-async def get_usage_async(db: AsyncClient[Any]) -> Usage:
-    """Like `get_usage`."""
-    return await run_plan_async(db, plan_usage(get_view(db)))
 
 
 def make_full_error(level: Level, size: int) -> QuotaExceeded:
