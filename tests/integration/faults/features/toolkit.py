@@ -142,8 +142,8 @@ class WriteOnce(_Keys):
         Bug(
             "the fence is not written after a loss",
             "kvorum._toolkit.once",
-            "(*(() if has_ended else (self._fence.put,)), Get(self._witness.key))",
-            "(Put(self._fence.key + '-receipt', ''), Get(self._witness.key))",
+            "ops = self._fence.put,",
+            "ops = Put(self._fence.key + '-receipt', ''),",
             "WriteOnce/write/blocking//late-after-.-steps",
         ),
         Bug(
