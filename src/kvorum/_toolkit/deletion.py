@@ -10,7 +10,7 @@ from collections.abc import Callable, Sequence
 from itertools import groupby
 from typing import Final, TypeAlias
 
-from kvorum._toolkit.once import HistoryLost
+from kvorum._toolkit.once import Fence, HistoryLost
 from kvorum.client.errors import Error, OutcomeUnknown, Unavailable, convert_error
 from kvorum.client.namespace import key_to_bytes, key_to_str
 from kvorum.client.operations import transactions
@@ -37,13 +37,15 @@ def plan_deletion(
     when: Sequence[TxnGuard] = (),
     reads: Sequence[Get] = (),
     dependents: Dependents = lambda start, end: (),
+    fence: Fence | None = None,
 ) -> Plan[CommitResult]:
     """Delete keys, and return what ``reads`` have found just before. The result is false if a
     condition in ``when`` is, which must then stay false, and must not be about these keys. A key's
     ``dependents`` are deleted in the same transaction as the key, whenever they were created.
 
-    This is one transaction, unless others create keys among these in the meantime. Any error except
-    OutcomeUnknown means that nothing was deleted, or will be.
+    This is one transaction, unless others create keys among these in the meantime. If that is
+    likely, pass a ``fence``: the first request then depends on that instead, and takes such keys
+    along. Any error except OutcomeUnknown means that nothing was deleted, or will be.
     """
     first_key = _to_bounds(deletes[0])[0]
     probe = reads or (Scan("", 1, start=first_key, end=f"{first_key}\0"),)
@@ -58,14 +60,17 @@ def plan_deletion(
         ]
         # If the server hangs, half of the time is left for another one.
         sender = view.replace(timeout=view.get_request_timeout() / 2)
+        guards = [*when, *fence.list_conditions(state.revision)] if fence else conditions
         try:
-            if result := (yield from transactions.commit(sender, ops, conditions, ())):
+            if result := (yield from transactions.commit(sender, ops, guards, ())):
                 return result
         except (OutcomeUnknown, Unavailable) as error:
             failure = error
             break
     may_have_acted = isinstance(failure, OutcomeUnknown)
     try:
+        if fence and may_have_acted:
+            yield from _commit_repeatedly(view, [fence.put], ())
         if result := (yield from _commit_repeatedly(view, ops, conditions)):
             return result if result.deleted else state  # an earlier request may have done it
         may_have_acted = True

@@ -205,12 +205,14 @@ class CacheStore:
                 self._delete(batch)
 
     def clear(self) -> None:
-        self._delete([Delete(prefix=self._scope)])
+        self._delete([Delete(prefix=self._scope)], fence=_FENCE)
         self._budget.forget()
 
-    def _delete(self, deletes: Sequence[Delete], *reads: Get) -> CommitResult:
+    def _delete(
+        self, deletes: Sequence[Delete], *reads: Get, fence: Fence | None = None
+    ) -> CommitResult:
         when = [FORMAT_KEY.missing]
-        result = run(self._db, plan_deletion, deletes, when, reads, layout.delete_dependents)
+        result = run(self._db, plan_deletion, deletes, when, reads, layout.delete_dependents, fence)
         return refuse_if_later(result, layout.STORED_CACHE)
 
     # Writes that depend on the entry

@@ -240,8 +240,8 @@ class Cache(Feature):
         Bug(
             "a deletion leaves the parts",
             "kvorum.integrations.django.cache_store",
-            "when, reads, layout.delete_dependents)",
-            "when, reads)",
+            "layout.delete_dependents, fence",
+            "lambda start, end: (), fence",
             found_by="/clear LARGE/blocking",
         ),
     )

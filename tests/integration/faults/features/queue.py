@@ -8,8 +8,8 @@ from contextlib import AsyncExitStack, suppress
 from typing import Any, NamedTuple
 from unittest.mock import patch
 
-from kvorum import LeaseLost, OutcomeUnknown, WaitTimeout
-from kvorum.recipes import AsyncQueue, Claim, Job, Partition, Queue
+from kvorum import LeaseLost, OutcomeUnknown, WaitTimeout, recipes
+from kvorum.recipes import AsyncQueue, Queue
 from tests.harness.faults import ANY, Bug, Call, Feature, Model, Scenario, me, other, resolve
 
 MAY_COST_AN_ATTEMPT = "killed", "outage", "denied", "space", "quota", "leases-end", "restored"
@@ -159,7 +159,7 @@ TRAP = other.try_work(), other.count(), other.try_work()
 class Queues(Feature):
     model = QueueModel()
     role = ("mail/",)
-    classes = (Queue, AsyncQueue, Claim, Job, Partition)
+    classes = (Queue, AsyncQueue, recipes.Claim, recipes.Job, recipes.Partition)
     exempt = dict.fromkeys(("heartbeat", "json"), "sends no request")
     scenarios = (
         Scenario("first put", me.put("a"), rival=[other.try_work()], after=[me.put("b"), *TRAP]),

@@ -243,7 +243,6 @@ class Tasks(Broker):
         "basic_publish": "publish",
         "commit_messages": "publish",
         "basic_consume": "consume",
-        "basic_get": "consume",
         "basic_ack": "ack",
         "basic_reject": "requeue",
         "settle": "ack",
@@ -256,7 +255,8 @@ class Tasks(Broker):
         "queue_delete": "delete",
     }
     exempt = dict.fromkeys(
-        ("basic_qos", "borrow_receiver", "collect_messages", "exchange_declare"), "sends no request"
+        ("basic_get", "basic_qos", "borrow_receiver", "collect_messages", "exchange_declare"),
+        "sends no request",
     )
     scenarios = (
         *(
