@@ -18,7 +18,8 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from kvorum import Client, recipes
-from kvorum.client.rpc_methods import LEASES
+from kvorum.client.internal import send
+from kvorum.client.rpc_methods import LEASES, TIME_TO_LIVE
 from kvorum.client.settings import CONNECT_TIMEOUT_SECONDS
 from kvorum.pb import etcdserverpb as pb
 from tests.e2e.client_chaos.faulty_cluster import FaultyCluster
@@ -168,8 +169,7 @@ class ChaosRound:
             relay.close_connections()
         db.put("log/last", "", retry=True)
         self._wait_for(observers, "miss the last write", lambda worker: worker.future.done())
-        request = pb.LeaseLeasesRequest()
-        self._wait("leases", lambda: db._transport.run(db._view.call(LEASES, request)).leases)
+        self._wait("leases", partial(_list_short_leases, db))
         left = [entry.key for entry in db.range() if not entry.key.startswith(PERMANENT_KEYS)]
         assert not left, f"keys are left behind: {left}"
         if phase.has_restore:
@@ -227,3 +227,10 @@ class ChaosRound:
                 return
             assert time.monotonic() < deadline, f"there are still {description}: {remaining}"
             time.sleep(0.1)
+
+
+def _list_short_leases(db: Client) -> list[int]:
+    """Leave out the leases of a queue's fence, which nobody renews, and which last an hour."""
+    ids = (lease.ID for lease in send(db, LEASES, pb.LeaseLeasesRequest()).leases)
+    leases = (send(db, TIME_TO_LIVE, pb.LeaseTimeToLiveRequest(ID=one)) for one in ids)
+    return [lease.ID for lease in leases if lease.grantedTTL < 3600]

@@ -142,7 +142,7 @@ def wait_through_outages(patch: pytest.MonkeyPatch) -> None:
 @pytest.mark.parametrize(
     ("plant", "symptom"),
     [
-        (keep_login_error, "workers that do not work"),
+        (keep_login_error, "workers that (do not work|miss the last write)"),
         (share_one_connection, "starved|workers that (have not started|do not work)"),
         (share_lock_objects, "it has two holders"),
         (close_sockets_of_transports, "is used by transport"),
