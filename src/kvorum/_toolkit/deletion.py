@@ -70,7 +70,7 @@ def plan_deletion(
     may_have_acted = isinstance(failure, OutcomeUnknown)
     try:
         if fence and may_have_acted:
-            yield from _commit_repeatedly(view, [fence.put], ())
+            yield from fence.close(view, state.revision)
         if result := (yield from _commit_repeatedly(view, ops, conditions)):
             return result if result.deleted else state  # an earlier request may have done it
         may_have_acted = True

@@ -64,6 +64,16 @@ class Fence:
     def is_missing(self, entry: Entry | None) -> bool:
         return self._is_required and (entry is None or entry.raw != self.put.value)
 
+    def close(self, view: SessionWithOptions, revision: int, *reads: Get) -> Plan[CommitResult]:
+        """Stop the requests that have the conditions for this revision. Raises Compacted if a
+        restore has set the revision back, so that they could still succeed."""
+        state = yield from transactions.commit(
+            view, (self.put, *reads), (), (), method=RETRYABLE_TXN
+        )
+        if state.revision <= revision:
+            raise Compacted(RESTORED_MESSAGE)
+        return state
+
     def create(
         self, view: SessionWithOptions, when: Sequence[TxnGuard], otherwise: Sequence[Get]
     ) -> Plan[CommitResult | None]:
@@ -165,11 +175,10 @@ class Once:
         try:
             if has_ended:
                 state = yield from _read_key(view, self._witness.key)
+                if state.revision < self._sent_after:
+                    raise Compacted(RESTORED_MESSAGE)
             else:
-                ops = self._fence.put, Get(self._witness.key)
-                state = yield from transactions.commit(view, ops, (), (), method=RETRYABLE_TXN)
-            if state.revision < self._sent_after + (not has_ended):
-                raise Compacted(RESTORED_MESSAGE)
+                state = yield from self._fence.close(view, self._sent_after, Get(self._witness.key))
             revision = 0
             if state.found or not has_ended:
                 revision = yield from self._find_witness(view, state)

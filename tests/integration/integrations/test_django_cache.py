@@ -230,14 +230,16 @@ def test_increments_let_no_call_starve(
 def test_clear_of_a_busy_cache_leaves_only_whole_entries(
     shared_server_kvorum: MemberProcess, make_cache: CacheFactory, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """New keys keep `clear` from using one transaction, while a large value is being replaced."""
+    """Lost responses of others and their new keys keep `clear` from using one transaction, while a
+    large value is being replaced."""
     url, send = make_url(shared_server_kvorum.endpoint), Transport._send
     cache, other, added = make_cache(url), make_cache(url + "1"), []
     cache.set_many(dict.fromkeys(range(20), 0) | {"replaced": LARGE}, None)
 
     def overtake(transport: Transport, step: RpcAttemptStep) -> Any:
-        if transport is get_client(cache)._transport and is_conditional(step) and len(added) < 4:
+        if transport is get_client(cache)._transport and is_conditional(step) and len(added) < 8:
             added.append(f"new{len(added)}")
+            get_client(other).put("entries", "")  # the fence
             other.set_many({added[-1]: LARGE, "replaced": LARGE}, None)
         return send(transport, step)
 

@@ -142,8 +142,8 @@ class WriteOnce(_Keys):
         Bug(
             "the fence is not written after a loss",
             "kvorum._toolkit.once",
-            "ops = self._fence.put,",
-            "ops = Put(self._fence.key + '-receipt', ''),",
+            "(self.put, *reads)",
+            "(Put(self.key + '-receipt', ''), *reads)",
             "WriteOnce/write/blocking//late-after-.-steps",
         ),
         Bug(
