@@ -59,6 +59,8 @@ __all__ = [
     "has_reported_loss",
     "is_closed",
     "is_oversized",
+    "lend",
+    "mark_own_keys_deleted",
     "open_copy",
     "parse_json",
     "refuse_if_later",
@@ -96,3 +98,14 @@ def to_async(db: Client) -> AsyncClient:
 def has_reported_loss(lease: Lease) -> bool:
     """Whether the application has learned that the lease is lost, and may have stopped early."""
     return lease._has_reported_loss
+
+
+def lend(lease: Lease) -> Lease:
+    """Return a recipe's lease for the application, which may attach keys to it."""
+    lease._is_lent = True
+    return lease
+
+
+def mark_own_keys_deleted(lease: Lease) -> None:
+    """Unless the lease was lent, it then has no keys, and its release need not be waited for."""
+    lease._is_empty = not lease._is_lent

@@ -33,6 +33,10 @@ class Lease:
         self._has_ended = False
         """Never reset, so that no late renewal can revive the lease, however threads interleave."""
         self._has_reported_loss = False
+        self._is_lent = False
+        """Whether a recipe has given it to the application, which may attach keys of its own."""
+        self._is_empty = False
+        """Whether it is known to have no keys any more."""
 
     @property
     def held(self) -> bool:

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from typing import Any, Generic
 
 from kvorum._toolkit.layouts.job_queue import Position
-from kvorum._toolkit.lowlevel import V_co
+from kvorum._toolkit.lowlevel import V_co, lend
 from kvorum.client import Entry, Lease
 
 
@@ -20,22 +20,26 @@ class Claim:
     that is lower than one they have already seen.
     """
 
-    lease: Lease
-    """The claim's lease. Keys written with ``lease=claim.lease`` are deleted when the claim is
-    released or lost."""
+    _lease: Lease
     entry: Entry[Any]
     """The entry that represents the claim. It does not change while the claim is held."""
+
+    @property
+    def lease(self) -> Lease:
+        """The claim's lease. Keys written with ``lease=claim.lease`` are deleted when the claim is
+        released or lost."""
+        return lend(self._lease)
 
     @property
     def held(self) -> bool:
         """Whether the claim is guaranteed to still be held. The client checks its own clock, and
         treats the lease as expired no later than the server does."""
-        return self.lease.held
+        return self._lease.held
 
     def heartbeat(self, timeout: float) -> None:
         """Report progress, and give up the claim unless this is called again within `timeout`
         seconds. Without this, a process that hangs keeps its claim. See `Lease.heartbeat`."""
-        self.lease.heartbeat(timeout)
+        self._lease.heartbeat(timeout)
 
     @property
     def token(self) -> int:
@@ -56,7 +60,7 @@ class Partition(Claim):
     def held(self) -> bool:
         """Whether the partition is guaranteed to still belong to this worker: it has neither been
         released nor lost."""
-        return self.lease.held and self._current.get(self.number) is self
+        return self._lease.held and self._current.get(self.number) is self
 
 
 class Job(Claim, Generic[V_co]):

@@ -12,7 +12,10 @@ from unittest.mock import patch
 import pytest
 
 from kvorum import AsyncClient, Client, InvalidRequest, LeaseLost, Put
+from kvorum.client.internal import send as send_rpc
 from kvorum.client.plan import RpcAttemptStep
+from kvorum.client.rpc_methods import TIME_TO_LIVE
+from kvorum.pb import etcdserverpb as pb
 from kvorum.recipes import AsyncQueue, Job, Queue
 from kvorum.testing import Factory
 from tests.harness.async_runner import async_test
@@ -282,3 +285,20 @@ def test_largest_job_can_be_retried(db: Client, name: str) -> None:
             break
     assert [fail_next_job(queue).attempt for _ in range(2)] == [1, 2]
     db.delete(prefix=f"{name}/")
+
+
+def test_only_a_lease_that_may_have_keys_is_revoked_before_the_block_ends(
+    db: Client, name: str
+) -> None:
+    def exists(lease: int) -> bool:
+        return send_rpc(db, TIME_TO_LIVE, pb.LeaseTimeToLiveRequest(ID=lease)).TTL > 0
+
+    queue = Queue(db, name)
+    queue.put_many(JOBS)
+    for _ in JOBS[1:]:
+        with queue.take() as job:
+            db.put(f"{name}-progress", "", lease=job.lease)
+        assert db.get(f"{name}-progress") is None
+    with queue.take(ttl=3600):
+        [marker] = db.range(prefix=f"{name}/taken/")
+    wait_for(lambda: not exists(marker.lease), "the release of the empty lease")

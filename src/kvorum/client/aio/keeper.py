@@ -73,6 +73,10 @@ class DirectResource(Resource[T]):
         """Release what `try_acquire` has returned. After False or an error, call `close`."""
         raise NotImplementedError
 
+    def try_abandon(self) -> bool:
+        """End the hold without a request, if nobody can tell when `close` follows."""
+        raise NotImplementedError
+
 
 class Hold:
     """The keeper's record of one resource."""
@@ -85,6 +89,7 @@ class Hold:
         """The caller's context, in which ``on_lost`` must run."""
         self.acquiring: asyncio.Task[Any] | None = None
         self.releasing: asyncio.Task[None] | None = None
+        self.is_abandoned = False
 
 
 class Keeper:
@@ -160,7 +165,7 @@ class Keeper:
     def _check_holds(self) -> None:
         now = monotonic()
         for hold in self._holds.copy():
-            if hold.handle() is None:
+            if hold.is_abandoned or hold.handle() is None:
                 self.start_release(hold)
             elif now - self._short_holds.get(hold, inf) > _SHORT_HOLD_SECONDS and self.claim(hold):
                 assert isinstance(hold.resource, DirectResource)

@@ -194,6 +194,13 @@ class LeaseBackedResource(DirectResource[T]):
             yield from self._revoke_once()
         return True
 
+    def try_abandon(self) -> bool:
+        if not self.lease._is_empty or self._has_expired():
+            return False
+        self._deactivate()
+        self.lease.mark_ended()
+        return True
+
     async def close(self) -> None:
         """Revoke the lease, which deletes the keys attached to it."""
         # An application that was frozen may get here before `_keep_alive_loop` notices that the

@@ -46,6 +46,9 @@ class ResourceHandle(Generic[T]):
         resource = self._resource
         if not (isinstance(resource, DirectResource) and self._keeper.claim(self._hold)):
             return False
+        if resource.try_abandon():
+            self._hold.is_abandoned = True
+            return True
         if is_released := (yield from resource.try_release()):
             self._keeper.discard(self._hold)
         return is_released

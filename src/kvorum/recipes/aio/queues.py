@@ -28,6 +28,7 @@ from kvorum._toolkit.lowlevel import (
     convert_error,
     get_view,
     has_reported_loss,
+    mark_own_keys_deleted,
     run_async,
 )
 from kvorum._toolkit.waiting_line import POLL_SECONDS
@@ -196,19 +197,21 @@ class AsyncQueue(Generic[V]):
                     context.check_deadline()
                 claim = partial(self._claim_next_job, iter([state]), context)
                 async with context.hold_lease(claim, ttl) as job:
-                    cancellations = _count_cancellations()
+                    lease, cancellations = context.lease, _count_cancellations()
+                    assert lease is not None
                     try:
                         with allow_reserve(job.entry.key):
                             yield job
                     except Exception as error:
-                        await self._put_back(job, error)
+                        await self._put_back(job, lease, error)
                         raise
-                    if has_reported_loss(job.lease) or (
+                    if has_reported_loss(lease) or (
                         _count_cancellations() > cancellations and not job.held
                     ):
                         raise LeaseLost(f"the claim on the job was lost: {job.entry.key}")
-                    finisher = Finisher(self._keys, job.entry, job.lease)
-                    await self._finish(finisher, self._continue_job(job))
+                    finisher = Finisher(self._keys, job.entry, lease)
+                    await self._finish(finisher, self._continue_job(job, lease))
+                    mark_own_keys_deleted(lease)
         except LeaseLost:
             if finisher is None:
                 raise
@@ -251,13 +254,13 @@ class AsyncQueue(Generic[V]):
             while not claimer.may_free_job(await context.wait_for_event(changes)):
                 pass
 
-    def _continue_job(self, job: Job[V]) -> RecipeCallContext:
+    def _continue_job(self, job: Job[V], lease: Lease) -> RecipeCallContext:
         """Return a context that lasts as long as the claim."""
-        return RecipeCallContext(self._db, f"the job {job.entry.key!r}", None, job.lease)
+        return RecipeCallContext(self._db, f"the job {job.entry.key!r}", None, lease)
 
-    async def _put_back(self, job: Job[V], error: Exception) -> None:
+    async def _put_back(self, job: Job[V], lease: Lease, error: Exception) -> None:
         try:
-            await self._continue_job(job).run(self._retries.delay, job.entry, (job.lease, error))
+            await self._continue_job(job, lease).run(self._retries.delay, job.entry, (lease, error))
         except Error as problem:
             message = "the job %r has failed, and may count as interrupted: %s"
             log.warning(message, job.entry.key, problem)

@@ -131,9 +131,10 @@ class Barrier:
 
 def _wait_for_number(state: CommitResult, key: str, context: RecipeCallContext) -> int:
     entry = state.found.get(key)
-    with context.db.watch(key, after=state.revision) as changes:
-        while entry is not None and entry.value == WAITING:
-            entry = (context.wait_for_event(changes)).entry
+    if entry is not None and entry.value == WAITING:
+        with context.db.watch(key, after=state.revision) as changes:
+            while entry is not None and entry.value == WAITING:
+                entry = (context.wait_for_event(changes)).entry
     return _parse_party_number(entry, key)
 
 

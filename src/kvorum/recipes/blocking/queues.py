@@ -30,6 +30,7 @@ from kvorum._toolkit.lowlevel import (
     convert_error,
     get_view,
     has_reported_loss,
+    mark_own_keys_deleted,
     run,
 )
 from kvorum._toolkit.lowlevel import contextmanager as blocking_contextmanager
@@ -199,19 +200,21 @@ class Queue(Generic[V]):
                     context.check_deadline()
                 claim = partial(self._claim_next_job, iter([state]), context)
                 with context.hold_lease(claim, ttl) as job:
-                    cancellations = _count_cancellations()
+                    lease, cancellations = context.lease, _count_cancellations()
+                    assert lease is not None
                     try:
                         with allow_reserve(job.entry.key):
                             yield job
                     except Exception as error:
-                        self._put_back(job, error)
+                        self._put_back(job, lease, error)
                         raise
-                    if has_reported_loss(job.lease) or (
+                    if has_reported_loss(lease) or (
                         _count_cancellations() > cancellations and not job.held
                     ):
                         raise LeaseLost(f"the claim on the job was lost: {job.entry.key}")
-                    finisher = Finisher(self._keys, job.entry, job.lease)
-                    self._finish(finisher, self._continue_job(job))
+                    finisher = Finisher(self._keys, job.entry, lease)
+                    self._finish(finisher, self._continue_job(job, lease))
+                    mark_own_keys_deleted(lease)
         except LeaseLost:
             if finisher is None:
                 raise
@@ -254,13 +257,13 @@ class Queue(Generic[V]):
             while not claimer.may_free_job(context.wait_for_event(changes)):
                 pass
 
-    def _continue_job(self, job: Job[V]) -> RecipeCallContext:
+    def _continue_job(self, job: Job[V], lease: Lease) -> RecipeCallContext:
         """Return a context that lasts as long as the claim."""
-        return RecipeCallContext(self._db, f"the job {job.entry.key!r}", None, job.lease)
+        return RecipeCallContext(self._db, f"the job {job.entry.key!r}", None, lease)
 
-    def _put_back(self, job: Job[V], error: Exception) -> None:
+    def _put_back(self, job: Job[V], lease: Lease, error: Exception) -> None:
         try:
-            self._continue_job(job).run(self._retries.delay, job.entry, (job.lease, error))
+            self._continue_job(job, lease).run(self._retries.delay, job.entry, (lease, error))
         except Error as problem:
             message = "the job %r has failed, and may count as interrupted: %s"
             log.warning(message, job.entry.key, problem)
