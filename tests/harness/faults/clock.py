@@ -102,10 +102,11 @@ class Clock:
         started_at = _REAL.monotonic()
         while (now := _REAL.monotonic()) < started_at + HANG_SECONDS:
             _REAL.sleep(min(0.0002 + (now - started_at) / 3, 0.02))
-            if any(now < until for until in self._busy_until.copy().values()):
-                continue
             # Twice, because a thread may wake one that was just looked at, and then go to sleep.
             activity = self._read_activity(member_threads)
+            # In between, or a request could start unseen, and its member sleep during a sync.
+            if any(now < until for until in self._busy_until.copy().values()):
+                continue
             if activity is not None and activity == self._read_activity(member_threads):
                 return
         raise AssertionError("the clients or the member never come to rest")

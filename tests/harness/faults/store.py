@@ -13,6 +13,7 @@ from kvorum.client.plan import Metadata, Plan, RpcAttemptStep
 from kvorum.common.key_ranges import get_prefix_range_end
 from kvorum.pb import authpb
 from kvorum.pb import etcdserverpb as pb
+from tests.harness.faults.clock import clock
 from tests.harness.free_ports import free_port
 from tests.harness.member_process import MemberFactory
 from tests.harness.polling import HANG_SECONDS
@@ -69,7 +70,11 @@ class Store:
             endpoint, message = self._db._view.session.endpoint, request.SerializeToString()
             return (yield RpcAttemptStep(endpoint, method.path, message, HANG_SECONDS, self.root))
 
-        return method.response_type.FromString(self.run(send()))
+        clock.stay_busy(send)
+        try:
+            return method.response_type.FromString(self.run(send()))
+        finally:
+            clock.stay_busy(send, 0)
 
     def permit(self, prefixes: Iterable[bytes]) -> None:
         """Let the user ``app`` read and write these keys."""
