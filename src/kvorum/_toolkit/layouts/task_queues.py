@@ -20,6 +20,16 @@ WAITING: Final = "waiting/"
 """``QUEUE/PLACE``: the consumers that wait for a message (`WaitingLine`)."""
 CLAIMS: Final = "claims/"
 """``LEASE/QUEUE/TICKET``: the messages that a consumer has not acknowledged yet."""
+STARTS: Final = "starts/"
+"""``ID``: how often a consumer has died after it started this message, as a decimal number that
+includes a start in progress. Only a message that was interrupted twice has one."""
+ASIDE: Final = "aside/"
+"""``QUEUE/TICKET``: the messages that keep killing their consumers. They keep their bodies and their
+starts until somebody deletes them, or moves the ticket back to its queue and deletes the starts."""
+REVOKED: Final = "revoked/"
+"""The tasks that must not start."""
+REPORTS: Final = Folder("reports/", LEASE_ID)
+"""A consumer's `WorkerReport`. It outlasts the lease, until the claims have been moved back."""
 FAILURES: Final = "failures/"
 """``QUEUE/HOUR-CONSUMER``: how many messages have failed."""
 BINDINGS: Final = "bindings/"
