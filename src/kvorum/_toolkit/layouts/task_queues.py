@@ -25,7 +25,7 @@ STARTS: Final = "starts/"
 includes a start in progress. Only a message that was interrupted twice has one."""
 ASIDE: Final = "aside/"
 """``QUEUE/TICKET``: the messages that keep killing their consumers. They keep their bodies and their
-starts until somebody deletes them, or moves the ticket back to its queue and deletes the starts."""
+starts until somebody deletes or retries them."""
 REVOKED: Final = "revoked/"
 """The tasks that must not start."""
 REPORTS: Final = Folder("reports/", LEASE_ID)
