@@ -23,6 +23,8 @@ from kvorum.backup.store_variables import MACHINE_VARIABLES
 from kvorum.cli.server import systemd_install
 from kvorum.cli.server import systemd_unit as unit_text
 from kvorum.cli.server.systemd_unit import SystemdUnitSettings, render_unit
+from kvorum.cli.up.flags import parse_arguments
+from tests.e2e.up.writer_processes import CLUSTER_SECRET
 from tests.harness.free_ports import free_port
 from tests.harness.member_process import KVORUM_BINARY, wait_for_exit_code
 from tests.harness.prerequisites import require_prerequisite
@@ -201,6 +203,48 @@ def test_install_uses_member_from_current_environment(
     assert systemd_install.main(["install"]) == 0
     assert installed.get_directive_values("EnvironmentFile") == []
     assert not installed.secrets.exists()
+
+
+INSTANCE = ["install", "up", "--instances=a,b,c"]
+
+
+def test_instance_keeps_its_flags_and_hides_its_secret(
+    installed: InstalledServiceFiles, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("KVORUM_SECRET", CLUSTER_SECRET)
+    (tmp_path / "shop").mkdir()
+    assert systemd_install.main([*INSTANCE, "--data-dir=shop", "--no-create"]) == 0
+    (command,) = installed.get_directive_values("ExecStart")
+    args = parse_arguments(shlex.split(command)[2:])
+    assert (args.instances, args.data_dir, args.no_create) == ("a,b,c", f"{tmp_path}/shop", True)
+    assert installed.get_directive_values("User") == [(tmp_path / "shop").owner()]
+    assert installed.get_directive_values("Type") == ["exec"]
+    assert installed.get_directive_values("KillMode") == ["mixed"]
+    assert CLUSTER_SECRET not in installed.unit.read_text()
+    assert CLUSTER_SECRET in installed.secrets.read_text()
+
+
+@pytest.mark.parametrize(
+    ("directory", "secret", "message"),
+    [
+        ("misspelled", CLUSTER_SECRET, "does not exist"),
+        (".", "", "requires a secret"),
+        (".", "short", "at least 20"),
+    ],
+)
+def test_instance_that_cannot_work_is_not_installed(
+    installed: InstalledServiceFiles,
+    monkeypatch: pytest.MonkeyPatch,
+    capsys: pytest.CaptureFixture[str],
+    directory: str,
+    secret: str,
+    message: str,
+) -> None:
+    monkeypatch.setenv("KVORUM_SECRET", secret)
+    assert systemd_install.main([*INSTANCE, f"--data-dir={installed.unit.parent / directory}"])
+    assert message in capsys.readouterr().err
+    assert not installed.unit.exists()
 
 
 def test_install_preserves_relative_paths_and_variables(

@@ -66,7 +66,3 @@ def test_directory_belongs_to_one_mode(tmp_path: Path, mode: str) -> None:
     for other in {"up": ("local", "join"), "join": ("local",), "local": ()}[mode]:
         with pytest.raises(InvalidRequest, match=f"belongs to .*{OWNERS[mode]}"):
             open_store(other, tmp_path)
-
-
-def test_service_does_not_drop_the_flags_of_an_instance(tmp_path: Path) -> None:
-    assert "cannot install" in run_until_refused("kvorum service show up --instances=a", tmp_path)

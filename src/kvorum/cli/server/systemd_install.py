@@ -1,7 +1,6 @@
 """``kvorum service install``, which runs this machine's member under systemd.
 
-The service may open 65,536 files. ``kvorum up --instances`` is refused, and needs a unit of its
-own.
+The service may open 65,536 files.
 """
 
 from __future__ import annotations
@@ -22,7 +21,8 @@ from kvorum.cli.server.systemd_unit import (
     render_environment_file,
     render_unit,
 )
-from kvorum.cli.up.flags import build_parser, get_protection_flags
+from kvorum.cli.up.flags import build_parser, get_protection_flags, parse_arguments
+from kvorum.cli.up.instance import read_options
 from kvorum.common.member_env_file import DIR_ENV_VAR, DirectoryMode
 from kvorum.common.private_files import write_private_file
 from kvorum.common.shell_commands import format_command
@@ -38,7 +38,8 @@ START_COMMAND: Final = ("systemctl", "enable", "--now", "--no-block", UNIT_PATH.
 
 _DESCRIPTION: Final = """\
 Run this machine's member under systemd. By default, this is the member that `kvorum up` created in
-/var/lib/kvorum, or in the directory in KVORUM_DIR. The service also gets this terminal's variables
+/var/lib/kvorum, or in the directory in KVORUM_DIR. With `up --instances` and its flags, the service
+runs that command, as the owner of the directory. The service also gets this terminal's variables
 for Kvorum, a proxy and the archive, except temporary logins. They are stored in a file that only
 root can read.
 """
@@ -53,6 +54,8 @@ def main(args: list[str]) -> int:
     options = build_service_parser().parse_args(args)
     try:
         if up_options := _parse_up_flags(options.command):
+            if up_options.instances is not None:
+                return _run_for_instance(options.action, options.command)
             return _run_for_up(options.action, up_options)
         return _run_for_flags(options.action, options.command)
     except (SetupError, OSError) as error:
@@ -60,11 +63,6 @@ def main(args: list[str]) -> int:
 
 
 def _run_for_up(action: str, up_options: argparse.Namespace) -> int:
-    if up_options.instances is not None:
-        raise SetupError(
-            "This command cannot install `kvorum up --instances`. Write a unit with Type=exec"
-            " that runs it with all of its flags, on every machine."
-        )
     member_dir = MemberDir(up_options.data_dir or get_default_member_path(os.environ))
     member_dir.require_mode(DirectoryMode.UP)
     protection = get_protection_flags(up_options)
@@ -94,6 +92,31 @@ def _run_for_up(action: str, up_options: argparse.Namespace) -> int:
         print("If the service is already running, restart it: systemctl restart kvorum")
     else:
         _warn_of_temporary_login(backups.url)
+    return _install_unit(unit, service.secrets)
+
+
+def _run_for_instance(action: str, command: list[str]) -> int:
+    args = parse_arguments(command[1:])
+    member_dir = MemberDir(args.data_dir or get_default_member_path(os.environ))
+    if member_dir.has_member and member_dir.mode is DirectoryMode.UP:
+        member_dir.require_mode(DirectoryMode.JOIN)
+    # After a typing error, the instances would form an empty cluster beside the application's data.
+    if not (os.path.isdir(member_dir.path) or is_in_state_dir(member_dir.path)):
+        raise SetupError(
+            f"{member_dir.path} does not exist. Create it for the user who should run the service:"
+            f" {format_command('install', '-d', '-m', '700', '-o', 'USER', member_dir.path)}"
+        )
+    service = _unit_settings_for_instance(member_dir, command, args)
+    read_options(member_dir, args)  # otherwise, only the journal would show a mistake
+    unit = render_unit(service, str(_get_secrets_path()))
+    if action == "show":
+        sys.stdout.write(unit)
+        return 0
+    _require_linux()
+    archive = args.backup_to or args.restore_from or ""
+    files = _list_store_files(service.secrets) if archive else []
+    _require_readable(service, [args.secret_file, args.config_file, *files])
+    _warn_of_temporary_login(archive)
     return _install_unit(unit, service.secrets)
 
 
@@ -225,6 +248,33 @@ def _unit_settings_for_up(
         archive_dir=archive,
         variables={DIR_ENV_VAR: member_dir.path},
         secrets={name: value for name, value in variables.items() if name not in backups.variables},
+    )
+
+
+def _unit_settings_for_instance(
+    member_dir: MemberDir, command: list[str], args: argparse.Namespace
+) -> SystemdUnitSettings:
+    paths = {
+        "--data-dir": args.data_dir,
+        "--secret-file": args.secret_file,
+        "--config-file": args.config_file,
+    }
+    # The service has another working directory. If a flag is repeated, its last value applies.
+    absolute = [
+        f"{flag}={os.path.abspath(path)}"
+        for flag, path in paths.items()
+        if path and not os.path.isabs(path)
+    ]
+    archive = _get_archive_dir(args.backup_to or "")
+    return SystemdUnitSettings(
+        [_get_executable(), *command, *absolute],
+        writable_dirs=[member_dir.path],
+        required_paths=[],  # an instance that has lost its files joins the others again
+        owner=_choose_service_uid([member_dir.path], archive),
+        archive_dir=archive,
+        variables={DIR_ENV_VAR: member_dir.path},
+        secrets=_read_environment(args.backup_to or args.restore_from or ""),
+        is_instance=True,
     )
 
 

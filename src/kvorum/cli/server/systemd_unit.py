@@ -41,6 +41,8 @@ class SystemdUnitSettings(NamedTuple):
     archive_dir: str = ""
     """The directory for backups, if it is not in systemd's state directory. The member also runs if
     this directory is not mounted."""
+    is_instance: bool = False
+    """Whether the command is ``kvorum up --instances``, whose member is a child process."""
 
 
 _UNIT_TEMPLATE: Final = """\
@@ -51,10 +53,7 @@ Wants=network-online.target
 After=network-online.target remote-fs.target
 {conditions}
 [Service]
-Type=notify
-{context}# A member is ready once its cluster has a majority. Wait for that without a time limit.
-TimeoutStartSec=infinity
-# A member that was removed from its cluster exits with 0, and is not restarted.
+{start}{context}# A member that was removed from its cluster exits with 0, and is not restarted.
 Restart=on-failure
 RestartSec=5
 
@@ -89,6 +88,18 @@ SystemCallErrorNumber=EPERM
 
 [Install]
 WantedBy=multi-user.target
+"""
+
+_MEMBER_START: Final = """\
+Type=notify
+# A member is ready once its cluster has a majority. Wait for that without a time limit.
+TimeoutStartSec=infinity
+"""
+
+_INSTANCE_START: Final = """\
+Type=exec
+# Signal only the instance, so that it can hand over before it stops its member.
+KillMode=mixed
 """
 
 _DYNAMIC_USER_SECTION: Final = """\
@@ -143,7 +154,10 @@ def render_unit(service: SystemdUnitSettings, secrets_file: str) -> str:
             writable_paths=_quote_paths(writable_dirs),
         )
     return _UNIT_TEMPLATE.format(
-        conditions=_join_lines(conditions), context=_join_lines(context), user=user
+        conditions=_join_lines(conditions),
+        start=_INSTANCE_START if service.is_instance else _MEMBER_START,
+        context=_join_lines(context),
+        user=user,
     )
 
 

@@ -56,21 +56,13 @@ class Instance:
 
     def __init__(self, member_dir: MemberDir, args: argparse.Namespace) -> None:
         self._member_dir, self._has_no_auth = member_dir, args.no_auth
+        self._options = read_options(member_dir, args)
+        os.environ.pop(SECRET_VARIABLE, None)  # child processes must not inherit these
         self._root_password = os.environ.pop(ROOT_PASSWORD_VARIABLE, None)
-        if self._root_password is not None and (args.no_auth or not self._root_password):
-            raise SetupError(f"{ROOT_PASSWORD_VARIABLE} must not be empty, or set with --no-auth.")
-        if re.search("[\ufeff\r\n]", self._root_password or ""):
-            raise SetupError(
-                f"{ROOT_PASSWORD_VARIABLE} has a line break or a byte order mark (BOM), probably"
-                " from a file. Remove it, because nobody could type this password."
-            )
         self._reason = "this instance is starting"
         self._configured_cluster = ""
         self._is_stopping = False
         try:
-            refuse_setting_variables()
-            self._options = _build_options(member_dir, args, self._root_password or "")
-            _check_application_listener(self._options, has_auth=not args.no_auth)
             if args.listen_probes:
                 _serve_probes(args.listen_probes, lambda: self._reason)
         except ValueError as error:
@@ -120,10 +112,29 @@ class Instance:
         return ""
 
 
+def read_options(member_dir: MemberDir, args: argparse.Namespace) -> JoinOptions:
+    """Check the flags and the environment. Raises SetupError and OSError."""
+    root_password = os.environ.get(ROOT_PASSWORD_VARIABLE)
+    if root_password is not None and (args.no_auth or not root_password):
+        raise SetupError(f"{ROOT_PASSWORD_VARIABLE} must not be empty, or set with --no-auth.")
+    if re.search("[\ufeff\r\n]", root_password or ""):
+        raise SetupError(
+            f"{ROOT_PASSWORD_VARIABLE} has a line break or a byte order mark (BOM), probably"
+            " from a file. Remove it, because nobody could type this password."
+        )
+    refuse_setting_variables()
+    try:
+        options = _build_options(member_dir, args, root_password or "")
+        _check_application_listener(options, has_auth=not args.no_auth)
+    except ValueError as error:
+        raise SetupError(str(error)) from None
+    return options
+
+
 def _build_options(
     member_dir: MemberDir, args: argparse.Namespace, root_password: str
 ) -> JoinOptions:
-    text = os.environ.pop(SECRET_VARIABLE, "")  # child processes must not inherit it
+    text = os.environ.get(SECRET_VARIABLE, "")
     if bool(text) == bool(args.secret_file):
         raise SetupError(
             f"--instances requires a secret in either {SECRET_VARIABLE} or --secret-file."
