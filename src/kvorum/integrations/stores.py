@@ -1,7 +1,8 @@
 """Turns the name of a store, as it appears in a framework's settings, into a client.
 
-- ``data`` or ``kvorum:///srv/data?prefix=shop/`` is a directory. If this process has passed it to
-  `embed.join`, it stands for that cluster, and otherwise for the store of `embed.local`.
+- ``data`` or ``kvorum:///srv/data?prefix=shop/`` is a directory. It stands for the cluster of
+  ``kvorum up --instances`` or `embed.join` that it belongs to, or else for the store of
+  `embed.local`.
 - ``kvorum://user:password@a:2379,b:2379/shop/`` is a cluster, and ``kvorums://`` uses TLS. These
   are the client's ``etcd://`` and ``etcds://`` URLs, under a scheme that kombu does not own.
 - A client, or any text with a colon that `Client` accepts, stands for its servers.
@@ -18,7 +19,15 @@ from urllib.parse import parse_qsl, quote, unquote
 
 from kvorum import embed
 from kvorum._toolkit.lowlevel import get_view, is_closed
-from kvorum.client import AsyncClient, Client
+from kvorum.client import AsyncClient, Client, InvalidRequest, Unavailable
+from kvorum.common.member_env_file import (
+    CLIENT_ENV_FILE,
+    MEMBERS_VARIABLE,
+    DirectoryMode,
+    find_directory_mode,
+    read_env_file,
+)
+from kvorum.common.run_dir import check_owner
 from kvorum.embed.app.api import find_joined_client, get_data_dir
 from kvorum.integrations._scheduler_utils import connect_with_prefix
 
@@ -123,9 +132,32 @@ def connect(store: Store, prefix: str) -> Client:
         return connect_with_prefix(None, prefix)
     if store.startswith(_DIRECTORY_START):
         directory, own_prefix = _parse_directory_url(store)
-        db = find_joined_client(directory) or _open_local(directory)
+        db = find_joined_client(directory)
+        if db is None and find_directory_mode(directory) is DirectoryMode.JOIN:
+            return _connect_to_instance(directory).namespace(own_prefix + prefix)
+        db = db or _open_local(directory)
         return connect_with_prefix(db, own_prefix + prefix)
     return connect_with_prefix(re.sub(r"^kvorum(?=s?://)", "etcd", store), prefix)
+
+
+def _connect_to_instance(directory: str) -> Client:
+    """Return a client with the login in an instance's directory. This starts nothing, and writes
+    nothing there. While the instance is down, the client uses the other members."""
+    path = os.path.join(directory, CLIENT_ENV_FILE)
+    try:
+        check_owner(path)  # another user could name a server that sends us tasks and pickles
+        access = read_env_file(path)
+        endpoints = filter(None, (access["ETCDCTL_ENDPOINTS"], access.get(MEMBERS_VARIABLE)))
+        login = {name: access[f"ETCDCTL_{name.upper()}"] for name in ("user", "password", "cacert")}
+    except (FileNotFoundError, KeyError):
+        raise Unavailable(
+            f"{directory} belongs to a cluster, but has no login for it yet: start its instance"
+        ) from None
+    except OSError as error:
+        raise InvalidRequest(f"cannot use {path}: {error.strerror}") from None
+    return Client(
+        list(endpoints), user=login["user"], password=login["password"], cacert=login["cacert"]
+    )
 
 
 def check_name(store: ResolvedStore) -> None:

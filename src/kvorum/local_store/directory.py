@@ -81,8 +81,9 @@ class StoreDirectory(MemberDir):
     def _check_mode(self) -> None:
         if self.mode is DirectoryMode.JOIN and not self._is_unused_instance():
             raise ModeError(
-                f"{self.path} belongs to a cluster of embed.join, so embed.local cannot use it:"
-                " call embed.join, or choose another directory"
+                f"{self.path} belongs to a cluster of embed.join or `kvorum up --instances`, so"
+                " embed.local cannot use it: call embed.join, set KVORUM_DIR to it and call"
+                " Client(), or choose another directory"
             )
         if os.path.exists(self.config_file) and self.mode is DirectoryMode.UP:
             self.require_mode(DirectoryMode.LOCAL)

@@ -23,7 +23,8 @@ from kvorum.member.api.rpc.interceptors import DATA_METHOD_PREFIXES
 _EXTRA_COMMIT_INTERVALS: Final = 9
 """With few writes, the database is committed once a second. The log has made them durable."""
 _FIXED_MEMBERS: Final = (
-    "a store of embed.local has exactly one member: to add machines, call embed.join instead"
+    "a store of embed.local has exactly one member: to add machines, call embed.join, or run"
+    " `kvorum up --instances`"
 )
 _REFUSED_METHODS: Final = {
     "/etcdserverpb.Cluster/MemberAdd": _FIXED_MEMBERS,

@@ -108,7 +108,10 @@ def issue_join_token(member_dir: MemberDir, client: Client) -> JoinToken:
             " the same list and secret: embed.join, or `kvorum up --instances`."
         )
     if member_dir.mode is DirectoryMode.LOCAL:
-        raise ModeError("A store of embed.local has no tokens. To add machines, call embed.join.")
+        raise ModeError(
+            "A store of embed.local has no tokens. To add machines, call embed.join, or run"
+            " `kvorum up --instances`."
+        )
     secrets = _load_cluster_secrets(member_dir)
     if secrets is None or not member_dir.has_member:
         raise SetupError(

@@ -147,9 +147,9 @@ def local(
       InvalidRequest, even with ``wait=False``. Only if no other machine ever uses the directory,
       set the environment variable ``KVORUM_SINGLE_MACHINE=1``.
 
-    To continue on several machines, stop all processes, and pass the directory to `join`. You can
-    return to `local` until all other instances have responded. After that, this function refuses
-    the directory, and other tools need its new ``kvorumctl.env``.
+    To continue on several machines, stop all processes, and pass the directory to `join` or to
+    ``kvorum up --instances``. You can return to `local` until all other instances have responded.
+    After that, this function refuses the directory, and other tools need its new ``kvorumctl.env``.
 
     The other arguments and the errors are those of `join`.
     """
