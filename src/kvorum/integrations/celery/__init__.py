@@ -1,6 +1,6 @@
 """Kvorum as Celery's broker, result backend and scheduler. See docs/integrations/celery.md."""
 
-from kvorum.integrations.celery import reports, startup
+from kvorum.integrations.celery import reports, startup, store_changes
 from kvorum.integrations.celery.beat.entries import Entries
 from kvorum.integrations.celery.beat.once import Once
 from kvorum.integrations.celery.beat.scheduler import Scheduler
@@ -14,3 +14,4 @@ __all__ = ["Entries", "Once", "Scheduler", "Transport", "configure"]
 register_transport()
 reports.hide_passwords()
 startup.connect_signals()
+store_changes.guard_sending()

@@ -6,9 +6,11 @@ Celery, and its ``add_defaults`` overrides a configuration module.
 
 from __future__ import annotations
 
+import os
+from functools import cache
 from typing import Any, Final
 
-from celery.app.utils import _new_key_to_old
+from celery.app.utils import Settings, _new_key_to_old
 
 DEFAULT_WORKER_TTL: Final = 60
 """In seconds. A task may block the interpreter, and with it the lease's renewal, for half a minute.
@@ -29,6 +31,25 @@ def get_own_value(conf: Any, name: str, default: object = None) -> Any:
     return default
 
 
+def take_snapshot(app: Any, names: tuple[str, ...]) -> list[object]:
+    """Return a list that changes when one of these settings does. Reading them would take several
+    times as long, because Celery searches Django's settings for each spelling of a missing one."""
+    conf = app.conf if app.configured else app.conf.finalize()
+    variables, keys, usual_keys = _list_spellings(conf.prefix, names)
+    changes, *sources, _ = conf.maps
+    written = (source.get(key) for source in sources for key in usual_keys)
+    return [*map(os.environ.get, variables), *map(changes.get, keys), *written]
+
+
+@cache
+def _list_spellings(prefix: str | None, names: tuple[str, ...]) -> tuple[list[str], ...]:
+    """Return the settings' environment variables, all their keys, and those that a module uses."""
+    conf = Settings({}, prefix=prefix)
+    keys = list({key for name in names for key in _list_keys(conf, name)})
+    usual_keys = [_list_keys(conf, name)[0] for name in names] if prefix else keys
+    return [f"CELERY_{name.upper()}" for name in names], keys, usual_keys
+
+
 def is_set(conf: Any, name: str) -> bool:
     """Return whether a setting comes from anywhere but the defaults."""
     return get_own_value(conf, name) is not None
@@ -41,8 +62,9 @@ def set_default(conf: Any, name: str, value: object) -> None:
 
 
 def override(conf: Any, name: str, value: object) -> None:
-    """Replace a setting, even if the user has written it with a prefix."""
-    for key in _list_keys(conf, name):
+    """Replace a setting, even if the user has written it with a prefix. The plain name comes first,
+    because a value with a prefix would hide what the user assigns later."""
+    for key in (name, *_list_keys(conf, name)):
         conf[key] = value
         if conf.get(name) is value:
             return

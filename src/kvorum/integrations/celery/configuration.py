@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import Any, Final, NamedTuple
+from typing import Final
 
 import celery
 from celery import Celery
@@ -17,14 +17,11 @@ from kvorum.integrations.celery.broker.late_acks import default_to_late_acks
 from kvorum.integrations.celery.broker.setup import check_connections
 from kvorum.integrations.celery.broker.transport import Transport
 from kvorum.integrations.celery.conf import is_set, override
-from kvorum.integrations.celery.store_names import BROKER_URLS, read_store
+from kvorum.integrations.celery.store_names import BROKER_URLS, Choice, choose_store
 from kvorum.integrations.celery.store_url import StoreUrl
 from kvorum.integrations.stores import (
     UNNAMED,
-    ResolvedStore,
     Store,
-    describe_store,
-    get_directory_url,
     hide_password,
     is_kvorum_url,
     resolve_store,
@@ -32,15 +29,6 @@ from kvorum.integrations.stores import (
 
 _MIN_CELERY_VERSION: Final = (5, 5)
 _SCHEDULER: Final = "kvorum.integrations.celery:Scheduler"
-
-
-class Choice(NamedTuple):
-    """The arguments of `configure`."""
-
-    store: ResolvedStore
-    broker: bool
-    results: bool
-    beat: bool
 
 
 def configure(
@@ -97,7 +85,7 @@ def apply_choice(app: Celery, choice: Choice) -> None:
     """Write the settings. Raises ValueError if those that exist conflict with the choice."""
     conf = app.conf
     _refuse_other_parts(app, choice)
-    store = _choose_store(conf, choice)
+    store = choose_store(app, choice)
     url = store if is_kvorum_url(store) else StoreUrl.describe(store)
     if store != UNNAMED:
         override(conf, "kvorum_url", StoreUrl.describe(store))
@@ -146,24 +134,3 @@ def is_our_scheduler(scheduler: object) -> bool:
         return issubclass(symbol_by_name(scheduler, {"kvorum": _SCHEDULER}), Scheduler)
     except Exception:  # django-celery-beat, for one, cannot be imported before Django is set up
         return False
-
-
-def _choose_store(conf: Any, choice: Choice) -> ResolvedStore:
-    """Return the store on which the argument and the settings agree. Raises ValueError."""
-    values = {"configure()": choice.store, "kvorum_url": conf.get("kvorum_url")}
-    if choice.broker:
-        values |= {name: getattr(conf, name) for name in BROKER_URLS}
-    if choice.results:
-        values["result_backend"] = conf.result_backend
-    stores = {name: read_store(value) for name, value in values.items()}
-    named = [(name, store) for name, store in stores.items() if store != UNNAMED]
-    if not named:
-        return UNNAMED
-    first_name, first = named[0]
-    for name, store in named:
-        if (get_directory_url(store) or store) != (get_directory_url(first) or first):
-            raise ValueError(
-                f"{first_name} names the store {describe_store(first)}, but {name} names"
-                f" {describe_store(store)}. Remove one of them"
-            )
-    return first

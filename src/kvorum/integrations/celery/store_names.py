@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from celery._state import _get_active_apps
 from celery.exceptions import ImproperlyConfigured
@@ -14,11 +14,25 @@ from kvorum.integrations.stores import (
     UNNAMED,
     ResolvedStore,
     check_name,
+    describe_store,
+    get_directory_url,
     is_kvorum_url,
     resolve_store,
 )
 
 BROKER_URLS: Final = ("broker_url", "broker_read_url", "broker_write_url")
+
+_unnamed_broker_stores: Final[set[ResolvedStore]] = set()
+"""The store that the broker ``kvorum://`` has stood for in this process, if it has been used."""
+
+
+class Choice(NamedTuple):
+    """The arguments of `configure`."""
+
+    store: ResolvedStore
+    broker: bool
+    results: bool
+    beat: bool
 
 
 def read_store(value: Any) -> ResolvedStore:
@@ -75,24 +89,73 @@ def pin_urls(app: Any) -> None:
 def pin_store(app: Any) -> None:
     """Make ``kvorum_url`` absolute, so that it keeps its meaning after ``os.chdir``."""
     value = app.conf.get("kvorum_url")
-    if not isinstance(value, StoreUrl) and (store := resolve_store(value)) != UNNAMED:
+    if isinstance(value, StoreUrl):
+        return
+    # A needless copy would hide later changes in Django's settings.
+    if (store := resolve_store(value)) != UNNAMED and not (is_kvorum_url(value) and store == value):
         override(app.conf, "kvorum_url", StoreUrl.describe(store))
 
 
-def _is_unnamed(url: object) -> bool:
-    return url in (UNNAMED, f"{UNNAMED}/")
+def identify(value: Any) -> ResolvedStore:
+    """Return the store that a setting names, in a form that can be compared."""
+    store = resolve_store(read_store(value))
+    return get_directory_url(store) or store
+
+
+def choose_store(app: Any, choice: Choice) -> ResolvedStore:
+    """Return the store on which the choice and the settings agree. Raises ValueError."""
+    values = {"configure()": choice.store} | {
+        name: value
+        for name, value in _list_store_settings(app).items()
+        if name == "kvorum_url" or (choice.broker if name in BROKER_URLS else choice.results)
+    }
+    stores = {name: read_store(value) for name, value in values.items()}
+    named = [(name, store) for name, store in stores.items() if store != UNNAMED]
+    if not named:
+        return UNNAMED
+    first_name, first = named[0]
+    for name, store in named:
+        if identify(store) != identify(first):
+            raise ValueError(
+                f"{first_name} names the store {describe_store(first)}, but {name} names"
+                f" {describe_store(store)}. Remove one of them"
+            )
+    return first
+
+
+def check_agreement(app: Any) -> None:
+    """Raise ImproperlyConfigured if a part would ignore the store that ``kvorum_url`` or
+    `configure` names."""
+    choice = getattr(app, "kvorum_choice", None)
+    try:
+        if choice or read_store(app.conf.get("kvorum_url")) != UNNAMED:
+            choose_store(app, choice or Choice(UNNAMED, broker=True, results=False, beat=False))
+    except ValueError as error:
+        raise ImproperlyConfigured(str(error)) from None
+
+
+def list_apps_with_broker(url: str) -> list[Any]:
+    """kombu does not tell a transport which application it belongs to."""
+    urls = (UNNAMED, f"{UNNAMED}/") if read_store(url) == UNNAMED else (url,)
+    return [
+        app
+        for app in list(_get_active_apps())
+        if app.configured and any(getattr(app.conf, name) in urls for name in BROKER_URLS)
+    ]
 
 
 def find_store_of_unnamed_broker() -> ResolvedStore:
-    """kombu does not tell a transport which application it belongs to."""
-    stores = set()
-    for app in list(_get_active_apps()):
-        if app.configured and any(_is_unnamed(getattr(app.conf, name)) for name in BROKER_URLS):
-            pin_store(app)
-            stores.add(find_store(app))
+    """Return the one store that ``kvorum://`` stands for as a broker. Raises ImproperlyConfigured
+    if it would change, because kombu keeps one pool of connections for each URL."""
+    stores = set(_unnamed_broker_stores)
+    for app in list_apps_with_broker(UNNAMED):
+        pin_store(app)
+        stores.add(find_store(app))
     if len(stores) > 1:
+        names = " and ".join(sorted(map(describe_store, stores)))
         raise ImproperlyConfigured(
-            f"several applications in this process have the broker_url {UNNAMED}, but different"
-            " stores: name each store in broker_url"
+            f"in one process, the broker_url {UNNAMED} cannot stand for different stores ({names}):"
+            " name the store in broker_url, before the application sends its first task"
         )
+    _unnamed_broker_stores.update(stores)
     return stores.pop() if stores else UNNAMED
