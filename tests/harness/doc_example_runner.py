@@ -50,6 +50,8 @@ VOLATILE_OUTPUT_PATTERN: Final = re.compile(r'(?<=in )\d+\.\d+s|(?<=_id":")\d+')
 PORT_PATTERN: Final = re.compile(r":(2379\d|70\d0)\b")
 """Matches the ports of proxies and instances in the examples. Each is replaced with the first of
 three free ports, which is what an instance needs."""
+STORE_DIRECTORY: Final = "/var/lib/shop"
+"""The absolute path of a store in the examples, which is replaced with a temporary one."""
 COMMAND_TIMEOUT_SECONDS: Final = 60.0
 INSTALL_TIMEOUT_SECONDS: Final = 400.0
 
@@ -164,6 +166,7 @@ class DocExampleRunner:
         remap_port = cache(lambda _: f":{find_free_port_range(3)}")
         for example in extract_doc_examples(page):
             text = PORT_PATTERN.sub(lambda match: remap_port(match[0]), example.text)
+            text = text.replace(STORE_DIRECTORY, str(self._directory / "shop-store"))
             location = f"{page.name}, line {example.line}"
             try:
                 self._run_example(example._replace(text=text), location)

@@ -30,6 +30,7 @@ TESTED_ELSEWHERE: Final = {
     "instances.md": "the commands for Kubernetes are covered by tests/kubelet",
     "kvorumctl.md": "tests/integration/cli/ctl covers it",
     "monitoring.md": "covered by tests/e2e/docs/test_operating_guide.py",
+    "redis.md": "covered by tests/e2e/celery/test_move_from_redis.py",
     "setup.md": "covered by tests/e2e/docs/test_operating_guide.py",
     "troubleshooting.md": "covered by tests/e2e/docs/test_operating_guide.py",
     "upgrades.md": "covered by tests/e2e/upgrade and tests/interop/test_etcd_releases.py",
