@@ -135,8 +135,7 @@ def connect(store: Store, prefix: str) -> Client:
         db = find_joined_client(directory)
         if db is None and find_directory_mode(directory) is DirectoryMode.JOIN:
             return _connect_to_instance(directory).namespace(own_prefix + prefix)
-        db = db or _open_local(directory)
-        return connect_with_prefix(db, own_prefix + prefix)
+        return connect_with_prefix(db or _open_local(directory), own_prefix + prefix)
     return connect_with_prefix(re.sub(r"^kvorum(?=s?://)", "etcd", store), prefix)
 
 

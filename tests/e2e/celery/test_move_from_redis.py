@@ -275,7 +275,7 @@ def test_first_task_is_refused_if_kvorum_url_names_another_store(machine: Machin
     """With settings alone, nothing has imported Kvorum by then."""
     host = Host(machine, "web")
     host.write_settings(next(one.text for one in extract_doc_examples(PAGE) if "STORE" in one.text))
-    code = "from shop import *; app.conf.kvorum_url = 'test'; app.send_task('shop.work')"
+    code = "from shop import *; app.conf.finalize().kvorum_url = 'test'; app.send_task('a')"
     assert "but broker_url names" in host.run(f"python -c {shlex.quote(code)} 2>&1", check=False)
     assert not host.store.exists()
 

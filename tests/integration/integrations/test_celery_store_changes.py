@@ -96,6 +96,8 @@ def test_later_setting_takes_effect_or_is_refused(
     two: Stores, way: str, namespace: str | None
 ) -> None:
     for use, name in product(USES, NAMES):
+        if (way, use, name) == ("URLs", "nothing", "kvorum_url"):
+            continue  # this gives beat its own store
         app = two.make_app(way, namespace)
         USES[use](app)
         before, url = two.count("real", "bodies"), two.get_url("test")
@@ -120,7 +122,12 @@ def test_change_before_the_first_use_takes_effect(two: Stores, way: str) -> None
 
 
 @pytest.mark.parametrize(
-    ("way", "name"), [("URLs", "CELERY_BROKER_URL"), ("kvorum_url", "CELERY_KVORUM_URL")]
+    ("way", "name"),
+    [
+        ("URLs", "CELERY_BROKER_URL"),
+        ("URLs", "CELERY_KVORUM_URL"),
+        ("kvorum_url", "CELERY_KVORUM_URL"),
+    ],
 )
 def test_refusal_lasts_while_djangos_settings_are_overridden(
     two: Stores, way: str, name: str

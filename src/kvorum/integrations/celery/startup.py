@@ -23,12 +23,7 @@ from kvorum.integrations.celery.configuration import (
     get_choice,
     is_our_scheduler,
 )
-from kvorum.integrations.celery.store_names import (
-    check_agreement,
-    check_store_names,
-    pin_store,
-    pin_urls,
-)
+from kvorum.integrations.celery.store_names import check_store_names, pin_store, pin_urls
 from kvorum.integrations.stores import is_kvorum_url
 
 
@@ -62,7 +57,6 @@ def _complete_settings(app: Celery) -> None:
         apply_choice(app, choice)
     check_connections(app)
     check_store_names(app)
-    check_agreement(app)
     # A pool's process opens the store when it first needs it, possibly after a task's `os.chdir`.
     pin_store(app)
     pin_urls(app)

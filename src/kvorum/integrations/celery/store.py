@@ -17,7 +17,6 @@ _KEY_PREFIX: Final = "celery/"
 def create_client(app: Any) -> Client:
     """Return a new client for the application's store."""
     store_names.pin_store(app)
-    store_names.check_agreement(app)
     return connect(store_names.find_store(app), _KEY_PREFIX)
 
 

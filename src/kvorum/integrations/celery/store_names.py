@@ -6,6 +6,7 @@ import os
 from typing import Any, Final, NamedTuple
 
 from celery._state import _get_active_apps
+from celery.app.utils import Settings
 from celery.exceptions import ImproperlyConfigured
 
 from kvorum.integrations.celery.conf import override
@@ -87,7 +88,9 @@ def pin_urls(app: Any) -> None:
 
 
 def pin_store(app: Any) -> None:
-    """Make ``kvorum_url`` absolute, so that it keeps its meaning after ``os.chdir``."""
+    """Make ``kvorum_url`` absolute, so that it keeps its meaning after ``os.chdir``. Raises
+    the errors of `check_agreement`."""
+    check_agreement(app)
     value = app.conf.get("kvorum_url")
     if isinstance(value, StoreUrl):
         return
@@ -124,14 +127,23 @@ def choose_store(app: Any, choice: Choice) -> ResolvedStore:
 
 
 def check_agreement(app: Any) -> None:
-    """Raise ImproperlyConfigured if a part would ignore the store that ``kvorum_url`` or
-    `configure` names."""
+    """Raise ImproperlyConfigured if a part would ignore the store that `configure` or a later
+    ``kvorum_url`` names. From the start, that setting may give beat a store of its own."""
     choice = getattr(app, "kvorum_choice", None)
     try:
-        if choice or read_store(app.conf.get("kvorum_url")) != UNNAMED:
+        if choice or _has_later_url(app):
             choose_store(app, choice or Choice(UNNAMED, broker=True, results=False, beat=False))
     except ValueError as error:
         raise ImproperlyConfigured(str(error)) from None
+
+
+def _has_later_url(app: Any) -> bool:
+    """Return whether ``kvorum_url`` has got a new value since Celery loaded the settings."""
+    conf = app.conf
+    value = conf.get("kvorum_url")
+    loaded = Settings(app._preconf, conf.maps[1:], prefix=conf.prefix).get("kvorum_url")
+    first = vars(app).setdefault("kvorum_first_url", loaded)
+    return bool(value) and value != first and not isinstance(value, StoreUrl)  # from `pin_store`
 
 
 def list_apps_with_broker(url: str) -> list[Any]:
