@@ -10,4 +10,6 @@ Custom schedules are the exception, because only their ``is_due`` knows when the
 least once, its answer is recorded before the run is sent.
 
 The leader calls `Lease.heartbeat` between steps, so a leader that hangs loses its lease.
+
+The modules ``database_*`` run django-celery-beat's scheduler in the same election.
 """

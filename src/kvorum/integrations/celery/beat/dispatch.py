@@ -19,7 +19,7 @@ from kvorum.integrations.celery.beat.recorder import Plan, Recorder
 from kvorum.integrations.celery.broker.transport import Transport
 from kvorum.integrations.celery.store import log
 
-_RETRY_MS: Final = 5000
+RETRY_MS: Final = 5000
 
 
 def build_options(plan: Plan, due: int) -> dict[str, Any]:
@@ -41,10 +41,11 @@ class Dispatcher:
 
     def remembers_polls(self, calendar: Calendar) -> bool:
         """Return whether to record that a polled schedule is due, which it may say only once."""
-        return calendar.at_least_once or self._is_transactional
+        return calendar.at_least_once or self.is_transactional
 
     @cached_property
-    def _is_transactional(self) -> bool:
+    def is_transactional(self) -> bool:
+        """Whether the broker is the store that has the records."""
         with self._scheduler.app.connection_for_write() as broker:
             if not issubclass(broker.get_transport_cls(), Transport):
                 return False
@@ -69,7 +70,7 @@ class Dispatcher:
         if calendar.is_too_late(due, now_ms()):
             self._recorder.record(plan, due)
             return True
-        if self._is_transactional:
+        if self.is_transactional:
             return self._send_with_record(plan, due, producer)
         if calendar.at_least_once:
             return self._send_then_record(plan, due, producer)
@@ -86,7 +87,7 @@ class Dispatcher:
                 return True
             except (InvalidRequest, QuotaExceeded) as error:
                 log.error("beat: Cannot send %r: %s", plan.name, error)
-        plan.calendar.wake_at = now_ms() + _RETRY_MS
+        plan.calendar.wake_at = now_ms() + RETRY_MS
         return False
 
     def _record_then_send(self, plan: Plan, due: int, producer: Any) -> bool:
@@ -94,7 +95,7 @@ class Dispatcher:
 
     def _send_then_record(self, plan: Plan, due: int, producer: Any) -> bool:
         if not self._send(plan, due, producer):
-            plan.calendar.wake_at = now_ms() + _RETRY_MS
+            plan.calendar.wake_at = now_ms() + RETRY_MS
             return False
         self._recorder.record(plan, due)
         return True

@@ -46,26 +46,44 @@ class Recorder:
     def record(self, plan: Plan, due: int, *, pending: int = 0) -> bool:
         """Return whether the run was recorded. Either way, the entry is planned again."""
         put = Put(plan.key, plan.encode_run(due, pending))
-        once = Once(FENCE, put, when=self._list_guards(plan.revisions), witness=put)
-        return self._write(plan, partial(run, self._db, once.commit))
+        return self._end_plan(plan, self.write(put, plan.revisions))
 
     def record_with_messages(
         self, plan: Plan, due: int, channel: PublishingChannel, messages: Outbox
     ) -> None:
         """Record a run and queue its messages, or do neither. Raises QuotaExceeded."""
-        put = Put(PREFIX + plan.key, plan.encode_run(due))
-        guards = self._list_guards(plan.revisions, PREFIX)
-        self._write(plan, partial(channel.commit_messages, messages, put, when=guards))
+        put = Put(plan.key, plan.encode_run(due))
+        self._end_plan(plan, self.write_with_messages(put, plan.revisions, channel, messages))
 
-    def _write(self, plan: Plan, commit: Callable[[], object]) -> bool:
-        """Wait through outages, until that raises LeaseLost."""
+    def _end_plan(self, plan: Plan, is_written: bool) -> bool:
         plan.calendar.wake_at = NEVER
-        if not (is_written := bool(self._context.retry_while_unavailable(commit))):
+        if not is_written:
             self._on_conflict(plan.key)
         return is_written
 
+    def write(self, put: Put, revisions: Revisions) -> bool:
+        """Return whether a record was written. Wait through outages, until that raises
+        LeaseLost."""
+        once = Once(FENCE, put, when=self._list_guards(revisions), witness=put)
+        return bool(self._context.retry_while_unavailable(partial(run, self._db, once.commit)))
+
+    def write_with_messages(
+        self, put: Put, revisions: Revisions, channel: PublishingChannel, messages: Outbox
+    ) -> bool:
+        """Like `write`, with the messages in the same transaction. After a lost response, the
+        result can be False although both were written."""
+        put = Put(PREFIX + put.key, put.value, ttl=put.ttl)
+        guards = self._list_guards(revisions, PREFIX)
+        commit = partial(channel.commit_messages, messages, put, when=guards)
+        return self._context.retry_while_unavailable(commit)
+
+    def read_revisions(self, key: str) -> Revisions:
+        """Return the condition for the next write of a record that is not mirrored."""
+        entry = self._context.retry_while_unavailable(partial(self._context.db.get, key))
+        return {key: entry.mod_revision if entry else 0}
+
     def retire(self, op: TxnOp, revisions: Revisions) -> None:
-        """Replace or delete the existing record of an entry that was removed."""
+        """Replace or delete an existing record that is no longer needed."""
         self._context.commit(op, when=self._list_guards(revisions))
 
     def _list_guards(self, revisions: Revisions, prefix: str = "") -> list[TxnGuard]:

@@ -5,6 +5,7 @@
 - ``disabled/NAME``: exists while entries with this name are disabled.
 - ``runs/NAME``: the `RunRecord` of an entry.
 - ``more_runs/NAME/NUMBER``: the same, if applications have different entries with one name.
+- ``database_runs/APP/NAME/ID``: the last run of a row of django-celery-beat. It expires.
 - ``fence``, ``fence-receipt``: see `kvorum._toolkit.once`. They belong to no entry.
 - ``format``: see `kvorum.client.format_marker`.
 """
@@ -86,6 +87,10 @@ def find_running_apps(keys: Iterable[str]) -> set[str]:
 
 def get_record_key(name: str, number: int) -> str:
     return f"more_runs/{name}/{number}" if number else f"runs/{name}"
+
+
+def get_database_prefix(app_name: str) -> str:
+    return f"database_runs/{quote(app_name, safe='')}/"
 
 
 def get_entry_name(key: str) -> str | None:

@@ -47,6 +47,9 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
         self.install_default_entries(self.schedule)
         for entry in self.schedule.values():
             _check_entry(entry)
+        self._prepare_campaign()
+
+    def _prepare_campaign(self) -> None:
         self._ttl = get_beat_ttl(self.app)
         self._db, self._closed = create_client(self.app).namespace(PREFIX), Event()
         self._changed_keys = SimpleQueue[str]()
@@ -114,9 +117,12 @@ class Scheduler(beat.Scheduler):  # type: ignore[misc]
         log.info("beat: Standing by%s", f" behind {ahead}" if ahead else "")
         with election as lock:
             self._leader_lock = lock
-            with self._db.mirror(on_change=lambda one: campaign.changes.put(one.key)) as mirror:
-                log.info("beat: Leading")
-                Term(campaign, lock, mirror).run()
+            self._serve_term(campaign, lock)
+
+    def _serve_term(self, campaign: Campaign, lock: Lock) -> None:
+        with self._db.mirror(on_change=lambda one: campaign.changes.put(one.key)) as mirror:
+            log.info("beat: Leading")
+            Term(campaign, lock, mirror).run()
 
 
 def _check_entry(entry: Any) -> None:
