@@ -15,14 +15,14 @@ from django.db import connections
 
 from kvorum.client import InvalidRequest, LeaseLost, Lock, QuotaExceeded
 from kvorum.integrations.celery.beat.database_runs import DatabaseRuns
-from kvorum.integrations.celery.beat.dispatch import RETRY_MS, Dispatcher
+from kvorum.integrations.celery.beat.dispatch import Dispatcher
 from kvorum.integrations.celery.beat.recorder import Recorder
 from kvorum.integrations.celery.beat.records import get_app_name
 from kvorum.integrations.celery.beat.term import Campaign
 from kvorum.integrations.celery.store import log
 
 _MAX_WAIT_SECONDS: Final = 1.0
-_RETRY_SECONDS: Final = RETRY_MS / 1000
+_RETRY_SECONDS: Final = 5.0
 _DISABLE_SECONDS: Final = 1.0
 """How soon a one-off task is disabled after its run. That reads all rows, so tasks share it."""
 

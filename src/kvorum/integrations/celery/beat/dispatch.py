@@ -19,7 +19,7 @@ from kvorum.integrations.celery.beat.recorder import Plan, Recorder
 from kvorum.integrations.celery.broker.transport import Transport
 from kvorum.integrations.celery.store import log
 
-RETRY_MS: Final = 5000
+_RETRY_MS: Final = 5000
 
 
 def build_options(plan: Plan, due: int) -> dict[str, Any]:
@@ -87,7 +87,7 @@ class Dispatcher:
                 return True
             except (InvalidRequest, QuotaExceeded) as error:
                 log.error("beat: Cannot send %r: %s", plan.name, error)
-        plan.calendar.wake_at = now_ms() + RETRY_MS
+        plan.calendar.wake_at = now_ms() + _RETRY_MS
         return False
 
     def _record_then_send(self, plan: Plan, due: int, producer: Any) -> bool:
@@ -95,7 +95,7 @@ class Dispatcher:
 
     def _send_then_record(self, plan: Plan, due: int, producer: Any) -> bool:
         if not self._send(plan, due, producer):
-            plan.calendar.wake_at = now_ms() + RETRY_MS
+            plan.calendar.wake_at = now_ms() + _RETRY_MS
             return False
         self._recorder.record(plan, due)
         return True

@@ -72,6 +72,7 @@ class Recorder:
     ) -> bool:
         """Like `write`, with the messages in the same transaction. After a lost response, the
         result can be False although both were written."""
+        assert isinstance(put.key, str)
         put = Put(PREFIX + put.key, put.value, ttl=put.ttl)
         guards = self._list_guards(revisions, PREFIX)
         commit = partial(channel.commit_messages, messages, put, when=guards)
