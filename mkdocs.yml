@@ -24,6 +24,7 @@ nav:
   - Integrations:
       - integrations/celery.md
       - integrations/redis.md
+      - integrations/django-celery-beat.md
       - integrations/apscheduler.md
       - integrations/pytorch.md
       - integrations/other-clients.md

@@ -67,8 +67,6 @@ def load(app: Celery, *arguments: Any, **options: Any) -> Any:
         ("broker_write_url", "memory://", "broker"),
         ("broker_transport", "memory", "broker"),
         ("result_backend", "django-db", "results"),
-        ("beat_scheduler", "django_celery_beat.schedulers:DatabaseScheduler", "beat"),
-        ("beat_scheduler", "celery.beat:PersistentScheduler", "beat"),
     ],
 )
 def test_other_part_is_refused_unless_it_is_kept(
@@ -79,7 +77,9 @@ def test_other_part_is_refused_unless_it_is_kept(
     assert load(make_app(**{name: value}), URL, **{part: False})[name] == value
 
 
-@pytest.mark.parametrize("scheduler", ["kvorum", OwnScheduler, f"{__name__}:OwnScheduler"])
+@pytest.mark.parametrize(
+    "scheduler", ["kvorum", OwnScheduler, f"{__name__}:OwnScheduler", "django"]
+)
 def test_our_scheduler_is_kept(make_app: AppFactory, scheduler: object) -> None:
     assert load(make_app(beat_scheduler=scheduler), URL).beat_scheduler == scheduler
 

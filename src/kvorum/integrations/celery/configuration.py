@@ -112,8 +112,6 @@ def _refuse_other_parts(app: Celery, choice: Choice) -> None:
     backend = app.backend_cls or conf.result_backend
     if choice.results and backend and not is_kvorum_url(backend):
         raise ValueError(describe_conflict("result_backend", backend, "results"))
-    if choice.beat and is_set(conf, "beat_scheduler") and not is_our_scheduler(conf.beat_scheduler):
-        raise ValueError(describe_conflict("beat_scheduler", conf.beat_scheduler, "beat"))
 
 
 def describe_conflict(name: str, value: object, part: str) -> str:
@@ -132,5 +130,5 @@ def is_our_scheduler(scheduler: object) -> bool:
     """Return whether a class, or the name of one, is Kvorum's scheduler or a subclass of it."""
     try:
         return issubclass(symbol_by_name(scheduler, {"kvorum": _SCHEDULER}), Scheduler)
-    except Exception:  # django-celery-beat, for one, cannot be imported before Django is set up
+    except Exception:  # another package's alias, or a wrong name, which Celery reports
         return False

@@ -13,6 +13,7 @@ from celery import Celery, signals
 from kvorum.common.member_env_file import DIR_ENV_VAR
 from kvorum.integrations.celery import accepted_work
 from kvorum.integrations.celery.backend.results import parse_expiry
+from kvorum.integrations.celery.beat import database_election
 from kvorum.integrations.celery.broker.setup import check_connections, is_broker, prepare_worker
 from kvorum.integrations.celery.conf import is_set
 from kvorum.integrations.celery.configuration import (
@@ -29,6 +30,7 @@ from kvorum.integrations.stores import is_kvorum_url
 
 def connect_signals() -> None:
     accepted_work.connect_signals()
+    database_election.install()
     signals.worker_init.connect(_on_worker_init)
     signals.beat_init.connect(_on_beat_init)
 
@@ -50,6 +52,7 @@ def _on_beat_init(sender: Any, **_: Any) -> None:
     with exit_on_invalid_settings():
         _complete_settings(sender.app)
         _check_scheduler(sender.app, sender.scheduler_cls)
+        database_election.refuse_unused_database(sender.app, sender.scheduler_cls)
 
 
 def _complete_settings(app: Celery) -> None:
@@ -66,7 +69,7 @@ def _complete_settings(app: Celery) -> None:
 
 def _check_scheduler(app: Celery, scheduler: object) -> None:
     """Raise ValueError if each beat would send each task, although the user has not chosen that."""
-    if is_our_scheduler(scheduler):
+    if is_our_scheduler(scheduler) or database_election.find_elected_class(app, scheduler):
         return
     choice = get_choice(app)
     if choice and choice.beat:
