@@ -155,7 +155,10 @@ def _connect_to_instance(directory: str) -> Client:
     except OSError as error:
         raise InvalidRequest(f"cannot use {path}: {error.strerror}") from None
     return Client(
-        list(endpoints), user=login["user"], password=login["password"], cacert=login["cacert"]
+        list(endpoints),
+        user=login["user"],
+        password=login["password"],
+        cacert=login["cacert"] or None,
     )
 
 
