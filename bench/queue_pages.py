@@ -1,5 +1,6 @@
 """How fast the pages Queues and Leases load with a large backlog, and what an open one costs the
 member and its sidecar. It also checks their counts. Run ``python -m bench.queue_pages``.
+With ``--list``, it measures the pages of one long queue's list instead, and the search for an ID.
 
 With 100,000 tasks, 200 queues and 1,000 locks, not compiled and on two virtual cores, Queues loads
 in 1.1 to 1.8 s, and an open page raises the member's CPU time from 2.5% to 4.6% of a core.
@@ -8,12 +9,14 @@ in 1.1 to 1.8 s, and an open page raises the member's CPU time from 2.5% to 4.6%
 from __future__ import annotations
 
 import argparse
+import json
 import socket
 import struct
 import time
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
+from statistics import median
 from tempfile import TemporaryDirectory
 from typing import Final
 
@@ -21,6 +24,9 @@ from playwright.sync_api import Browser
 
 from bench.process_usage import read_cpu_usage
 from kvorum import Client, embed
+from kvorum._toolkit.listing.operations import JobOperations, TaskOperations
+from kvorum._toolkit.listing.pages import PAGE_ITEMS
+from kvorum._toolkit.lowlevel import run
 from kvorum._toolkit.task_queue.messages import Message
 from kvorum._toolkit.task_queue.publisher import Publisher
 from kvorum.recipes import Queue
@@ -33,6 +39,8 @@ JOB_QUEUES, JOBS_PER_QUEUE = 100, 10
 LOCKS: Final = 1000
 _TASKS_PER_REQUEST: Final = 50
 _TASK: Final = b"x" * 800
+_LARGE_SIZES: Final = (100_000,) * 100 + (1_400_000,) * 20 + (2_000_000,) * 20
+"""In bytes, at the front of the listed queues. Jobs cannot have the last size."""
 _WAITING: Final = TASK_QUEUES * TASKS_PER_QUEUE + JOB_QUEUES * JOBS_PER_QUEUE
 _EXPECTED: Final = {
     "queues": f"{TASK_QUEUES + JOB_QUEUES}, with {_WAITING:,} waiting",
@@ -72,6 +80,42 @@ def measure(browser: Browser, url: str, pid: int, seconds: float) -> None:
     print(f"without a page: {measure_cpu_share(pid, seconds / 2):.1%} of a core")
 
 
+def make_task(number: int, size: int) -> Message:
+    headers = {"task": "tasks.add", "id": str(number), "argsrepr": "(1, 2)"}
+    return Message("long", json.dumps({"headers": headers}).encode().ljust(800) + b"\n" * size)
+
+
+def measure_lists(db: Client, length: int) -> None:
+    tasks, jobs = db.namespace("celery/"), Queue(db, "long")
+    publisher = Publisher(tasks)
+    for size in _LARGE_SIZES:
+        publisher.publish([make_task(-1, size)], is_accepted_work=False)
+        jobs.put(bytes(min(size, 1_400_000)))
+    for first in range(0, length, _TASKS_PER_REQUEST):
+        numbers = range(first, min(first + _TASKS_PER_REQUEST, length))
+        publisher.publish([make_task(one, 100) for one in numbers], is_accepted_work=False)
+    jobs.put_many(["job"] * length)
+    measure_list("tasks", tasks, TaskOperations("long"), length + len(_LARGE_SIZES))
+    measure_list("jobs", db, JobOperations("long"), length + len(_LARGE_SIZES))
+
+
+def measure_list(
+    title: str, db: Client, operations: TaskOperations | JobOperations, length: int
+) -> None:
+    start, times, ids = None, list[float](), list[str]()
+    while start or not times:
+        started_at = time.monotonic()
+        page = run(db, operations.read_page, start, PAGE_ITEMS, True)
+        times.append(time.monotonic() - started_at)
+        start = page.next
+        ids += [item.id for item in page.items]
+    assert len(ids) == length, len(ids)
+    print(f"{title}: {len(times):,} pages, median {median(times):.3f} s, max {max(times):.3f} s")
+    started_at = time.monotonic()
+    assert run(db, operations.delete, ids[-1])
+    print(f"{title}: deleted the last one in {time.monotonic() - started_at:.2f} s")
+
+
 def find_local_member(directory: Path) -> int:
     """Return the process that listens on the store's socket."""
     with socket.socket(socket.AF_UNIX) as connection:
@@ -84,6 +128,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("store", choices=("member", "local"), nargs="?", default="local")
     parser.add_argument("--seconds", type=float, default=30, help="how long each page stays open")
+    parser.add_argument("--list", type=int, nargs="?", const=100_000, metavar="LENGTH")
     options = parser.parse_args()
     with ExitStack() as stack:
         directory = Path(stack.enter_context(TemporaryDirectory()))
@@ -96,6 +141,9 @@ def main() -> None:
             assert member._process is not None
             db, url = stack.enter_context(Client(member.url)), member.url
             pid = member._process.pid
+        if options.list:
+            measure_lists(db, options.list)
+            return
         stack.enter_context(fill(db))
         measure(stack.enter_context(launch_chromium()), url, pid, options.seconds)
 

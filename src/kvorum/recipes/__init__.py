@@ -21,6 +21,7 @@ Each recipe also has an async version with the same methods and arguments, for `
 
 from __future__ import annotations
 
+from kvorum._toolkit.listing.pages import QueueItem, QueuePage
 from kvorum.recipes.aio.barriers import AsyncBarrier
 from kvorum.recipes.aio.counters import AsyncCounter
 from kvorum.recipes.aio.partitions import AsyncPartitionAssignment, AsyncPartitions
@@ -52,6 +53,8 @@ __all__ = [
     "PartitionAssignment",
     "Partitions",
     "Queue",
+    "QueueItem",
+    "QueuePage",
     "RateLimiter",
     "ReadWriteLock",
     "Semaphore",

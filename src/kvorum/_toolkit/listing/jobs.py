@@ -7,8 +7,10 @@ from typing import Final
 
 from kvorum._toolkit.layouts.job_queue import Position, QueueKeys
 from kvorum._toolkit.listing.pages import (
+    ASIDE,
     MAX_PAGE_BYTES,
     PAGE_ITEMS,
+    WAITING,
     QueueItem,
     QueuePage,
     Section,
@@ -34,7 +36,7 @@ def list_jobs(
     keys = QueueKeys(name)
     if (yield [Read.one(keys.format)]):
         raise LaterFormat.of(f"the key {keys.format!r} of the queue {name!r}")
-    folders = {"aside": keys.failed, "delayed": keys.delayed, "waiting": keys.jobs}
+    folders = {ASIDE: keys.failed, "delayed": keys.delayed, WAITING: keys.jobs}
     sections = [Section(title, [folder], _SAMPLE) for title, folder in folders.items()]
     rows, following = yield from read_rows(sections, start, limit)
     found = yield [Read.one(key) for row in rows if (key := _get_sign(keys, row.stored.key))]

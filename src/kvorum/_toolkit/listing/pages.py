@@ -22,6 +22,9 @@ _SEARCH_KEYS: Final = 1000
 """Per request, among the keys of other queues."""
 _MAX_SEARCHES: Final = 10
 """Per page, which then ends early."""
+ASIDE: Final = "aside"
+WAITING: Final = "waiting"
+"""The first and the last `Section` of each list."""
 
 State: TypeAlias = Literal["waiting", "delayed", "prefetched", "running", "taken", "set aside"]
 
@@ -53,7 +56,7 @@ class QueuePage:
     """A part of a queue's list."""
 
     items: list[QueueItem]
-    """There can be fewer than requested, or none, even if another page follows."""
+    """There can be fewer than requested, even if another page follows."""
     next: str | None
     """Pass this as ``start`` to get the next page. None on the last page."""
 
@@ -66,14 +69,15 @@ class Section(NamedTuple):
     sample: str
     """A valid last segment of a key, to test whether a directory can have any of these keys."""
 
-    def format_cursor(self, leaf: str) -> str:
-        return f"{self.name}:{quote(leaf, errors='surrogateescape')}"
-
 
 class Row(NamedTuple):
     stored: Entry
     cursor: str
     """Where a page that begins with this row starts."""
+
+
+def format_cursor(section: str, leaf: str) -> str:
+    return f"{section}:{quote(leaf, errors='surrogateescape')}"
 
 
 def shorten(text: str) -> str:
@@ -101,7 +105,7 @@ def read_rows(
             if len(rows) > limit:
                 break
             if searches > _MAX_SEARCHES:
-                return rows, section.format_cursor(leaf)
+                return rows, format_cursor(section.name, leaf)
         if len(rows) > limit:
             return rows[:limit], rows[limit].cursor
         leaf = ""
@@ -131,7 +135,7 @@ def _read_more(section: Section, start: str, size: int, rows: list[Row]) -> Read
     leaves = sorted(leaves, key=lambda one: key_to_bytes(one[0]))[:size]
     for leaf, folder in leaves:
         if folder.owns(key := folder.prefix + leaf):
-            rows.append(Row(found[key], section.format_cursor(leaf)))
+            rows.append(Row(found[key], format_cursor(section.name, leaf)))
     if len(leaves) < size:
         return None
     leaf, folder = leaves[-1]

@@ -15,8 +15,10 @@ from kvorum._toolkit.large_values import get_parts_prefix
 from kvorum._toolkit.layouts import task_queues as layout
 from kvorum._toolkit.layouts.worker_report import WorkerReport
 from kvorum._toolkit.listing.pages import (
+    ASIDE,
     MAX_PAGE_BYTES,
     PAGE_ITEMS,
+    WAITING,
     QueueItem,
     QueuePage,
     Row,
@@ -73,10 +75,10 @@ def _list_sections(queue: str) -> list[Section]:
     names = name, name + layout.SPLIT_SUFFIX
     ticket = f"(?:{'|'.join(map(re.escape, names))})/{_TICKET}"
     folders = {
-        "aside": [Folder(f"{layout.ASIDE}{one}/", _TICKET) for one in names],
+        ASIDE: [Folder(f"{layout.ASIDE}{one}/", _TICKET) for one in names],
         "taken": [Folder(layout.CLAIMS, f"{LEASE_ID}/{ticket}")],
         "delayed": [Folder(layout.DELAYED, rf"[0-9]+\.[0-9]+/{ticket}")],
-        "waiting": [Folder(one, _TICKET) for one in layout.list_waiting_prefixes(name)],
+        WAITING: [Folder(one, _TICKET) for one in layout.list_waiting_prefixes(name)],
     }
     return [Section(*one, _SAMPLE) for one in folders.items()]
 

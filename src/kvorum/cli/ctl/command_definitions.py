@@ -428,9 +428,16 @@ _CLUSTER_COMMANDS: Final = (
     ),
     Command(
         "queues [text]",
-        "Show the lengths of the queues whose names contain a text, and what their workers hold",
+        "Show the queues whose names contain a text, or list, delete and retry the tasks of one",
         ".ctl.queues:run_queues",
         Flag("metrics", BOOL, "print the metrics of /metrics/queues instead"),
+        Flag("list", BOOL, "list the tasks or jobs of the queue with this name"),
+        Flag("arguments", BOOL, "with --list, also show the beginning of their arguments"),
+        Flag("limit", INT, "with --list, the size of a page; at most 1000", default=50),
+        Flag("start", STRING, "with --list, where the page starts; the previous page shows this"),
+        Flag("delete", STRING, "ID of a task or job to delete from the queue with this name"),
+        Flag("retry", STRING, "ID of a task or job that was set aside, to put back in its queue"),
+        Flag("prefix", STRING, "prefix of the queue's keys, if several queues have its name"),
     ),
     Command(
         "member",

@@ -29,8 +29,9 @@ from kvorum.pb import insightpb as pb
 from kvorum.sidecar.insight.rules.formatting import format_age
 
 OUTPUT_FORMATS: Final = frozenset({"json", "simple", "table"})
-_ALL_QUEUES: Final = 2**31 - 1
-_MAX_SEARCH_REQUESTS: Final = 60
+_ITEM_FLAGS: Final = ("list", "delete", "retry", "prefix", "start", "limit", "arguments")
+ALL_QUEUES: Final = 2**31 - 1
+MAX_SEARCH_REQUESTS: Final = 60
 """With each request, a member searches its keys for another second."""
 _UNKNOWN: Final = "unknown"
 _KINDS: Final = {pb.Queue.QUEUE: "Queue", pb.Queue.CELERY: "Celery"}
@@ -38,6 +39,10 @@ _FIGURES: Final = ("waiting", "taken", "delayed", "failed")
 
 
 def run_queues(invocation: Invocation) -> int:
+    if invocation.explicit_flags.keys() & _ITEM_FLAGS:
+        from kvorum.cli.ctl.queue_items import run_queue_items
+
+        return run_queue_items(invocation)
     require_args(invocation, 0, 1, "queues command accepts at most one argument")
     output_format = check_output_format(invocation, OUTPUT_FORMATS)
     response = _fetch(invocation)
@@ -54,9 +59,9 @@ def run_queues(invocation: Invocation) -> int:
 
 def _fetch(invocation: Invocation) -> pb.QueuesResponse:
     search = os.fsencode(invocation.args[0]) if invocation.args else b""
-    request = pb.QueuesRequest(limit=_ALL_QUEUES, search=search)
+    request = pb.QueuesRequest(limit=ALL_QUEUES, search=search)
     unsupported = "this member cannot list queues: it runs etcd, or an earlier release of Kvorum"
-    for _ in range(_MAX_SEARCH_REQUESTS):
+    for _ in range(MAX_SEARCH_REQUESTS):
         response = query_any_member(invocation, QUEUES, request, unsupported)
         if not response.searching:
             break

@@ -8,8 +8,9 @@ from kvorum.integrations.celery.broker.setup import register_transport
 from kvorum.integrations.celery.broker.transport import Transport
 from kvorum.integrations.celery.configuration import configure
 from kvorum.integrations.celery.loader import Loader
+from kvorum.integrations.celery.task_queue import TaskQueue
 
-__all__ = ["Entries", "Loader", "Once", "Scheduler", "Transport", "configure"]
+__all__ = ["Entries", "Loader", "Once", "Scheduler", "TaskQueue", "Transport", "configure"]
 
 # With settings alone, Celery's import of this package is the only call that Kvorum gets.
 register_transport()

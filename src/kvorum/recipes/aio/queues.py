@@ -19,6 +19,8 @@ from kvorum._toolkit.job_queue.requests import count_jobs, get_bounds, read
 from kvorum._toolkit.job_queue.retries import Retries
 from kvorum._toolkit.job_queue.room import allow_reserve
 from kvorum._toolkit.layouts.job_queue import QueueKeys
+from kvorum._toolkit.listing.operations import JobOperations
+from kvorum._toolkit.listing.pages import PAGE_ITEMS, QueuePage
 from kvorum._toolkit.lowlevel import (
     MAX_RETRY_DELAY_SECONDS,
     Batches,
@@ -26,6 +28,7 @@ from kvorum._toolkit.lowlevel import (
     check_int,
     check_nonempty_str,
     convert_error,
+    derive,
     get_view,
     has_reported_loss,
     mark_own_keys_deleted,
@@ -105,6 +108,7 @@ class AsyncQueue(Generic[V]):
         self._producer = Producer(keys, hints)
         self._retries = Retries(keys, hints.room, attempts, delay)
         self._finder = Finder(keys, hints, self._retries)
+        self._operations = JobOperations(name)
 
     def _start_call(self, timeout: float | None = None) -> RecipeCallContext:
         description = f"the queue {self._keys.name!r}"
@@ -151,7 +155,7 @@ class AsyncQueue(Generic[V]):
 
     async def failed(self) -> dict[str, Entry[V]]:
         """Return the jobs that have no attempts left, by their IDs, oldest first. Jobs that were
-        added within a second of each other may be swapped. To discard one, delete its entry's key.
+        added within a second of each other may be swapped. You can `requeue` or `delete` them.
         Raises Unavailable."""
         await self._start_call().run(read, self._keys)
         folder = self._keys.failed
@@ -165,6 +169,22 @@ class AsyncQueue(Generic[V]):
         context = self._start_call()
         move = await context.run(self._producer.prepare_requeue, id)
         return move is not None and bool(await context.run(move.commit))
+
+    async def list(
+        self, *, start: str | None = None, limit: int = PAGE_ITEMS, arguments: bool = False
+    ) -> QueuePage:
+        """Return a page of `limit` jobs, at most 1,000, with their states. The `failed`
+        ones come first. For the next page, pass this page's ``next`` as `start`. With `arguments`,
+        each item has the beginning of its job as text. Raises Unavailable."""
+        db = derive(self._db, model=bytes, serializable=False)
+        return await run_async(db, self._operations.read_page, start, limit, arguments)
+
+    async def delete(self, id: str) -> bool:
+        """Delete a job that is waiting, delayed or `failed`, even in a full store. Return False if
+        there is no such job. Raises InvalidRequest if a worker has the job, Unavailable, or
+        OutcomeUnknown if it could not find out whether the job was deleted."""
+        db = derive(self._db, model=bytes, serializable=False)
+        return await run_async(db, self._operations.delete, id)
 
     @asynccontextmanager
     async def take(

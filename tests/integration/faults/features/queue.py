@@ -8,7 +8,7 @@ from contextlib import AsyncExitStack, suppress
 from typing import Any, NamedTuple
 from unittest.mock import patch
 
-from kvorum import LeaseLost, OutcomeUnknown, WaitTimeout, recipes
+from kvorum import InvalidRequest, LeaseLost, OutcomeUnknown, WaitTimeout, recipes
 from kvorum.recipes import AsyncQueue, Queue
 from tests.harness.faults import ANY, Bug, Call, Feature, Model, Scenario, me, other, resolve
 
@@ -78,6 +78,17 @@ class QueueModel(Model):
         for job in failed:
             yield (*swap(jobs, job), Job(text)), True
         if not failed:
+            yield jobs, False
+
+    def page(self, jobs: Jobs, call: Call) -> Outcomes:
+        """A page takes several reads."""
+        yield jobs, ANY if "restored" in call.fault else sorted(job.text for job in jobs)
+
+    def delete(self, jobs: Jobs, call: Call, text: str) -> Outcomes:
+        found = [job for job in jobs if job.text == text]
+        for job in found:
+            yield (jobs, InvalidRequest) if job.is_claimed else (swap(jobs, job), True)
+        if not found:
             yield jobs, False
 
     def take(self, jobs: Jobs, call: Call, max_attempts: int | None = None) -> Outcomes:
@@ -160,6 +171,7 @@ class Queues(Feature):
     model = QueueModel()
     role = ("mail/",)
     classes = (Queue, AsyncQueue, recipes.Claim, recipes.Job, recipes.Partition)
+    covered = {"list": "page"}
     exempt = dict.fromkeys(("heartbeat", "json"), "sends no request")
     scenarios = (
         Scenario("first put", me.put("a"), rival=[other.try_work()], after=[me.put("b"), *TRAP]),
@@ -180,6 +192,23 @@ class Queues(Feature):
             before=REJECTED,
             rival=[other.requeue("a")],
             after=[other.try_work(), other.failed()],
+        ),
+        Scenario("list", me.page(), before=[*REJECTED[:3], other.put("b")]),
+        Scenario(
+            "delete",
+            me.delete("a"),
+            before=[other.put("a"), me.page()],
+            rival=[other.try_work()],
+            after=[other.count(), other.put("b")],
+            frees=True,
+        ),
+        Scenario(
+            "delete failed",
+            me.delete("a"),
+            before=REJECTED,
+            rival=[other.requeue("a"), other.try_work()],
+            after=[other.failed()],
+            frees=True,
         ),
         Scenario(
             "take",
@@ -237,6 +266,13 @@ class Queues(Feature):
             found_by="/requeue/blocking//rival",
         ),
         Bug(
+            "a job that a worker has done counts as deleted",
+            "kvorum._toolkit.listing.operations",
+            "all(event.type == Event.DELETE for event in events)",
+            "True",
+            found_by="/delete/blocking//.*rival.*",
+        ),
+        Bug(
             "a worker forgets a guess without a response",
             "kvorum._toolkit.job_queue.claiming",
             "yield from self.give_back(view)",
@@ -273,6 +309,14 @@ class Queues(Feature):
 
     async def requeue(self, text: str) -> bool:
         return await resolve(self.queue.requeue(self.ids[text]))
+
+    async def page(self) -> list[str]:
+        page = await resolve(self.queue.list(arguments=True))
+        self.ids = {item.arguments: item.id for item in page.items}
+        return sorted(self.ids)
+
+    async def delete(self, text: str) -> bool:
+        return await resolve(self.queue.delete(self.ids[text]))
 
     async def _enter(self, stack: AsyncExitStack, manager: Any) -> Any:
         enter = stack.enter_async_context if self.is_async else stack.enter_context
