@@ -12,6 +12,8 @@ import argparse
 import json
 import socket
 import struct
+import subprocess
+import sys
 import time
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
@@ -85,8 +87,8 @@ def make_task(number: int, size: int) -> Message:
     return Message("long", json.dumps({"headers": headers}).encode().ljust(800) + b"\n" * size)
 
 
-def measure_lists(db: Client, length: int) -> None:
-    tasks, jobs = db.namespace("celery/"), Queue(db, "long")
+def measure_lists(db: Client, length: int, environment: dict[str, str]) -> None:
+    tasks, jobs = db.namespace("celery/"), Queue(db, "jobs")
     publisher = Publisher(tasks)
     for size in _LARGE_SIZES:
         publisher.publish([make_task(-1, size)], is_accepted_work=False)
@@ -95,8 +97,18 @@ def measure_lists(db: Client, length: int) -> None:
         numbers = range(first, min(first + _TASKS_PER_REQUEST, length))
         publisher.publish([make_task(one, 100) for one in numbers], is_accepted_work=False)
     jobs.put_many(["job"] * length)
+    measure_command("first call, which starts the sidecar", environment)
+    measure_command("second call", environment)
+    measure_command("with --prefix", environment, "--prefix=celery/")
     measure_list("tasks", tasks, TaskOperations("long"), length + len(_LARGE_SIZES))
-    measure_list("jobs", db, JobOperations("long"), length + len(_LARGE_SIZES))
+    measure_list("jobs", db, JobOperations("jobs"), length + len(_LARGE_SIZES))
+
+
+def measure_command(title: str, environment: dict[str, str], *flags: str) -> None:
+    command = Path(sys.executable).with_name("kvorumctl"), "queues", "long", "--list", *flags
+    started_at = time.monotonic()
+    subprocess.run(command, env=environment, capture_output=True, check=True)
+    print(f"kvorumctl, {title}: {time.monotonic() - started_at:.2f} s")
 
 
 def measure_list(
@@ -134,15 +146,16 @@ def main() -> None:
         directory = Path(stack.enter_context(TemporaryDirectory()))
         if options.store == "local":
             db: Client = stack.enter_context(embed.local(directory))
-            url = stack.enter_context(run_ui(KVORUM_DIR=str(directory)))
+            environment = {"KVORUM_DIR": str(directory)}
+            url = stack.enter_context(run_ui(**environment))
             pid = find_local_member(directory)
         else:
             member = stack.enter_context(stack.enter_context(Factory()).member())
             assert member._process is not None
             db, url = stack.enter_context(Client(member.url)), member.url
-            pid = member._process.pid
+            pid, environment = member._process.pid, {"ETCDCTL_ENDPOINTS": url}
         if options.list:
-            measure_lists(db, options.list)
+            measure_lists(db, options.list, environment)
             return
         stack.enter_context(fill(db))
         measure(stack.enter_context(launch_chromium()), url, pid, options.seconds)

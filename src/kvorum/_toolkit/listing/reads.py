@@ -74,7 +74,8 @@ def read_store(store: StoreKeys, prefix: bytes, reading: Reading[T]) -> T:
 
 def _read_range(store: StoreKeys, prefix: bytes, read: Read) -> Iterator[Entry]:
     start, end = prefix + key_to_bytes(read.start), prefix + key_to_bytes(read.end)
-    keys = iter_keys(store, commonprefix([start, end]), start)  # noqa: RUF071 - keys are not paths
+    shared = commonprefix([start, end]) or b""  # noqa: RUF071 - keys are not paths
+    keys = iter_keys(store, shared, start)
     for key in islice(takewhile(lambda key: key < end, keys), read.limit):
         if pair := store.get(key):
             if not read.with_values:
