@@ -105,7 +105,7 @@ def measure_lists(db: Client, length: int, environment: dict[str, str]) -> None:
 
 
 def measure_command(title: str, environment: dict[str, str], *flags: str) -> None:
-    command = Path(sys.executable).with_name("kvorumctl"), "queues", "long", "--list", *flags
+    command = [str(Path(sys.executable).with_name("kvorumctl")), "queues", "long", "--list", *flags]
     started_at = time.monotonic()
     subprocess.run(command, env=environment, capture_output=True, check=True)
     print(f"kvorumctl, {title}: {time.monotonic() - started_at:.2f} s")
