@@ -18,6 +18,7 @@ MODULES: Final = (
     "rate_limiter",
     "queue",
     "task_queue",
+    "task_list",
     "result_backend",
     "beat_entries",
     "apscheduler",
