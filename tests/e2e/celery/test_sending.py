@@ -63,7 +63,7 @@ def test_backlog_does_not_block_the_only_slot(
         assert site.app.AsyncResult(result.get(HANG_SECONDS)).get(HANG_SECONDS) == [""] * 10
 
 
-def test_next_task_and_errback_wait_for_space(
+def test_next_task_waits_for_space_but_the_main_process_does_not(
     make_site: SiteFactory, kvorum_factory: Factory
 ) -> None:
     with kvorum_factory.member(quota_backend_bytes=QUOTA) as member:
@@ -74,14 +74,17 @@ def test_next_task_and_errback_wait_for_space(
             for name in ("errback", "next")
         )
         site.send("wait_for_file", "go", link=link)
-        site.send("wait_for_file", "never", link_error=errback, time_limit=8)
+        limited = site.send("wait_for_file", "never", link_error=errback, time_limit=8)
         wait_for(lambda: site.db.count(prefix="claims/") == 2, "both tasks to start")
         fill(site, 0.93)
         with pytest.raises(QuotaExceeded, match="accepts no more tasks"):
             site.send("touch", "refused")
         (site.machine.directory / "go").touch()
         log = site.machine.directory / "worker0.log"
-        wait_for(lambda: log.read_text().count("waiting for space") >= 2, "both to wait")
+        wait_for(lambda: "waiting for space" in log.read_text(), "the next task to wait")
+        wait_for(limited.failed, "the time limit")
+        site.app.control.revoke("other")
+        assert site.app.control.ping(timeout=HANG_SECONDS, limit=1)
         free(site)
         wait_for_file(site, "next")
         wait_for_file(site, "errback")

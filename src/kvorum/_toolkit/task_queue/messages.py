@@ -6,9 +6,11 @@ from secrets import token_hex
 from typing import Final, NamedTuple
 
 from kvorum._toolkit.large_values import is_large
+from kvorum._toolkit.last_reserve import choose_urgent_level
 from kvorum._toolkit.layouts.task_queues import BROADCASTS, SPLIT_SUFFIX
 from kvorum._toolkit.space import Level
 from kvorum._toolkit.task_queue.tickets import MAX_PRIORITY, Ticket
+from kvorum.client import Client
 
 BROADCAST_TTL: Final = 60
 """In seconds. Listeners get a broadcast from their watches, so it need not stay."""
@@ -41,10 +43,11 @@ class Broadcast(NamedTuple):
     is_control: bool = False
     """Whether it is a command to workers, or a reply."""
 
-    def choose_level(self, usual: Level) -> Level | None:
+    def choose_level(self, db: Client, usual: Level | None) -> Level | None:
         if not self.is_control:
             return usual
-        return None if len(self.body) <= _MAX_EXEMPT_BYTES else Level.RESERVE
+        size = len(self.body)
+        return None if size <= _MAX_EXEMPT_BYTES else choose_urgent_level(db, size)
 
     def make_key(self) -> str:
         if not is_large(self.body):

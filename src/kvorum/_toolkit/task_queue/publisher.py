@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
@@ -69,10 +69,15 @@ class _Call:
 
 
 class Publisher:
-    """Adds messages to queues. Only one thread may use it."""
+    """Adds messages to queues. Only one thread may use it. ``choose_level`` gets the size of
+    accepted work, and returns how full the store may be for it."""
 
-    def __init__(self, db: Client) -> None:
-        self.db = db
+    def __init__(
+        self,
+        db: Client,
+        choose_level: Callable[[Client, int], Level | None] = lambda db, size: Level.RESERVE,
+    ) -> None:
+        self.db, self._choose_level = db, choose_level
         self._fence = Fence(TICKET_FENCE, Description(Kind.TASK_QUEUES).encode())
         self._backlog = Share(BACKLOG_SHARE, plan_measurement)
         self._last_microseconds = 0
@@ -154,7 +159,8 @@ class Publisher:
         return has_succeeded
 
     def _prepare(self, call: _Call, messages: Sequence[Message | Broadcast]) -> _Transaction:
-        level = Level.RESERVE if call.is_accepted_work else Level.NEW_WORK
+        size = sum(map(_get_size, messages))
+        level = self._choose_level(self.db, size) if call.is_accepted_work else Level.NEW_WORK
         tickets, values = list[Put](), list[Staged]()
         for message in messages:
             if isinstance(message, Message):
@@ -162,7 +168,7 @@ class Publisher:
                 tickets.append(ticket.enqueue())
                 values.append(self._stage_body(ticket.body_key, message.body, level))
             else:
-                key, limit = message.make_key(), message.choose_level(level)
+                key, limit = message.make_key(), message.choose_level(self.db, level)
                 values.append(stage(self.db, key, message.body, ttl=BROADCAST_TTL, level=limit))
         conditions = [condition for value in values for condition in value.conditions]
         once = Once(
@@ -181,7 +187,7 @@ class Publisher:
         self._last_microseconds = max(time.time_ns() // 1000, self._last_microseconds + 1)
         return self._last_microseconds
 
-    def _stage_body(self, key: str, body: bytes, level: Level) -> Staged:
+    def _stage_body(self, key: str, body: bytes, level: Level | None) -> Staged:
         try:
             return stage(self.db, key, body, level=level)
         except QuotaExceeded as error:

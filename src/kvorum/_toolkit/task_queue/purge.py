@@ -6,7 +6,7 @@ from collections.abc import Iterator, Sequence
 from typing import Final
 
 from kvorum._toolkit.blocking.call_context import RecipeCallContext
-from kvorum._toolkit.layouts.task_queues import DELAYED, list_waiting_prefixes
+from kvorum._toolkit.layouts.task_queues import ASIDE, DELAYED, list_waiting_prefixes
 from kvorum._toolkit.lowlevel import Batches, Scan, convert_error, get_view
 from kvorum._toolkit.task_queue.tickets import Ticket
 from kvorum.client import Client, Delete, Entry, Error, OutcomeUnknown
@@ -15,12 +15,12 @@ _PAGE_KEYS: Final = 120
 
 
 def purge(db: Client, queue: str) -> int:
-    """Delete the messages of a queue that no consumer holds, and return their number. Any error
-    except OutcomeUnknown means that none was deleted."""
+    """Delete the messages of a queue that no consumer holds, also those that were set aside, and
+    return their number. Any error except OutcomeUnknown means that none was deleted."""
     deleted = 0
     try:
         # In the order in which tickets move, so that none slips through.
-        for prefix in (DELAYED, *list_waiting_prefixes(queue)):
+        for prefix in (ASIDE, DELAYED, *list_waiting_prefixes(queue)):
             for count in _purge_below(db, prefix, queue):
                 deleted += count
     except Error as error:
@@ -34,7 +34,7 @@ def _purge_below(db: Client, prefix: str, queue: str) -> Iterator[int]:
         entries = [one for key, one in page.found.items() if Ticket.parse(key).base_queue == queue]
         if not entries:
             start = f"{max(page.found)}\0"
-        for batch in (batches := Batches(entries, ops_per_item=3)):
+        for batch in (batches := Batches(entries, ops_per_item=4)):
             with batches.shrink_if_refused(batch):
                 yield len(batch) if _delete(db, batch, page.revision) else 0
 

@@ -18,9 +18,9 @@ from kvorum._toolkit.blocking.outages import keep_trying
 from kvorum._toolkit.large_values import Staged, ValueTooLarge
 from kvorum._toolkit.lowlevel import Batches, Scan, is_oversized, run
 from kvorum._toolkit.once import Fence, HistoryLost, Once
-from kvorum._toolkit.space import Level
 from kvorum.client import Client, CommitResult, Delete, Entry, Error, Get, Key, QuotaExceeded
 from kvorum.integrations.celery.accepted_work import is_accepted_work
+from kvorum.integrations.celery.main_process import choose_level
 from kvorum.integrations.celery.store_format import check_format
 from kvorum.integrations.celery.time_limits import outlast_time_limits
 
@@ -84,8 +84,11 @@ class Storage:
         self, key: str, value: bytes, ttl: int | None, commit: Callable[[Staged], CommitResult]
     ) -> CommitResult:
         """Prepare a value, and call `commit` to store it. Raises EncodeError if it is too large."""
-        level = Level.RESERVE if is_accepted_work() else Level.NEW_WORK
-        stage = partial(large_values.stage, self.db, key, value, ttl=ttl, level=level)
+
+        def stage() -> Staged:
+            level = choose_level(self.db, len(value))
+            return large_values.stage(self.db, key, value, ttl=ttl, level=level)
+
         try:
             while True:
                 staged = self.run(stage)

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import atexit
+import os
 from collections.abc import Callable
 from functools import partial
 from itertools import count
@@ -51,6 +53,9 @@ class Channel(PublishingChannel):
         self._tags, self._prefetch_count = map(str, count(1)), 0
         self._receiver: Receiver | None = None
         self._owns_receiver = True
+        self._pid = os.getpid()
+        self.note_revocation: Callable[[Any], None] = lambda message: None
+        """A worker replaces this. It gets each message before the consumer does."""
 
     # Subscribing
 
@@ -75,6 +80,7 @@ class Channel(PublishingChannel):
         if not watches and self._receiver is None:
             self._receiver = Receiver(self.connection)
             self._receiver.attach(self.connection, self._deliver_claimed)
+            atexit.register(self._close_at_exit)
         self._update_receiver()
 
     def basic_cancel(self, consumer_tag: str) -> None:
@@ -82,9 +88,21 @@ class Channel(PublishingChannel):
             for watch in subscription.watches:
                 self.connection.call_soon(watch.cancel)
             self._update_receiver()
+            if self._owns_receiver and not self._find_subscription(subscription.queue):
+                self._put_back_undelivered(subscription.queue)
+
+    def _put_back_undelivered(self, queue: str) -> None:
+        """The caller may never wait for a message again."""
+        claimed = self._receiver.deliveries.copy() if self._receiver else set()
+        for delivery in claimed.difference(self._unacknowledged.values()):
+            if delivery.message.ticket.base_queue == escape(queue):
+                delivery.settle(Outcome.NOT_STARTED)
 
     def basic_get(self, queue: str, no_ack: bool = False, **_: Any) -> None:
-        raise NotImplementedError("Kvorum only delivers messages to consumers")
+        raise NotImplementedError(
+            "Kvorum does not support basic_get and get_nowait: use a consumer, or"
+            " SimpleQueue.get(timeout=...). To look at waiting tasks, run `kvorumctl queues`"
+        )
 
     def _update_receiver(self) -> None:
         if self._receiver is not None:
@@ -111,7 +129,8 @@ class Channel(PublishingChannel):
         subscription = self._find_subscription(queue)
         if subscription is None or not self._matches(kind, pattern, routing_key):
             return False
-        subscription.callback(self._make_message(fields))
+        self.note_revocation(message := self._make_message(fields))
+        subscription.callback(message)
         return True
 
     def _deliver_claimed(self, delivery: Delivery, data: bytes) -> bool:
@@ -127,6 +146,7 @@ class Channel(PublishingChannel):
             delivery.settle(Outcome.DONE)
         else:
             self._unacknowledged[message.delivery_tag] = message.kvorum_delivery = delivery
+        self.note_revocation(message)
         subscription.callback(message)
         return True
 
@@ -145,6 +165,10 @@ class Channel(PublishingChannel):
     def basic_reject(self, delivery_tag: str, requeue: bool = False) -> None:
         self.settle(delivery_tag, Outcome.INTERRUPTED if requeue else Outcome.DONE)
 
+    def basic_recover(self, requeue: bool = False) -> None:
+        for delivery_tag in list(self._unacknowledged):
+            self.basic_reject(delivery_tag, requeue=True)
+
     def settle(self, delivery_tag: str, outcome: Outcome) -> None:
         """With a borrowed receiver, this also works after the channel has been closed."""
         if (delivery := self._unacknowledged.pop(delivery_tag, None)) is not None:
@@ -159,5 +183,11 @@ class Channel(PublishingChannel):
             self.basic_cancel(tag)
         receiver, self._receiver = self._receiver, None
         if receiver is not None and self._owns_receiver:
+            atexit.unregister(self._close_at_exit)
             receiver.close()
         super().close()
+
+    def _close_at_exit(self) -> None:
+        """Acknowledgments are stored in the background, and `celery migrate` closes nothing."""
+        if os.getpid() == self._pid:
+            self.close()

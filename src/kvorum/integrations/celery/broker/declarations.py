@@ -6,9 +6,12 @@ from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any, TypeVar
+from urllib.parse import unquote
+from uuid import uuid4
 
 from celery.exceptions import ImproperlyConfigured
 from celery.worker.state import maybe_shutdown
+from kombu.exceptions import ChannelError
 from kombu.transport import virtual
 from kombu.transport.base import to_rabbitmq_queue_arguments
 
@@ -71,24 +74,47 @@ class DeclaringChannel(virtual.Channel):  # type: ignore[misc]
     def __init__(self, connection: Transport, **options: Any) -> None:
         super().__init__(connection, **options)
         self._db = connection.db
+        self._is_sending = False
+        """Whether kombu is about to declare the queue of a message, and to ignore its length."""
+
+    def prepare_message(self, *arguments: Any, **options: Any) -> Any:
+        self._is_sending = True
+        return super().prepare_message(*arguments, **options)
 
     def exchange_declare(self, exchange: str = "", type: str = "direct", **options: Any) -> None:
         if (type or "direct") not in self.exchange_types:
             raise ImproperlyConfigured(f"Kvorum has no exchanges of the type {type}")
         super().exchange_declare(exchange, type, **options)
 
+    def exchange_delete(self, exchange: str, if_unused: bool = False, **_: Any) -> None:
+        """Its queues keep their messages."""
+        check_format(self._db)
+        prefix = f"{BINDINGS}{escape(exchange)}/"
+        if not if_unused:
+            run(self._db, plan_deletion, [Delete(prefix=prefix)])
+        elif self._db.count(prefix=prefix):
+            raise ChannelError(f"the exchange {exchange!r} is in use")
+        self.state.exchanges.pop(exchange, None)
+
     def queue_declare(self, queue: str = "", passive: bool = False, **options: Any) -> Any:
+        queue = queue or f"amq.gen-{uuid4()}"
+        # Counting takes longer with each waiting message, so sending must not depend on it.
+        must_count, self._is_sending = not self._is_sending, False
         if options.get("auto_delete") or options.get("exclusive"):
             self.connection.temporary.setdefault(queue, {})
+            must_count = must_count and is_task_queue(queue)
         elif unknown := (options.get("arguments") or {}).keys() - {"x-max-priority"}:
             raise ImproperlyConfigured(f"Kvorum does not support {min(unknown)} for {queue!r}")
-        return virtual.base.queue_declare_ok_t(queue, self._count(queue) if passive else 0, 0)
+        count = _wait_like_message(partial(self._count, queue)) if passive or must_count else 0
+        return virtual.base.queue_declare_ok_t(queue, count, 0)
 
     def _count(self, queue: str) -> int:
         check_format(self._db)
         return sum(self._db.count(prefix=one) for one in list_waiting_prefixes(escape(queue)))
 
     def queue_bind(self, queue: str, exchange: str = "", routing_key: str = "", **_: Any) -> None:
+        if exchange not in self.state.exchanges and {"*", "#"} & {*(routing_key or "").split(".")}:
+            raise ChannelError(f"declare the exchange {exchange!r} on this connection first")
         declared = self.state.exchanges.get(exchange, {"type": "direct", "durable": True})
         kind, bindings = declared["type"], self.connection.temporary.get(queue)
         if bindings is None or _is_stored(queue, kind, is_durable=declared["durable"]):
@@ -109,19 +135,31 @@ class DeclaringChannel(virtual.Channel):  # type: ignore[misc]
         check_format(self._db)
         run(self._db, plan_deletion, [Delete(make_binding_key(exchange, queue, routing_key or ""))])
 
+    def list_bindings(self) -> list[tuple[str, str, str]]:
+        """Return the queue, the exchange and the routing key of each stored binding."""
+        check_format(self._db)
+        names = (map(unquote, entry.key.split("/")) for entry in self._db.range(prefix=BINDINGS))
+        return [(queue, exchange, routing_key) for _, exchange, queue, routing_key in names]
+
     def queue_purge(self, queue: str, **_: Any) -> int:
         check_format(self._db)
         return purge(self._db, escape(queue))
 
-    def queue_delete(self, queue: str, if_empty: bool = False, **_: Any) -> None:
+    def queue_delete(
+        self, queue: str, if_unused: bool = False, if_empty: bool = False, **_: Any
+    ) -> int:
+        """Return the number of deleted messages. With ``if_empty``, that is always 0."""
         if self.connection.temporary.pop(queue, None):
-            return
+            return 0
+        if if_unused:
+            raise ChannelError("Kvorum cannot tell whether a queue is in use: omit if_unused")
         check_format(self._db)
-        if not (if_empty and self._count(queue)):
-            for entry in self._db.range(prefix=BINDINGS):
-                if get_bound_queue(entry.key) == escape(queue):
-                    run(self._db, plan_deletion, [Delete(entry.key)])
-            self.queue_purge(queue)
+        if if_empty and self._count(queue):
+            return 0
+        for entry in self._db.range(prefix=BINDINGS):
+            if get_bound_queue(entry.key) == escape(queue):
+                run(self._db, plan_deletion, [Delete(entry.key)])
+        return 0 if if_empty else self.queue_purge(queue)
 
     def _matches(self, kind: str, pattern: str, routing_key: str) -> bool:
         router = self.exchange_types[kind]

@@ -48,6 +48,12 @@ def find_connection_problem(connection: Any) -> str | None:
         return describe_refusal(
             "broker_user and broker_password", "write kvorum://USER:PASSWORD@HOST:PORT/ instead"
         )
+    if connection.port or connection.virtual_host not in (None, "", "/"):
+        return describe_refusal(
+            "broker_port and broker_vhost", "write kvorum://HOST:PORT/PREFIX/ instead"
+        )
+    if connection.login_method:
+        return describe_refusal("broker_login_method")
     for name, advice in _REFUSED_OPTIONS.items():
         if connection.transport_options.get(name) not in _HARMLESS_VALUES:
             return describe_refusal(f"{name} in broker_transport_options", advice)

@@ -11,7 +11,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final, TypeAlias, TypeVar
 from urllib.parse import unquote
 
-from kombu.exceptions import ChannelError, OperationalError
+from kombu.exceptions import ChannelError, DecodeError, OperationalError
 from kombu.utils import json
 
 from kvorum._toolkit.blocking.outages import keep_trying
@@ -20,6 +20,7 @@ from kvorum._toolkit.layouts.task_queues import BINDINGS, LISTENERS
 from kvorum._toolkit.lowlevel import is_oversized
 from kvorum._toolkit.once import HistoryLost
 from kvorum._toolkit.task_queue.messages import Broadcast, Message
+from kvorum._toolkit.task_queue.revocations import store_revocations
 from kvorum._toolkit.task_queue.tickets import MAX_PRIORITY
 from kvorum.client import (
     Client,
@@ -34,6 +35,7 @@ from kvorum.client import (
 )
 from kvorum.integrations.celery.accepted_work import get_running_task, is_accepted_work, is_in_task
 from kvorum.integrations.celery.broker.declarations import DeclaringChannel
+from kvorum.integrations.celery.broker.revocation_names import list_revoked_names
 from kvorum.integrations.celery.broker.routing import escape, is_fanout_for_tasks
 from kvorum.integrations.celery.store import log
 from kvorum.integrations.celery.store_format import check_format
@@ -127,12 +129,17 @@ class PublishingChannel(DeclaringChannel):
 
     def basic_publish(self, message: Any, exchange: str, routing_key: str, **_: Any) -> None:
         message["properties"]["delivery_info"].update(exchange=exchange, routing_key=routing_key)
+        # A message from another broker names an encoding that kombu has already removed.
+        message["properties"].pop("body_encoding", None)
+        self._is_sending = False
         headers, data = message["headers"], _encode(message)
         address = partial(self._address, message, data, exchange, routing_key or "")
         try:
             if _is_event(headers):
                 self._send_event(address, len(data))
             elif _is_control(headers):
+                if "ticket" not in headers:  # which a reply has
+                    self._store_revocations(message)
                 _run(partial(self._send_at_once, address), waits=is_in_task())
             else:
                 self._send_work(address)
@@ -144,6 +151,17 @@ class PublishingChannel(DeclaringChannel):
                 # Celery drops a task whose retry cannot be sent, and would leave it pending.
                 task.backend.mark_as_failure(task.request.id, problem, request=task.request)
             raise problem from None
+
+    def _store_revocations(self, command: dict[str, Any]) -> None:
+        """A command only reaches the workers that are running."""
+        try:
+            names = list_revoked_names(command)
+        except (DecodeError, ValueError) as error:
+            log.warning("If this command revokes tasks, only running workers obey it: %s", error)
+            return
+        if names:
+            _run(partial(check_format, self._db), waits=is_in_task())
+            _run(partial(store_revocations, self._db, names), waits=is_in_task())
 
     def _send_work(self, address: Callable[[], Outbox]) -> None:
         waits = is_accepted_work()

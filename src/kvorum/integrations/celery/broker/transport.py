@@ -8,7 +8,7 @@ import time
 from collections import deque
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from functools import cached_property, partial
+from functools import cached_property, lru_cache, partial
 from math import inf
 from typing import Any, Final, NoReturn
 
@@ -18,10 +18,11 @@ from kombu.transport import virtual
 from kvorum._toolkit.lowlevel import get_background, get_view, to_async
 from kvorum._toolkit.task_queue.publisher import Publisher
 from kvorum.client import AsyncClient, Client, OutcomeUnknown, Unavailable
-from kvorum.integrations.celery.accepted_work import is_in_task
+from kvorum.integrations.celery.accepted_work import is_accepted_work, is_in_task
 from kvorum.integrations.celery.broker.channel import Channel
 from kvorum.integrations.celery.broker.options import TTL_OPTION, find_connection_problem
 from kvorum.integrations.celery.conf import DEFAULT_WORKER_TTL
+from kvorum.integrations.celery.main_process import choose_level
 from kvorum.integrations.celery.store import get_broker_client
 from kvorum.integrations.celery.store_url import StoreUrl
 from kvorum.integrations.stores import UNNAMED, hide_password, is_kvorum_url
@@ -36,6 +37,12 @@ def _raise_cause(error: BaseException) -> NoReturn:
     while isinstance(error, ExceptionGroup):
         error = error.exceptions[0]
     raise error
+
+
+@lru_cache(maxsize=16)
+def _with_timeout(db: Client, seconds: float) -> Client:
+    """Connections with the same settings must have the same client, as they do without this."""
+    return db.with_options(timeout=seconds)
 
 
 class Transport(virtual.Transport):  # type: ignore[misc]
@@ -77,7 +84,9 @@ class Transport(virtual.Transport):  # type: ignore[misc]
     def db(self) -> Client:
         if problem := find_connection_problem(self.client):
             raise ImproperlyConfigured(problem)
-        return get_broker_client(self.client.hostname)
+        db = get_broker_client(self.client.hostname)
+        timeout = self.client.transport_options.get("socket_timeout")
+        return _with_timeout(db, float(timeout)) if timeout else db
 
     @cached_property
     def publisher(self) -> Publisher:
@@ -85,14 +94,22 @@ class Transport(virtual.Transport):  # type: ignore[misc]
         retries a message. Only the same publisher knows whether that has already been sent."""
         publisher: Publisher | None = getattr(self.client, "kvorum_publisher", None)
         if publisher is None or publisher.db is not self.db:
-            publisher = self.client.kvorum_publisher = Publisher(self.db)
+            publisher = self.client.kvorum_publisher = Publisher(self.db, choose_level)
         return publisher
 
     def establish_connection(self) -> Any:
         # A task's message waits for the server, and its process may not have needed one yet.
-        if not get_view(self.db).session.has_reached_server and not is_in_task():
-            self.db.revision()  # so that Celery reports a wrong address as it would for any broker
+        is_running_worker = is_accepted_work() and get_view(self.db).session.has_reached_server
+        if not (is_in_task() or is_running_worker):
+            self.heartbeat_check(self)
         return super().establish_connection()
+
+    def heartbeat_check(self, connection: Any, rate: float = 2) -> None:
+        """Raise an error unless the store responds. All of kombu's connections share a client, so
+        opening one would show nothing otherwise."""
+        options = self.client.transport_options
+        timeout = options.get("socket_connect_timeout") or self.client.connect_timeout
+        (_with_timeout(self.db, float(timeout)) if timeout else self.db).revision()
 
     def close_connection(self, connection: Any) -> None:
         super().close_connection(connection)
