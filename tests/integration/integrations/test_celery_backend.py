@@ -4,26 +4,33 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterator
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, nullcontext
 from datetime import timedelta
 from queue import SimpleQueue
 from random import Random
 from threading import Thread
+from time import monotonic
 from types import SimpleNamespace
 from typing import Any
 from uuid import uuid4
 
 import pytest
 from celery import Celery, group
-from celery.exceptions import ImproperlyConfigured
+from celery.exceptions import ImproperlyConfigured, WorkerShutdown
 from celery.exceptions import TimeoutError as ResultTimeoutError
+from celery.worker import state as worker_state
 from kombu.exceptions import EncodeError
 
 from kvorum import Client, OutcomeUnknown, QuotaExceeded, Unavailable
-from kvorum._toolkit import large_values
+from kvorum._toolkit import large_values, space
+from kvorum._toolkit.key_watch import KeyWatch
+from kvorum.client.internal import send
 from kvorum.client.operations import transactions
+from kvorum.client.rpc_methods import TIME_TO_LIVE
 from kvorum.integrations.celery import accepted_work, configure
+from kvorum.integrations.celery.backend import chords
 from kvorum.integrations.celery.store import get_shared_client
+from kvorum.pb import etcdserverpb as pb
 from kvorum.testing import Factory
 from tests.harness.free_ports import free_port
 from tests.harness.member_process import MemberProcess
@@ -87,6 +94,34 @@ def test_invalid_expiry_is_refused(value: object) -> None:
         app.backend.as_uri()
 
 
+@pytest.mark.parametrize("setting", ["result_chord_expires", "result_failure_expires"])
+def test_other_invalid_expiries_are_refused(setting: str) -> None:
+    app = Celery(set_as_current=False, backend="kvorum://127.0.0.1:1/")
+    app.conf[setting] = "soon"
+    with pytest.raises(ImproperlyConfigured, match=f"{setting} must be"):
+        app.backend.as_uri()
+
+
+@pytest.mark.realtime
+@pytest.mark.parametrize("chord", [100, 10_000, 0])
+def test_each_expiry_applies_to_its_keys(app: Celery, chord: int) -> None:
+    app.conf.update(result_expires=1000, result_failure_expires=5000, result_chord_expires=chord)
+    app.backend.apply_chord(("chord", [app.GroupResult("inner", [])]), None)
+    app.backend.set_chord_size("chord", 2)
+    finish_part(app, 0, 0)
+    app.backend.store_result("part", 0, "SUCCESS", request=SimpleNamespace(chord={"task": "a"}))
+    app.backend.mark_as_done("success", 0)
+    app.backend.mark_as_failure("failure", KeyError())
+    longer = chord and max(chord, 1000)
+    expected = {"results/success": 1000, "results/failure": 5000}
+    expected |= {"results/part": longer, "groups/chord": longer}
+    expected |= {f"chords/chord/{name}": chord for name in ("size", "done", "parts/0")}
+    db = get_shared_client(app)
+    for key, ttl in expected.items():
+        lease = send(db, TIME_TO_LIVE, pb.LeaseTimeToLiveRequest(ID=db.get(key).lease or 0))
+        assert ttl <= lease.grantedTTL <= 1.2 * ttl, key
+
+
 # --- sizes --------------------------------------------------------------------------------------
 
 
@@ -146,6 +181,62 @@ def test_too_large_state_becomes_a_small_failure(
     app.backend.store_result("a", raised.value, "FAILURE", request=request)
     with pytest.raises(EncodeError, match="too large for the store"):
         app.AsyncResult("a").get(HANG_SECONDS)
+
+
+@pytest.mark.realtime
+@pytest.mark.parametrize("compression", [None, "gzip"])
+@pytest.mark.parametrize("form", ["task", "chain", "group", "chord"])
+@pytest.mark.parametrize("is_immutable", [False, True])
+def test_oversized_chord_is_refused_early_unless_its_results_are_ignored(
+    app: Celery, monkeypatch: pytest.MonkeyPatch, compression: Any, form: str, is_immutable: bool
+) -> None:
+    monkeypatch.setattr(large_values, "MAX_VALUE_BYTES", 10_000)
+    app.conf.result_compression = compression
+    first, second = app.signature("first", immutable=is_immutable), app.signature("second")
+    callback = {
+        "task": first,
+        "chain": first | second,
+        "group": group([first.clone(), first.clone()], app=app),
+        "chord": group([first.clone(), first.clone()], app=app) | second,
+    }[form]
+    errors, reads = list[Exception](), list[Any]()
+    monkeypatch.setattr(app.backend, "chord_error_from_stack", lambda _, one: errors.append(one))
+    monkeypatch.setattr(chords, "read_whole", lambda _, entry: reads.append(entry) or entry.raw)
+    monkeypatch.setattr(chords, "_PAGE_KEYS", 2)
+    app.backend.set_chord_size("chord", 4)
+    for index in range(4):
+        part = SimpleNamespace(id=str(index), group="chord", group_index=index, chord=callback)
+        app.backend.on_chord_part_return(part, "SUCCESS", "x" * 6000)
+    assert bool(get_shared_client(app).count(prefix="bodies/")) is is_immutable
+    assert (len(reads), "32 MiB" in str(errors)) == ((4, False) if is_immutable else (2, True))
+
+
+@pytest.mark.realtime
+def test_group_receives_only_its_own_results(
+    store: MemberProcess, monkeypatch: pytest.MonkeyPatch, seed: int
+) -> None:
+    """Some results arrive between the read and the watch, so that its keys start out of step."""
+    received, poll, start = set[str](), KeyWatch.poll, KeyWatch.start
+    ids = Random(seed).sample([str(number) for number in range(30)], 30)
+    own = [id for id in ids if int(id) % 2]
+
+    def start_among_writes(watch: KeyWatch) -> None:
+        for id in ids[:15]:
+            app.backend.mark_as_done(id, id)
+        start(watch)
+        for id in ids[15:]:
+            app.backend.mark_as_done(id, id)
+
+    def record(watch: KeyWatch, seconds: float) -> Any:
+        changes = poll(watch, seconds)
+        received.update(change.key for change in changes)
+        return changes
+
+    monkeypatch.setattr(KeyWatch, "start", start_among_writes)
+    monkeypatch.setattr(KeyWatch, "poll", record)
+    with open_app(f"etcd://{store.endpoint}/{uuid4()}/?timeout=30") as app:
+        assert app.GroupResult("g", [*map(app.AsyncResult, own)]).get(HANG_SECONDS) == own
+    assert received == {f"results/{id}" for id in own}
 
 
 # --- outages and space --------------------------------------------------------------------------
@@ -211,6 +302,25 @@ def test_timeout_of_get_also_applies_in_a_worker(monkeypatch: pytest.MonkeyPatch
         pytest.raises(ResultTimeoutError),
     ):
         app.AsyncResult("a").get(0.1)
+
+
+@pytest.mark.realtime
+@pytest.mark.parametrize("share", [0.92, 0.98])
+def test_main_process_does_not_wait_for_space(
+    app: Celery, monkeypatch: pytest.MonkeyPatch, share: float
+) -> None:
+    def read_usage(view: Any, gauge: space.Gauge) -> Any:
+        gauge.update(space.Usage(int(share * 2**30), 2**30, monotonic()))
+        yield from ()
+
+    monkeypatch.setattr(space, "_read", read_usage)
+    monkeypatch.setattr(worker_state, "should_stop", 0)
+    act_as_worker(monkeypatch)
+    app.backend.mark_as_revoked("a")
+    with nullcontext() if share < 0.97 else pytest.raises(WorkerShutdown):
+        app.backend.mark_as_failure("b", TimeoutError())
+    states = [app.AsyncResult(id).state for id in "ab"]
+    assert states == (["REVOKED", "FAILURE"] if share < 0.97 else ["PENDING"] * 2)
 
 
 @pytest.mark.slow

@@ -198,8 +198,11 @@ class Results(ResultOperations):
         "mget": "get_task_meta",
         "set": "save_group",
         "delete": "forget",
+        "mark_as_revoked": "store_result",
     }
-    exempt = {"as_uri": "sends no request", "prepare_expires": "sends no request"}
+    exempt = dict.fromkeys(
+        ("as_uri", "exception_safe_to_retry", "prepare_expires"), "sends no request"
+    )
     bugs = (
         Bug(
             "a late forget deletes a newer result",

@@ -7,6 +7,7 @@ plus the version of ``extra``, which counts the keys in ``added/`` in the same w
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from functools import partial
 from math import inf
 from typing import Any, Final, NamedTuple
@@ -16,17 +17,24 @@ from celery.canvas import maybe_signature
 from celery.exceptions import ChordError
 from celery.result import GroupResult, ResultSet, allow_join_result
 from kombu.exceptions import EncodeError
+from kombu.serialization import dumps
 from kombu.utils.encoding import ensure_bytes
 
+from kvorum._toolkit import large_values
 from kvorum._toolkit.large_values import Staged, delete_parts_below
+from kvorum._toolkit.lowlevel import Scan
 from kvorum._toolkit.once import Fence, Once
 from kvorum.client import CommitResult, Delete, Entry, Get, Key, Put
 from kvorum.integrations.celery.backend.storage import Storage, read_whole
 from kvorum.integrations.celery.backend.waiting import list_unfinished
 from kvorum.integrations.celery.store import log
 
-_MIN_TTL: Final = 7 * 86_400
-"""How long the parts are kept at least, in seconds, because they must outlast the slowest one."""
+DEFAULT_TTL: Final = 7 * 86_400
+"""In seconds. It is long, because the parts must outlast the slowest one."""
+_PAGE_KEYS: Final = 16
+"""How many parts are read at once. Each can have 1.5 MB."""
+_PART_OVERHEAD_BYTES: Final = 32
+"""What a part has besides its task's ID and its result, at most."""
 _FENCE: Final = Fence("chords-fence")
 
 
@@ -57,32 +65,31 @@ class Progress(NamedTuple):
 
 
 class Chord:
-    """The keys of one chord. `result_ttl` is how long results are kept."""
+    """The keys of one chord. Each is kept for `ttl` seconds, or forever."""
 
-    def __init__(
-        self, backend: Any, storage: Storage, group_id: str, result_ttl: int | None
-    ) -> None:
+    def __init__(self, backend: Any, storage: Storage, group_id: str, ttl: int | None) -> None:
         self._backend, self._storage, self._db = backend, storage, storage.db
         self._group_id, self._prefix = group_id, f"chords/{group_id}/"
-        self._ttl = result_ttl and max(result_ttl, _MIN_TTL)
+        self._ttl = ttl
 
     def _key(self, name: str) -> Key:
         return Key(self._prefix + name)
 
-    def _increment(self, name: str) -> Put:
-        return Put(self._key(name), "", ttl=self._ttl)
+    def _increment(self, name: str, ttl: int | None) -> Put:
+        return Put(self._key(name), "", ttl=ttl)
 
     def set_size(self, size: int) -> None:
         self._storage.put(self._key("size"), b"%d" % size, self._ttl)
 
     def add(self, task_id: str) -> None:
         key = self._key(f"added/{task_id}")
+        ttl = self._ttl and max(self._ttl, DEFAULT_TTL)  # without these, it would end too early
 
         def commit(staged: Staged) -> CommitResult:
-            ops = staged.put, self._increment("extra")
+            ops = staged.put, self._increment("extra", ttl)
             return self._storage.commit(Once(_FENCE, *ops, when=[key.missing], witness=staged.put))
 
-        self._storage.write(key, b"", self._ttl, commit)
+        self._storage.write(key, b"", ttl, commit)
 
     def finish_part(self, request: Any, state: str, result: Any) -> Any:
         """Count a part. Return what Celery's error handling returns, if the chord has failed."""
@@ -91,12 +98,19 @@ class Chord:
         except EncodeError as error:
             progress = self._store_part(request, states.FAILURE, error)
         if progress.done is None or not progress.must_send_callback:
+            self._renew_size(progress.size)
             return None
         callback = maybe_signature(request.chord, app=self._backend.app)
         outcome = self._send_callback(callback, progress.done)
         # Only now, so that a last part that is interrupted before sends the callback again.
         self._storage.delete_with(progress.done, *self._list_deletes())
         return outcome
+
+    def _renew_size(self, size: Entry | None) -> None:
+        """Otherwise, a chord that outlasts a short lifetime would hang instead of failing."""
+        if size is not None and self._ttl and self._ttl < DEFAULT_TTL:
+            put = Put(size.key, size.raw, ttl=self._ttl)
+            self._storage.run(partial(self._db.commit, put, when=size))
 
     def _list_deletes(self) -> list[Delete]:
         """The whole prefix could include another chord, whose ID starts with this one's."""
@@ -120,7 +134,7 @@ class Chord:
         counters = [Get(counter) for counter in self._list_counters()]
         rereads = [*counters, Get(key)]
         prepare = partial(Once, _FENCE, otherwise=[*rereads, *staged.probes], witness=staged.put)
-        first_time = [staged.put, *staged.keep, self._increment("done"), *counters]
+        first_time = [staged.put, *staged.keep, self._increment("done", self._ttl), *counters]
         result = self._storage.commit(prepare(*first_time, when=[key.missing, *staged.conditions]))
         if result or not is_success or staged.is_lost(result):
             return result
@@ -130,27 +144,28 @@ class Chord:
 
     def _send_callback(self, callback: Any, done: Entry) -> Any:
         try:
-            if (results := self._collect_results(done)) is not None:
+            if (results := self._collect_results(done, _takes_arguments(callback))) is not None:
                 callback.delay(results)
         except Exception as error:
             log.exception("Chord %r raised: %r", self._group_id, error)
             return self._backend.chord_error_from_stack(callback, _to_chord_error(error))
         return None
 
-    def _collect_results(self, done: Entry) -> list[Any] | None:
+    def _collect_results(self, done: Entry, are_needed: bool) -> list[Any] | None:
         """Return None if a repetition of the last part was faster, or if the store was restored,
         so that the part runs again. Raises ChordError."""
-        values = self._storage.run(self._read_parts)
-        if len(values) < done.version:
+        parts = self._storage.run(partial(self._read_parts, are_needed))
+        if len(parts) < done.version:
             if not self._storage.run(partial(self._db.commit, Get(done.key), when=done)):
                 return None
-            raise ChordError("the results of some parts have expired")
-        parts = [Part(*self._backend.decode(value)) for value in values]
+            raise ChordError("the results of some parts have expired: raise result_chord_expires")
         parts.sort(key=lambda part: inf if part.group_index is None else part.group_index)
         for part in parts:
             if part.state in states.PROPAGATE_STATES:
                 cause = self._backend.exception_to_python(part.result)
                 raise ChordError(f"Dependency {part.task_id} raised {cause!r}") from cause
+        if not are_needed:
+            return []
         app = self._backend.app
         if (nested := GroupResult.restore(self._group_id, app=app)) is None:
             return [part.result for part in parts]
@@ -166,12 +181,50 @@ class Chord:
             if value is not None:
                 task._maybe_set_cache(backend.decode_result(value))
 
-    def _read_parts(self) -> list[bytes]:
-        """Return the parts in the order in which they have finished."""
-        entries = self._db.range(prefix=self._key("parts/"))
-        in_order = sorted(entries, key=lambda entry: entry.create_revision)
-        values = (read_whole(self._db, entry) for entry in in_order)
-        return [value for value in values if value is not None]
+    def _read_parts(self, needs_results: bool) -> list[Part]:
+        """Return the parts in the order in which they have finished. Raises ChordError as soon as
+        their results are too large for a message."""
+        parts, size = list[tuple[int, Part]](), 0
+        for entry in self._scan_parts():
+            if (value := read_whole(self._db, entry)) is None:
+                continue
+            part = Part(*self._backend.decode(value))
+            if needs_results:
+                size += self._measure(part, value)
+            elif part.state not in states.PROPAGATE_STATES:
+                part = part._replace(result=None)
+            if size > large_values.MAX_VALUE_BYTES:
+                raise ChordError(
+                    "the results of the chord are too large for the store: the limit is 32 MiB for"
+                    " all of them together. Save the data elsewhere, and return its name"
+                )
+            parts.append((entry.create_revision, part))
+        return [part for _, part in sorted(parts, key=lambda pair: pair[0])]
+
+    def _measure(self, part: Part, value: bytes) -> int:
+        if getattr(self._backend, "compression", None):
+            return len(dumps(part.result, self._backend.serializer)[2])
+        return len(value) - len(part.task_id) - _PART_OVERHEAD_BYTES
+
+    def _scan_parts(self) -> Iterator[Entry]:
+        start = ""
+        while True:
+            scan = Scan(self._key("parts/"), _PAGE_KEYS, start=start, with_values=True)
+            page = list(self._db.commit(scan).found.values())
+            yield from page
+            if len(page) < _PAGE_KEYS:
+                return
+            start = f"{page[-1].key}\0"
+
+
+def _takes_arguments(signature: Any) -> bool:
+    """Whether a callback gets the results. If not, they may have any size."""
+    kind = signature.get("subtask_type")
+    if kind not in ("chain", "group", "chord"):
+        return not signature.get("immutable")
+    tasks = signature["kwargs"]["header" if kind == "chord" else "tasks"]
+    tasks = [tasks] if isinstance(tasks, dict) else list(tasks)
+    return not tasks or any(map(_takes_arguments, tasks[:1] if kind == "chain" else tasks))
 
 
 def _join(result: Any, timeout: float) -> Any:

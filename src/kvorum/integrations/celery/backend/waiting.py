@@ -4,9 +4,8 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterator
-from contextlib import suppress
+from contextlib import closing, suppress
 from math import inf
-from os.path import commonprefix
 from typing import Any, Final
 
 from celery import VERSION, states
@@ -14,6 +13,7 @@ from celery.exceptions import TimeoutError as ResultTimeoutError
 from celery.result import ResultSet
 
 from kvorum._toolkit.blocking.outages import keep_trying
+from kvorum._toolkit.key_watch import KeyWatch
 from kvorum.client import Client, Compacted, OutcomeUnknown, Unavailable
 from kvorum.integrations.celery.backend.storage import read_values, read_whole
 from kvorum.integrations.celery.store_format import check_format
@@ -86,16 +86,12 @@ class Wait:
         return read_values(self._db, list(self._pending))
 
     def _watch(self, revision: int) -> Iterator[tuple[str, Meta]]:
-        prefix = commonprefix(list(self._pending))  # noqa: RUF071 - keys are not paths
-        with self._db.watch(prefix=prefix, after=revision) as changes:
+        with closing(KeyWatch(self._db, list(self._pending), after=revision)) as watch:
+            watch.start()
             while self._pending:
-                seconds = self._timer.tick()
-                try:
-                    change = changes.wait(seconds)
-                except TimeoutError:
-                    continue
-                if change.entry and change.key in self._pending:
-                    yield from self._accept(change.key, read_whole(self._db, change.entry))
+                for change in watch.poll(self._timer.tick()):
+                    if change.entry and change.key in self._pending:
+                        yield from self._accept(change.key, read_whole(self._db, change.entry))
 
     def _accept(self, key: str, value: bytes | None) -> Iterator[tuple[str, Meta]]:
         if value is not None and (meta := self._receive(value))["status"] in states.READY_STATES:
