@@ -74,7 +74,7 @@ def test_next_task_waits_for_space_but_the_main_process_does_not(
             for name in ("errback", "next")
         )
         site.send("wait_for_file", "go", link=link)
-        limited = site.send("wait_for_file", "never", link_error=errback, time_limit=8)
+        site.send("wait_for_file", "never", link_error=errback, time_limit=8)
         wait_for(lambda: site.db.count(prefix="claims/") == 2, "both tasks to start")
         fill(site, 0.93)
         with pytest.raises(QuotaExceeded, match="accepts no more tasks"):
@@ -82,7 +82,7 @@ def test_next_task_waits_for_space_but_the_main_process_does_not(
         (site.machine.directory / "go").touch()
         log = site.machine.directory / "worker0.log"
         wait_for(lambda: "waiting for space" in log.read_text(), "the next task to wait")
-        wait_for(limited.failed, "the time limit")
+        wait_for(lambda: site.db.count(prefix="queues/celery/"), "the errback to be sent")
         site.app.control.revoke("other")
         assert site.app.control.ping(timeout=HANG_SECONDS, limit=1)
         free(site)

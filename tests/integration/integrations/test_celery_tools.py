@@ -15,6 +15,7 @@ from kombu import Connection, Exchange, Queue
 from kombu.exceptions import ChannelError, OperationalError
 
 from kvorum import AsyncClient, Client, Unavailable
+from kvorum._toolkit.lowlevel import get_view
 from kvorum._toolkit.task_queue.messages import Message
 from kvorum._toolkit.task_queue.revocations import WINDOW_SECONDS, delete_ended
 from kvorum.integrations.celery import Transport
@@ -184,3 +185,9 @@ def test_revocation_lasts_as_long_as_any_message_from_its_window(app: Celery, ur
     assert asyncio.run(clean_up()) == ["needed", "new"]
     app.control.purge()
     assert asyncio.run(clean_up()) == ["new"]
+
+
+def test_socket_timeout_applies_to_one_shared_client(app: Celery) -> None:
+    first, second = (app.connection(transport_options={"socket_timeout": 77}) for _ in range(2))
+    assert first.transport.db is second.transport.db
+    assert get_view(first.transport.db).timeout == 77
