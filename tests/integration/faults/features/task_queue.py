@@ -14,6 +14,7 @@ from kombu import Connection, Exchange, Producer, Queue
 from kombu.exceptions import OperationalError
 
 from kvorum import AccessDenied, OutcomeUnknown
+from kvorum._toolkit.task_queue.revocations import store_revocations
 from kvorum.integrations.celery import Transport
 from kvorum.integrations.celery.broker.channel import Channel, get_delivery
 from tests.harness.faults import ANY, Bug, Call, Feature, Model, Scenario, me, other
@@ -253,9 +254,15 @@ class Tasks(Broker):
         "queue_bind": "bind",
         "queue_unbind": "unbind",
         "queue_delete": "delete",
+        "exchange_delete": "delete_exchange",
+        "list_bindings": "is_bound",
+        "basic_recover": "requeue",
     }
     exempt = dict.fromkeys(
-        ("basic_get", "basic_qos", "borrow_receiver", "collect_messages", "exchange_declare"),
+        (
+            *("basic_get", "basic_qos", "borrow_receiver", "collect_messages"),
+            *("exchange_declare", "prepare_message"),
+        ),
         "sends no request",
     )
     scenarios = (
@@ -461,7 +468,7 @@ class BindingModel(BrokerModel):
     def unbind(self, state: bool, call: Call) -> Iterator[tuple[bool, Any]]:
         yield False, None
 
-    delete = unbind
+    delete = delete_exchange = unbind
 
     def is_bound(self, state: bool, call: Call) -> Iterator[tuple[bool, Any]]:
         yield state, state
@@ -473,6 +480,8 @@ class Bindings(Broker):
         Scenario("bind", me.bind(), rival=[other.bind()], after=[me.unbind()]),
         Scenario("unbind", me.unbind(), [me.bind()], after=[other.bind()], frees=True),
         Scenario("delete", me.delete(), [me.bind()], after=[other.bind()], frees=True),
+        Scenario("exchange", me.delete_exchange(), [me.bind()], after=[other.bind()], frees=True),
+        Scenario("list", me.is_bound(), [other.bind()]),
     )
     finally_ = (other.is_bound(), other.unbind())
 
@@ -485,8 +494,36 @@ class Bindings(Broker):
     async def delete(self) -> None:
         self.sender.default_channel.queue_delete(QUEUE)
 
+    async def delete_exchange(self) -> None:
+        self.sender.default_channel.exchange_delete(DIRECT.name)
+
     async def is_bound(self) -> bool:
-        return bool(self.store.count(prefix="bindings/"))
+        return bool(self.sender.default_channel.list_bindings())
+
+
+# --- revocations --------------------------------------------------------------------------------
+
+
+class RevocationModel(BrokerModel):
+    initial = False
+
+    def revoke(self, state: bool, call: Call) -> Iterator[tuple[bool, Any]]:
+        yield True, None
+
+    def lift(self, state: bool, call: Call) -> Iterator[tuple[bool, Any]]:
+        yield False, state
+
+
+class Revocations(Broker):
+    model = RevocationModel()
+    scenarios = (Scenario("revoke", me.revoke(), after=[other.lift()]),)
+    finally_ = (other.lift(),)
+
+    async def revoke(self) -> None:
+        store_revocations(self.store, ["id/a", "id/b"])
+
+    async def lift(self) -> bool:
+        return bool(self.store.delete(prefix="revoked/"))
 
 
 # --- failures -----------------------------------------------------------------------------------

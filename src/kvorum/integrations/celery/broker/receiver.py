@@ -55,6 +55,7 @@ class Receiver:
         self._deliver: Callable[[Delivery, bytes], bool] | None = None
         self.deliveries: set[Delivery] = set()
         """Those that are not settled."""
+        self._queues: set[str] = set()
         self._consumer = Consumer(
             transport.async_db, transport.worker_ttl, self._receive, self._notice_loss
         )
@@ -67,6 +68,7 @@ class Receiver:
         self._transport, self._deliver = transport, deliver
 
     def subscribe(self, queues: set[str], limit: int) -> None:
+        self._queues = queues
         self._transport.call_soon(self._consumer.set_limit, limit)
         self._transport.call_soon(self._consumer.set_queues, queues)
 
@@ -91,7 +93,10 @@ class Receiver:
         assert self._deliver is not None
         delivery = Delivery(self, message)
         self.deliveries.add(delivery)
-        self._post(self._deliver, delivery, data)
+        if message.ticket.base_queue in self._queues:
+            self._post(self._deliver, delivery, data)
+        else:  # its consumer was canceled, and may never wait for a message again
+            delivery.settle(Outcome.NOT_STARTED)
 
     def _notice_loss(self) -> None:
         def report() -> bool:

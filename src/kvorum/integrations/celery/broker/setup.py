@@ -15,6 +15,7 @@ from kvorum.integrations.celery.broker.options import (
     describe_refusal,
     find_connection_problem,
 )
+from kvorum.integrations.celery.broker.revocations import install_revocations
 from kvorum.integrations.celery.broker.transport import Transport
 from kvorum.integrations.celery.broker.worker_step import install_worker_step
 from kvorum.integrations.celery.conf import get_worker_ttl, override
@@ -54,6 +55,7 @@ def prepare_worker(worker: Any) -> None:
     make_tasks_ack_late(app)
     make_exits_fail(app)
     install_worker_step(worker)
+    install_revocations(worker)
 
 
 def _find_worker_problem(worker: Any) -> str | None:
