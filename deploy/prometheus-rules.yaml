@@ -137,3 +137,23 @@ groups:
         annotations:
           summary: "No backup of {{ $labels.job }} has passed a test in the last three days"
           description: The backups may not be restorable. Run `kvorumctl backup test` to find out why.
+
+      # These two need a job that scrapes /metrics/queues. Every member reports the same queues.
+      - alert: KvorumQueueSetAside
+        expr: max by (job, kind, prefix, queue) (kvorum_queue_set_aside) > 0
+        for: 2m
+        labels: { severity: warning }
+        annotations:
+          summary: "The queue {{ $labels.queue }} has set aside {{ $value }} of its tasks or jobs"
+          description: No worker tries them again. Run `kvorumctl queues NAME --list`, fix the cause, and then use `--retry ID` or `--delete ID`.
+
+      # The workers of a Queue may poll, for example from an hourly cron job.
+      - alert: KvorumQueueUnserved
+        expr: >-
+          max by (job, kind, prefix, queue) (kvorum_queue_unserved_age_seconds{kind="celery"}) > 300
+          or max by (job, kind, prefix, queue) (kvorum_queue_unserved_age_seconds{kind="queue"}) > 4200
+        for: 2m
+        labels: { severity: warning }
+        annotations:
+          summary: "The backlog of the queue {{ $labels.queue }} has had no worker for {{ $value | humanizeDuration }}"
+          description: Run `kvorumctl queues` to see which workers have died and which queues the others serve, and start one for this queue.

@@ -34,6 +34,7 @@ interface Calls {
   "insight/events": [EventsRequest, EventsResponse];
   "insight/held": [HeldRequest, HeldResponse];
   "insight/members": [MembersRequest, MembersResponse];
+  "insight/queue-items": [QueueItemsRequest, QueueItemsResponse];
   "insight/queues": [QueuesRequest, QueuesResponse];
   "insight/rights": [RightsRequest, RightsResponse];
   "insight/space": [SpaceRequest, SpaceResponse];
@@ -610,6 +611,7 @@ interface Certificate {
 
 interface DiagnoseRequest {
   evidence?: boolean;
+  readable?: Readable;
 }
 
 interface DiagnoseResponse {
@@ -657,6 +659,7 @@ interface Evidence {
   traffic?: TrafficResponse;
   usual?: TrafficResponse;
   space?: SpaceResponse;
+  queues?: QueuesResponse;
 }
 
 interface Fact {
@@ -756,6 +759,7 @@ interface Holding {
   queue?: string;
   taken?: string;
   delayed?: string;
+  running?: string;
 }
 
 interface Integrity {
@@ -907,6 +911,35 @@ interface Queue {
   failed?: string;
   oldest_age?: number;
   problem?: string;
+  running?: string;
+  set_aside?: string;
+  workers?: string;
+  last_worker_age?: number;
+  unserved_age?: number;
+}
+
+interface QueueItem {
+  id?: string;
+  name?: string;
+  state?: string;
+  age?: number;
+  attempts?: string;
+  arguments?: string;
+}
+
+interface QueueItemsRequest {
+  kind?: "QUEUE" | "CELERY";
+  prefix?: string;
+  name?: string;
+  start?: string;
+  limit?: string;
+  arguments?: boolean;
+}
+
+interface QueueItemsResponse {
+  header?: ResponseHeader;
+  items?: (QueueItem)[];
+  next?: string;
 }
 
 interface QueuesRequest {
@@ -928,6 +961,7 @@ interface QueuesResponse {
   searching?: boolean;
   too_many?: boolean;
   leaderless?: boolean;
+  gone_workers?: string;
 }
 
 interface Readable {
@@ -1124,6 +1158,7 @@ interface Worker {
   gone?: boolean;
   slots?: string;
   holds?: (Holding)[];
+  queues_unknown?: boolean;
 }
 
 interface Writer {

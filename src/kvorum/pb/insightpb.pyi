@@ -987,16 +987,22 @@ class DiagnoseRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     EVIDENCE_FIELD_NUMBER: _builtins.int
+    READABLE_FIELD_NUMBER: _builtins.int
     evidence: _builtins.bool
     """also return what the rules were applied to, so that the client can apply its own"""
+    @_builtins.property
+    def readable(self) -> Global___Readable:
+        """decides which queues are checked"""
+
     def __init__(
         self,
         *,
         evidence: _builtins.bool = ...,
+        readable: Global___Readable | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["readable", b"readable"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["evidence", b"evidence"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["evidence", b"evidence", "readable", b"readable"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1013,6 +1019,7 @@ class Evidence(_message.Message):
     TRAFFIC_FIELD_NUMBER: _builtins.int
     USUAL_FIELD_NUMBER: _builtins.int
     SPACE_FIELD_NUMBER: _builtins.int
+    QUEUES_FIELD_NUMBER: _builtins.int
     now: _builtins.int
     revision: _builtins.int
     @_builtins.property
@@ -1025,6 +1032,10 @@ class Evidence(_message.Message):
 
     @_builtins.property
     def space(self) -> Global___SpaceResponse: ...
+    @_builtins.property
+    def queues(self) -> Global___QueuesResponse:
+        """only those that need attention, and that the caller may read"""
+
     def __init__(
         self,
         *,
@@ -1033,10 +1044,11 @@ class Evidence(_message.Message):
         traffic: Global___TrafficResponse | None = ...,
         usual: Global___TrafficResponse | None = ...,
         space: Global___SpaceResponse | None = ...,
+        queues: Global___QueuesResponse | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["space", b"space", "traffic", b"traffic", "usual", b"usual"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["queues", b"queues", "space", b"space", "traffic", b"traffic", "usual", b"usual"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["now", b"now", "revision", b"revision", "space", b"space", "traffic", b"traffic", "usual", b"usual"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["now", b"now", "queues", b"queues", "revision", b"revision", "space", b"space", "traffic", b"traffic", "usual", b"usual"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2663,10 +2675,12 @@ class QueuesResponse(_message.Message):
     SEARCHING_FIELD_NUMBER: _builtins.int
     TOO_MANY_FIELD_NUMBER: _builtins.int
     LEADERLESS_FIELD_NUMBER: _builtins.int
+    GONE_WORKERS_FIELD_NUMBER: _builtins.int
     all_queues: _builtins.int
     all_waiting: _builtins.int
     """in all of those"""
     all_workers: _builtins.int
+    """without those that are gone"""
     counted: _builtins.int
     """a large backlog is not counted again for each request"""
     limited: _builtins.bool
@@ -2677,6 +2691,7 @@ class QueuesResponse(_message.Message):
     """queues are missing, because there are too many"""
     leaderless: _builtins.bool
     """the member has no leader, so it may lack the latest changes"""
+    gone_workers: _builtins.int
     @_builtins.property
     def header(self) -> _etcdserverpb_pb2.ResponseHeader: ...
     @_builtins.property
@@ -2699,10 +2714,11 @@ class QueuesResponse(_message.Message):
         searching: _builtins.bool = ...,
         too_many: _builtins.bool = ...,
         leaderless: _builtins.bool = ...,
+        gone_workers: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["all_queues", b"all_queues", "all_waiting", b"all_waiting", "all_workers", b"all_workers", "counted", b"counted", "header", b"header", "leaderless", b"leaderless", "limited", b"limited", "queues", b"queues", "searching", b"searching", "too_many", b"too_many", "workers", b"workers"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["all_queues", b"all_queues", "all_waiting", b"all_waiting", "all_workers", b"all_workers", "counted", b"counted", "gone_workers", b"gone_workers", "header", b"header", "leaderless", b"leaderless", "limited", b"limited", "queues", b"queues", "searching", b"searching", "too_many", b"too_many", "workers", b"workers"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2734,6 +2750,11 @@ class Queue(_message.Message):
     FAILED_FIELD_NUMBER: _builtins.int
     OLDEST_AGE_FIELD_NUMBER: _builtins.int
     PROBLEM_FIELD_NUMBER: _builtins.int
+    RUNNING_FIELD_NUMBER: _builtins.int
+    SET_ASIDE_FIELD_NUMBER: _builtins.int
+    WORKERS_FIELD_NUMBER: _builtins.int
+    LAST_WORKER_AGE_FIELD_NUMBER: _builtins.int
+    UNSERVED_AGE_FIELD_NUMBER: _builtins.int
     kind: Global___Queue.Kind.ValueType
     name: _builtins.bytes
     prefix: _builtins.bytes
@@ -2750,6 +2771,16 @@ class Queue(_message.Message):
     """how long the oldest waiting one has been due; 0 if none waits"""
     problem: _builtins.str
     """why all figures are unknown"""
+    running: _builtins.int
+    """of those that are taken"""
+    set_aside: _builtins.int
+    """they stay until somebody retries or deletes them"""
+    workers: _builtins.int
+    """the live ones that serve it"""
+    last_worker_age: _builtins.float
+    """If no worker is in sight: the least time that has passed since one was."""
+    unserved_age: _builtins.float
+    """How long work has been waiting without a worker in sight; 0 if none is."""
     def __init__(
         self,
         *,
@@ -2762,31 +2793,56 @@ class Queue(_message.Message):
         failed: _builtins.int | None = ...,
         oldest_age: _builtins.float | None = ...,
         problem: _builtins.str = ...,
+        running: _builtins.int | None = ...,
+        set_aside: _builtins.int | None = ...,
+        workers: _builtins.int | None = ...,
+        last_worker_age: _builtins.float | None = ...,
+        unserved_age: _builtins.float | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_delayed", b"_delayed", "_failed", b"_failed", "_oldest_age", b"_oldest_age", "_taken", b"_taken", "_waiting", b"_waiting", "delayed", b"delayed", "failed", b"failed", "oldest_age", b"oldest_age", "taken", b"taken", "waiting", b"waiting"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_delayed", b"_delayed", "_failed", b"_failed", "_last_worker_age", b"_last_worker_age", "_oldest_age", b"_oldest_age", "_running", b"_running", "_set_aside", b"_set_aside", "_taken", b"_taken", "_unserved_age", b"_unserved_age", "_waiting", b"_waiting", "_workers", b"_workers", "delayed", b"delayed", "failed", b"failed", "last_worker_age", b"last_worker_age", "oldest_age", b"oldest_age", "running", b"running", "set_aside", b"set_aside", "taken", b"taken", "unserved_age", b"unserved_age", "waiting", b"waiting", "workers", b"workers"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_delayed", b"_delayed", "_failed", b"_failed", "_oldest_age", b"_oldest_age", "_taken", b"_taken", "_waiting", b"_waiting", "delayed", b"delayed", "failed", b"failed", "kind", b"kind", "name", b"name", "oldest_age", b"oldest_age", "prefix", b"prefix", "problem", b"problem", "taken", b"taken", "waiting", b"waiting"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_delayed", b"_delayed", "_failed", b"_failed", "_last_worker_age", b"_last_worker_age", "_oldest_age", b"_oldest_age", "_running", b"_running", "_set_aside", b"_set_aside", "_taken", b"_taken", "_unserved_age", b"_unserved_age", "_waiting", b"_waiting", "_workers", b"_workers", "delayed", b"delayed", "failed", b"failed", "kind", b"kind", "last_worker_age", b"last_worker_age", "name", b"name", "oldest_age", b"oldest_age", "prefix", b"prefix", "problem", b"problem", "running", b"running", "set_aside", b"set_aside", "taken", b"taken", "unserved_age", b"unserved_age", "waiting", b"waiting", "workers", b"workers"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__delayed: _TypeAlias = _typing.Literal["delayed"]  # noqa: Y015
     _WhichOneofArgType__delayed: _TypeAlias = _typing.Literal["_delayed", b"_delayed"]  # noqa: Y015
     _WhichOneofReturnType__failed: _TypeAlias = _typing.Literal["failed"]  # noqa: Y015
     _WhichOneofArgType__failed: _TypeAlias = _typing.Literal["_failed", b"_failed"]  # noqa: Y015
+    _WhichOneofReturnType__last_worker_age: _TypeAlias = _typing.Literal["last_worker_age"]  # noqa: Y015
+    _WhichOneofArgType__last_worker_age: _TypeAlias = _typing.Literal["_last_worker_age", b"_last_worker_age"]  # noqa: Y015
     _WhichOneofReturnType__oldest_age: _TypeAlias = _typing.Literal["oldest_age"]  # noqa: Y015
     _WhichOneofArgType__oldest_age: _TypeAlias = _typing.Literal["_oldest_age", b"_oldest_age"]  # noqa: Y015
+    _WhichOneofReturnType__running: _TypeAlias = _typing.Literal["running"]  # noqa: Y015
+    _WhichOneofArgType__running: _TypeAlias = _typing.Literal["_running", b"_running"]  # noqa: Y015
+    _WhichOneofReturnType__set_aside: _TypeAlias = _typing.Literal["set_aside"]  # noqa: Y015
+    _WhichOneofArgType__set_aside: _TypeAlias = _typing.Literal["_set_aside", b"_set_aside"]  # noqa: Y015
     _WhichOneofReturnType__taken: _TypeAlias = _typing.Literal["taken"]  # noqa: Y015
     _WhichOneofArgType__taken: _TypeAlias = _typing.Literal["_taken", b"_taken"]  # noqa: Y015
+    _WhichOneofReturnType__unserved_age: _TypeAlias = _typing.Literal["unserved_age"]  # noqa: Y015
+    _WhichOneofArgType__unserved_age: _TypeAlias = _typing.Literal["_unserved_age", b"_unserved_age"]  # noqa: Y015
     _WhichOneofReturnType__waiting: _TypeAlias = _typing.Literal["waiting"]  # noqa: Y015
     _WhichOneofArgType__waiting: _TypeAlias = _typing.Literal["_waiting", b"_waiting"]  # noqa: Y015
+    _WhichOneofReturnType__workers: _TypeAlias = _typing.Literal["workers"]  # noqa: Y015
+    _WhichOneofArgType__workers: _TypeAlias = _typing.Literal["_workers", b"_workers"]  # noqa: Y015
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__delayed) -> _WhichOneofReturnType__delayed | None: ...
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__failed) -> _WhichOneofReturnType__failed | None: ...
     @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__last_worker_age) -> _WhichOneofReturnType__last_worker_age | None: ...
+    @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__oldest_age) -> _WhichOneofReturnType__oldest_age | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__running) -> _WhichOneofReturnType__running | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__set_aside) -> _WhichOneofReturnType__set_aside | None: ...
     @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__taken) -> _WhichOneofReturnType__taken | None: ...
     @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__unserved_age) -> _WhichOneofReturnType__unserved_age | None: ...
+    @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__waiting) -> _WhichOneofReturnType__waiting | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__workers) -> _WhichOneofReturnType__workers | None: ...
 
 Global___Queue: _TypeAlias = Queue  # noqa: Y015
 
@@ -2801,6 +2857,7 @@ class Worker(_message.Message):
     GONE_FIELD_NUMBER: _builtins.int
     SLOTS_FIELD_NUMBER: _builtins.int
     HOLDS_FIELD_NUMBER: _builtins.int
+    QUEUES_UNKNOWN_FIELD_NUMBER: _builtins.int
     kind: Global___Queue.Kind.ValueType
     prefix: _builtins.bytes
     name: _builtins.str
@@ -2810,8 +2867,12 @@ class Worker(_message.Message):
     """its lease has ended, and no worker has taken over its tasks yet"""
     slots: _builtins.int
     """how many tasks it runs at once"""
+    queues_unknown: _builtins.bool
+    """it may serve other queues, too"""
     @_builtins.property
-    def holds(self) -> _containers.RepeatedCompositeFieldContainer[Global___Holding]: ...
+    def holds(self) -> _containers.RepeatedCompositeFieldContainer[Global___Holding]:
+        """also for the queues in which it is idle"""
+
     def __init__(
         self,
         *,
@@ -2822,10 +2883,11 @@ class Worker(_message.Message):
         gone: _builtins.bool = ...,
         slots: _builtins.int | None = ...,
         holds: _abc.Iterable[Global___Holding] | None = ...,
+        queues_unknown: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_slots", b"_slots", "slots", b"slots"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_slots", b"_slots", "gone", b"gone", "holds", b"holds", "kind", b"kind", "lease", b"lease", "name", b"name", "prefix", b"prefix", "slots", b"slots"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_slots", b"_slots", "gone", b"gone", "holds", b"holds", "kind", b"kind", "lease", b"lease", "name", b"name", "prefix", b"prefix", "queues_unknown", b"queues_unknown", "slots", b"slots"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__slots: _TypeAlias = _typing.Literal["slots"]  # noqa: Y015
     _WhichOneofArgType__slots: _TypeAlias = _typing.Literal["_slots", b"_slots"]  # noqa: Y015
@@ -2835,28 +2897,153 @@ Global___Worker: _TypeAlias = Worker  # noqa: Y015
 
 @_typing.final
 class Holding(_message.Message):
+    """A worker that is gone holds nothing, because its tasks count as waiting."""
+
     DESCRIPTOR: _descriptor.Descriptor
 
     QUEUE_FIELD_NUMBER: _builtins.int
     TAKEN_FIELD_NUMBER: _builtins.int
     DELAYED_FIELD_NUMBER: _builtins.int
+    RUNNING_FIELD_NUMBER: _builtins.int
     queue: _builtins.bytes
     taken: _builtins.int
     delayed: _builtins.int
+    running: _builtins.int
+    """of those that are taken"""
     def __init__(
         self,
         *,
         queue: _builtins.bytes = ...,
         taken: _builtins.int = ...,
         delayed: _builtins.int = ...,
+        running: _builtins.int | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_running", b"_running", "running", b"running"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_running", b"_running", "delayed", b"delayed", "queue", b"queue", "running", b"running", "taken", b"taken"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__running: _TypeAlias = _typing.Literal["running"]  # noqa: Y015
+    _WhichOneofArgType__running: _TypeAlias = _typing.Literal["_running", b"_running"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__running) -> _WhichOneofReturnType__running | None: ...
+
+Global___Holding: _TypeAlias = Holding  # noqa: Y015
+
+@_typing.final
+class QueueItemsRequest(_message.Message):
+    """One page of a queue's tasks or jobs. The caller needs permission to read all keys under the prefix."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    KIND_FIELD_NUMBER: _builtins.int
+    PREFIX_FIELD_NUMBER: _builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
+    START_FIELD_NUMBER: _builtins.int
+    LIMIT_FIELD_NUMBER: _builtins.int
+    ARGUMENTS_FIELD_NUMBER: _builtins.int
+    kind: Global___Queue.Kind.ValueType
+    prefix: _builtins.bytes
+    name: _builtins.bytes
+    """only needed for Celery"""
+    start: _builtins.str
+    """the field `next` of the previous page"""
+    limit: _builtins.int
+    """0 is 50, and 100 is the most"""
+    arguments: _builtins.bool
+    def __init__(
+        self,
+        *,
+        kind: Global___Queue.Kind.ValueType = ...,
+        prefix: _builtins.bytes = ...,
+        name: _builtins.bytes = ...,
+        start: _builtins.str = ...,
+        limit: _builtins.int = ...,
+        arguments: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["delayed", b"delayed", "queue", b"queue", "taken", b"taken"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["arguments", b"arguments", "kind", b"kind", "limit", b"limit", "name", b"name", "prefix", b"prefix", "start", b"start"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___Holding: _TypeAlias = Holding  # noqa: Y015
+Global___QueueItemsRequest: _TypeAlias = QueueItemsRequest  # noqa: Y015
+
+@_typing.final
+class QueueItemsResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    HEADER_FIELD_NUMBER: _builtins.int
+    ITEMS_FIELD_NUMBER: _builtins.int
+    NEXT_FIELD_NUMBER: _builtins.int
+    next: _builtins.str
+    """empty on the last page; others can have fewer items than the limit"""
+    @_builtins.property
+    def header(self) -> _etcdserverpb_pb2.ResponseHeader: ...
+    @_builtins.property
+    def items(self) -> _containers.RepeatedCompositeFieldContainer[Global___QueueItem]:
+        """those that are set aside first"""
+
+    def __init__(
+        self,
+        *,
+        header: _etcdserverpb_pb2.ResponseHeader | None = ...,
+        items: _abc.Iterable[Global___QueueItem] | None = ...,
+        next: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["header", b"header"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["header", b"header", "items", b"items", "next", b"next"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___QueueItemsResponse: _TypeAlias = QueueItemsResponse  # noqa: Y015
+
+@_typing.final
+class QueueItem(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ID_FIELD_NUMBER: _builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
+    STATE_FIELD_NUMBER: _builtins.int
+    AGE_FIELD_NUMBER: _builtins.int
+    ATTEMPTS_FIELD_NUMBER: _builtins.int
+    ARGUMENTS_FIELD_NUMBER: _builtins.int
+    id: _builtins.str
+    name: _builtins.str
+    """of a task"""
+    state: _builtins.str
+    """"waiting", "delayed", "prefetched", "running", "taken" or "set aside" """
+    age: _builtins.float
+    attempts: _builtins.int
+    arguments: _builtins.str
+    """their start, as text; only on request"""
+    def __init__(
+        self,
+        *,
+        id: _builtins.str = ...,
+        name: _builtins.str = ...,
+        state: _builtins.str = ...,
+        age: _builtins.float | None = ...,
+        attempts: _builtins.int | None = ...,
+        arguments: _builtins.str | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_age", b"_age", "_arguments", b"_arguments", "_attempts", b"_attempts", "age", b"age", "arguments", b"arguments", "attempts", b"attempts"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_age", b"_age", "_arguments", b"_arguments", "_attempts", b"_attempts", "age", b"age", "arguments", b"arguments", "attempts", b"attempts", "id", b"id", "name", b"name", "state", b"state"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__age: _TypeAlias = _typing.Literal["age"]  # noqa: Y015
+    _WhichOneofArgType__age: _TypeAlias = _typing.Literal["_age", b"_age"]  # noqa: Y015
+    _WhichOneofReturnType__arguments: _TypeAlias = _typing.Literal["arguments"]  # noqa: Y015
+    _WhichOneofArgType__arguments: _TypeAlias = _typing.Literal["_arguments", b"_arguments"]  # noqa: Y015
+    _WhichOneofReturnType__attempts: _TypeAlias = _typing.Literal["attempts"]  # noqa: Y015
+    _WhichOneofArgType__attempts: _TypeAlias = _typing.Literal["_attempts", b"_attempts"]  # noqa: Y015
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__age) -> _WhichOneofReturnType__age | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__arguments) -> _WhichOneofReturnType__arguments | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__attempts) -> _WhichOneofReturnType__attempts | None: ...
+
+Global___QueueItem: _TypeAlias = QueueItem  # noqa: Y015
 
 @_typing.final
 class RightsRequest(_message.Message):

@@ -98,6 +98,7 @@ FORBIDDEN_REQUESTS: Final[dict[str, Any]] = {
     "Insight/Writers": insightpb.WritersRequest(revisions=[2]),
     "Insight/Held": insightpb.HeldRequest(),
     "Insight/Queues": insightpb.QueuesRequest(),
+    "Insight/QueueItems": insightpb.QueueItemsRequest(prefix=SECRET_KEY, arguments=True),
     "Insight/Backups": insightpb.BackupsRequest(),
     "Insight/Rights": insightpb.RightsRequest(prefix=SECRET_KEY),
     "Insight/Traffic": insightpb.TrafficRequest(),

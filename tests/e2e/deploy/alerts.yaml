@@ -134,3 +134,25 @@ tests:
           - { labels: '{alertname="KvorumBackupUntested", job="never"}', value: 1 }
           - { labels: '{alertname="KvorumBackupUntested", job="old"}', value: 1 }
           - { labels: '{alertname="KvorumBackupLate", job="late"}', value: 1 }
+
+  - name: queues
+    interval: 1m
+    input_series:
+      - { series: 'kvorum_queue_set_aside{job="q", instance="n1", kind="celery", queue="crashing"}', values: 0x5 2x90 }
+      - { series: 'kvorum_queue_set_aside{job="q", instance="n2", kind="celery", queue="crashing"}', values: 0x5 2x90 }
+      - { series: 'kvorum_queue_set_aside{job="q", instance="n1", kind="queue", queue="mended"}', values: 1x5 0x90 }
+      - { series: 'kvorum_queue_unserved_age_seconds{job="q", kind="celery", queue="dead"}', values: 0+60x95 }
+      - { series: 'kvorum_queue_unserved_age_seconds{job="q", kind="celery", queue="deployed"}', values: 0x5 60+60x4 0x85 }
+      - { series: 'kvorum_queue_unserved_age_seconds{job="q", kind="queue", queue="hourly"}', values: 0+60x61 0+60x35 }
+      - { series: 'kvorum_queue_unserved_age_seconds{job="q", kind="queue", queue="forgotten"}', values: 0+60x95 }
+    promql_expr_test:
+      - expr: count by (alertname, queue) (ALERTS{alertstate="firing"})
+        eval_time: 10m
+        exp_samples:
+          - { labels: '{alertname="KvorumQueueSetAside", queue="crashing"}', value: 1 }
+          - { labels: '{alertname="KvorumQueueUnserved", queue="dead"}', value: 1 }
+      - expr: count by (queue) (count_over_time(ALERTS{alertname="KvorumQueueUnserved"}[90m]))
+        eval_time: 90m
+        exp_samples:
+          - { labels: '{queue="dead"}', value: 2 }
+          - { labels: '{queue="forgotten"}', value: 2 }

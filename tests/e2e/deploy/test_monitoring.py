@@ -15,6 +15,7 @@ import yaml
 
 from kvorum.common.metrics.definitions import BackupMetrics, MemberMetricGroups
 from kvorum.member.api.http.prometheus_exposition import build_process_metrics
+from kvorum.member.api.http.queue_metrics import QueueMetrics
 from tests.harness.prerequisites import require_prerequisite
 from tests.harness.user_project import ROOT
 
@@ -95,6 +96,7 @@ def exported_metrics() -> set[str]:
     names = set()
     member_registry = MemberMetricGroups(extensive=True).registry
     BackupMetrics(member_registry)
+    QueueMetrics(member_registry)
     for registry in (member_registry, build_process_metrics()):
         for family in registry:
             names.add(f"{family.name}_bucket" if family.kind == "histogram" else family.name)

@@ -19,6 +19,8 @@ from kvorum.integrations.celery.store import get_shared_client
 from kvorum.recipes import Partitions, Queue, ReadWriteLock, Semaphore
 from kvorum.testing import Member
 from tests.e2e.ui.test_ui_command import THIS_PROCESS, run_ui
+from tests.e2e.ui.user_shell import UserShell
+from tests.integration.sidecar.insight.task_keys import HOUR, TaskKeys
 
 if TYPE_CHECKING:
     from tests.e2e.ui.browser import DashboardTab
@@ -67,15 +69,65 @@ def test_backlog_and_workers_of_a_local_store(
             tab = open_tab(stack.enter_context(run_ui(KVORUM_DIR=os.fspath(tmp_path / "data"))))
             page = tab.open("#/queues")
             figures = tab.find_row("Queues", "Celery").locator("td")
-            expect(figures.filter(has_not_text="s")).to_have_text(["34", "4", "0", "1"])
+            expect(figures.filter(has_not_text="s")).to_have_text(
+                ["34", "2", "4", "0", "0", "1", "0"]
+            )
             expect(tab.find_row("Queues", "mails").locator("td").first).to_have_text("7")
             for name in "celery@one", "celery@two":
-                expect(tab.find_row("Workers", name)).to_contain_text("2 of celery")
+                expect(tab.find_row("Workers", name)).to_contain_text("celery: 2 running")
             assert "secret" not in page.content()
             tab.screenshot_and_check("queues-busy", axe)
             tab.open("#/leases")
             expect(page.get_by_text("0 held, 0 waiting")).to_be_visible()
             expect(page.get_by_role("table")).to_have_count(2)
+
+
+def test_stuck_work_is_found_and_mended(
+    open_tab: TabFactory, fresh_member: Member, tmp_path: Path, axe: str
+) -> None:
+    with Client(fresh_member.url) as db, ExitStack() as stack:
+        app, other = TaskKeys(db, "celery/", stack), TaskKeys(db, "shop/", stack)
+        app.add("billing", folder="aside", id="<i>poison</i>")
+        for _ in range(60):
+            app.add("billing", age=HOUR)
+        held = [app.add("mail", folder=None) for _ in range(8)]
+        app.start_worker("celery@one", ["mail", "reports"], claims=held, running=held[:2])
+        claims = [other.add("orders", folder=None)]
+        other.start_worker("celery@two", ["orders"], claims=claims, is_dead=True)
+        Queue(db, "mails").put_many(["a", "b"])
+        with Queue(db, "mails").take(timeout=0):
+            pass
+        tab = open_tab(fresh_member.url)
+        page = tab.open("#/")
+        expect(page.get_by_text("No worker serves the queue billing.").first).to_be_visible()
+        expect(page.get_by_text("billing has set aside 1 task.").first).to_be_visible()
+        tab.screenshot_and_check("overview-queues", axe)
+
+        tab.open("#/queues")
+        expect(tab.find_row("Workers", "celery@one")).to_contain_text("2 running, 6 prefetched")
+        expect(tab.find_row("Workers", "celery@one")).to_contain_text("reports: idle")
+        expect(tab.find_row("Workers", "celery@two")).to_contain_text("has died")
+        expect(page.get_by_text("1, and 1 dead")).to_be_visible()
+        expect(tab.find_row("Queues", "mails")).to_contain_text("seen")
+        tab.screenshot_and_check("queues-stuck", axe)
+
+        tab.find_row("Queues", "billing").get_by_role("link").click()
+        expect(tab.find_row("Tasks", "shop.bill")).to_have_count(50)
+        page.get_by_role("link", name="Next page").click()
+        expect(tab.find_row("Tasks", "shop.bill")).to_have_count(11)
+        page.get_by_role("link", name="First page").click()
+        tab.find_row("Tasks", "<i>poison</i>").get_by_role("link").click()
+        expect(page.get_by_role("link", name="Show arguments")).to_be_visible()
+        assert "secret" not in page.content()
+        page.get_by_role("link", name="Show arguments").click()
+        expect(page.get_by_text("<b>secret</b>")).to_be_visible()
+        tab.screenshot_and_check("queue-tasks", axe)
+        UserShell(tmp_path).run(page.locator("code", has_text="--delete").inner_text())
+        expect(page.get_by_text("The selected task is no longer on this page.")).to_be_visible()
+
+        page.get_by_role("link", name="All queues").click()
+        tab.find_row("Queues", "mails").get_by_role("link").click()
+        expect(tab.find_row("Jobs", "waiting")).to_have_count(1)
 
 
 def test_recipes_and_many_locks(open_tab: TabFactory, fresh_member: Member, axe: str) -> None:

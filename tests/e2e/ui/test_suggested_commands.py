@@ -8,7 +8,7 @@ import shlex
 import shutil
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
+from contextlib import ExitStack, closing
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -29,6 +29,7 @@ from tests.e2e.ui.user_shell import AWKWARD, UserShell
 from tests.harness.free_ports import free_port
 from tests.harness.polling import wait_for
 from tests.harness.simulated_hosts import SimulatedHost
+from tests.integration.sidecar.insight.task_keys import TaskKeys
 
 if TYPE_CHECKING:
     from playwright.sync_api import Page
@@ -96,6 +97,7 @@ def test_every_kind_of_command_works(
         run_key_commands(shell, suggest, db)
         run_backup_commands(shell, suggest, archive)
         run_space_commands(shell, suggest, db)
+        run_queue_commands(shell, suggest, db)
         run_diagnosis_commands(shell, suggest)
         run_member_commands(shell, suggest, db)
         run_user_commands(shell, suggest, host)
@@ -159,6 +161,25 @@ def run_space_commands(shell: UserShell, suggest: Suggestions, db: Client) -> No
     assert not db.get("a")
     for name in ("DEFRAGMENT", "DISARM_ALARMS", "PAUSE_AUTOPILOT", "RESUME_AUTOPILOT"):
         shell.run(suggest.of_finding(name))
+
+
+def run_queue_commands(shell: UserShell, suggest: Suggestions, db: Client) -> None:
+    name, prefix, id = f"-{AWKWARD}", f"{AWKWARD}/", f"-{AWKWARD}"
+    app, queue = TaskKeys(db, prefix, ExitStack()), {"name": name, "prefix": prefix}
+    app.add(quote(name, safe=""), folder="aside", id=id)
+    app.add("plain", folder="aside", id="42")
+    counted = pb.Queue(name=name.encode(), prefix=prefix.encode())
+    wait_for(lambda: "plain" in shell.run(suggest.of_finding("LIST_QUEUES")), "the queues")
+    assert "set aside" in shell.run(suggest.of_finding("list_queue_items", counted))
+    shell.run(suggest.of_page("retryQueueItem", queue, id))
+    assert "waiting" in shell.run(suggest.of_page("listQueueItems", queue))
+    shell.run(suggest.of_page("deleteQueueItem", queue, id))
+    shell.run(suggest.of_finding("RETRY_ANY_ITEM").replace("NAME --retry ID", "plain --retry 42"))
+    assert len(list(app.db.range(prefix="bodies/"))) == 1
+    assert not list(app.db.range(prefix="aside/"))
+    shell.fake_programs("celery")
+    start = suggest.of_finding("start_celery_worker", pb.Queue(name=b"plain"))
+    assert shell.run(start) == "[celery][-A][APP][worker][-Q][plain]"
 
 
 def run_diagnosis_commands(shell: UserShell, suggest: Suggestions) -> None:

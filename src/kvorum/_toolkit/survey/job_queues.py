@@ -29,6 +29,7 @@ def survey(store: StoreKeys, prefix: bytes) -> Survey:
     markers = {job: marker for job, marker in markers.items() if _get_revision(store, job)}
     retries = _count(store, keys.delayed)
     delayed = min(_count(store, keys.timers), retries)
+    failed = _count(store, keys.failed)
     queue = pb.Queue(
         kind=pb.Queue.QUEUE,
         name=prefix.removesuffix(b"/"),
@@ -36,15 +37,23 @@ def survey(store: StoreKeys, prefix: bytes) -> Survey:
         # A job that is due stays where it is until a worker looks.
         waiting=_count(store, keys.jobs) - len(markers) + retries - delayed,
         taken=len(markers),
+        running=len(markers),
         delayed=delayed,
-        failed=_count(store, keys.failed),
+        failed=failed,
+        set_aside=failed,
     )
     free = (job for job in _iter_keys(store, keys.jobs) if job not in markers)
     since = [Moment(_get_revision(store, job)) for job in islice(free, 1)]
     if retries > delayed:
         since += _iter_due_times(store, keys)
     workers = _list_workers(queue, [*markers.values()], _list_leased(store, keys.waiting))
-    return Survey([prefix], [QueueReport(queue, since)], workers)
+    if workers:
+        queue.workers = len(workers)
+        return Survey([prefix], [QueueReport(queue, since)], workers)
+    # A worker that polls has no key between its jobs, so only the last of those shows it.
+    folders = keys.taken, keys.waiting
+    served = max(store.find_last_deletion(key_to_bytes(folder.prefix)) for folder in folders)
+    return Survey([prefix], [QueueReport(queue, since, served)], [])
 
 
 def has_jobs(store: StoreKeys, prefix: bytes) -> bool:
@@ -97,6 +106,7 @@ def _list_workers(queue: pb.Queue, busy: list[KeyValue], idle: list[KeyValue]) -
             name = description.by if description else ""
             worker = workers.setdefault(name or entry.lease, _make_worker(queue, name, entry.lease))
             worker.holds[0].taken += jobs
+            worker.holds[0].running += jobs
     return list(workers.values())
 
 

@@ -30,6 +30,9 @@ class StoreKeys(Protocol):
     def list_leased(self, prefix: bytes) -> list[KeyValue]:
         """Return the keys with a prefix that have a lease, oldest first."""
 
+    def find_last_deletion(self, prefix: bytes) -> int:
+        """Return the last revision that deleted a key with a prefix, or 0 if it was compacted."""
+
 
 def iter_keys(store: StoreKeys, prefix: bytes, start: bytes = b"") -> Iterator[bytes]:
     return chain.from_iterable(store.iter_pages(prefix, start))

@@ -16,9 +16,11 @@ class Moment(NamedTuple):
 
 class QueueReport(NamedTuple):
     queue: pb.Queue
-    """Without the age, because only the members know when a revision was written."""
+    """Without the ages, because only the members know when a revision was written."""
     waiting_since: list[Moment]
     """One of these is when the oldest job began to wait."""
+    last_served: int | None = None
+    """If no worker is in sight, the last revision that shows one, or 0."""
 
 
 class Survey(NamedTuple):

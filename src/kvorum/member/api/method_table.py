@@ -265,6 +265,12 @@ _METHOD_SPECS: Final = (
         "insight/queues",
         access=MethodAccessLevel.ROLES,
     ),
+    _INSIGHT.method(
+        "QueueItems",
+        lambda s: s.insight.forward_to_sidecar,
+        "insight/queue-items",
+        access=MethodAccessLevel.ROLES,
+    ),
     _INSIGHT.method("Rights", lambda s: s.insight.forward_to_sidecar, "insight/rights"),
     _INSIGHT.method("Traffic", lambda s: s.insight.forward_to_sidecar, "insight/traffic"),
     _INSIGHT.method("Space", lambda s: s.insight.forward_to_sidecar, "insight/space"),

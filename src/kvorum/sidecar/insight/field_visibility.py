@@ -82,7 +82,7 @@ FIELD_VISIBILITY: Final[Mapping[str, _FieldVisibility]] = {
     "insightpb.DiagnoseResponse": _FieldVisibility(
         "header facts findings next checks members evidence autopilot"
     ),
-    "insightpb.Evidence": _FieldVisibility("now revision traffic usual space"),
+    "insightpb.Evidence": _FieldVisibility("now revision traffic usual space", readers="queues"),
     "insightpb.Fact": _FieldVisibility("question severity answer detail detail_severity"),
     "insightpb.Finding": _FieldVisibility(
         "rule severity fault figures since ended command on link member members column",
@@ -141,13 +141,18 @@ FIELD_VISIBILITY: Final[Mapping[str, _FieldVisibility]] = {
     "insightpb.QueuesResponse": _FieldVisibility(
         "header",
         readers="queues all_queues all_waiting workers all_workers counted limited searching"
-        " too_many leaderless",
+        " too_many leaderless gone_workers",
     ),
     "insightpb.Queue": _FieldVisibility(
-        readers="kind name prefix waiting taken delayed failed oldest_age problem"
+        readers="kind name prefix waiting taken delayed failed oldest_age problem running"
+        " set_aside workers last_worker_age unserved_age"
     ),
-    "insightpb.Worker": _FieldVisibility(readers="kind prefix name lease gone slots holds"),
-    "insightpb.Holding": _FieldVisibility(readers="queue taken delayed"),
+    "insightpb.Worker": _FieldVisibility(
+        readers="kind prefix name lease gone slots holds queues_unknown"
+    ),
+    "insightpb.Holding": _FieldVisibility(readers="queue taken delayed running"),
+    "insightpb.QueueItemsResponse": _FieldVisibility("header", readers="items next"),
+    "insightpb.QueueItem": _FieldVisibility(readers="id name state age attempts arguments"),
     "insightpb.RightsResponse": _FieldVisibility("header", root="rights users"),
     "insightpb.Right": _FieldVisibility(
         root="user reads reads_below writes writes_below roles last_seen"

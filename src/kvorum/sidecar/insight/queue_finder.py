@@ -34,6 +34,8 @@ class QueueFinder:
         self._position: bytes | None = b""
         self.is_searching = True
         """Whether it has run out of time."""
+        self.has_finished = False
+        """Whether it has ever read all keys."""
         self.has_too_many = False
 
     def list_roots(self) -> list[Root]:
@@ -54,7 +56,7 @@ class QueueFinder:
             else:
                 self._read_revisions(store)
             yield
-        self.is_searching = False
+        self.is_searching, self.has_finished = False, True
 
     def _should_start_over(self, store: StoreReader) -> bool:
         behind = store.rev - self._revision

@@ -10,7 +10,7 @@ from kvorum.pb import insightpb as pb
 class ReadableKeys:
     """The server fills in the request's field ``readable``."""
 
-    def __init__(self, request: pb.HeldRequest | pb.QueuesRequest) -> None:
+    def __init__(self, request: pb.DiagnoseRequest | pb.HeldRequest | pb.QueuesRequest) -> None:
         self.is_limited = request.HasField("readable")
         self.keys = KeyRangeSet()
         for span in request.readable.spans:

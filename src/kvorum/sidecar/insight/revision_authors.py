@@ -98,6 +98,11 @@ class RevisionAuthorTracker:
             return RevisionAuthorInfo(None, None, None)
         return RevisionAuthorInfo(self._times.get(revision), *self._authors.get(revision))
 
+    def get_time_bound(self, revision: int) -> int | None:
+        """Return a time in Unix milliseconds by which a revision had been written, also if the
+        exact one is unknown."""
+        return self._times.get_bound(revision) if revision <= self._latest_revision else None
+
     def iter_author_runs(self, first: int, last: int) -> Iterator[list[SameAuthorRevisionRun]]:
         """Yield who wrote the revisions from ``first`` to ``last``. Each list takes about a
         millisecond."""
@@ -160,6 +165,10 @@ class _RevisionTimeTable:
     def get(self, revision: int) -> int | None:
         row = bisect_right(self._revisions, revision) - 1
         return self._times[row] if row >= 0 and self._times[row] > 0 else None
+
+    def get_bound(self, revision: int) -> int | None:
+        row = max(bisect_right(self._revisions, revision) - 1, 0)
+        return abs(self._times[row]) if self._times else None
 
     def get_range(self, first: int, last: int) -> list[tuple[int, int | None]]:
         """Return the times of the revisions from ``first`` to ``last``, each with its first

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from functools import cached_property
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
 from google.protobuf.message import DecodeError, Message
 
@@ -30,6 +30,7 @@ from kvorum.sidecar.insight.traffic_recorder import TrafficRecorder
 if TYPE_CHECKING:
     from kvorum.sidecar.insight.handlers.backups import BackupProvider
     from kvorum.sidecar.insight.handlers.base import InsightHandler
+    from kvorum.sidecar.insight.handlers.queues import QueuesHandler
 
 
 class InsightService:
@@ -60,6 +61,10 @@ class InsightService:
         from kvorum.sidecar.insight.handlers.registry import HANDLER_TYPES
 
         return {handler.method: handler(self) for handler in HANDLER_TYPES}
+
+    @property
+    def queues(self) -> QueuesHandler:
+        return cast("QueuesHandler", self._handlers["Queues"])
 
     def observe(self, report: ServerActivityReport) -> None:
         """Record what the server reports."""
@@ -121,7 +126,7 @@ class InsightService:
         else:
             response = await handler.handle(request)
             redact_message(handler.access_level, response)
-        return response.SerializeToString()
+        return (await handler.add_readable_parts(request, response)).SerializeToString()
 
     async def _get_public_response(self, handler: InsightHandler, request: Message) -> Message:
         """Return the cached response that all non-root users share, so that their requests stay

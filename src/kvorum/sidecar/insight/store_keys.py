@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from itertools import chain
 from typing import Final
 
 from kvorum.common.key_ranges import prefix_range
@@ -13,6 +14,7 @@ from kvorum.member.mvcc.index.key_index import (
     live_revisions,
 )
 from kvorum.member.mvcc.index.layered_index import IndexRows
+from kvorum.member.mvcc.revision import main_revision
 from kvorum.member.mvcc.store_reader import StoreReader
 from kvorum.pb.mvccpb import KeyValue
 
@@ -56,3 +58,9 @@ class MemberStoreKeys:
             if has_lease(entry)
         )
         return sorted(filter(None, found), key=lambda entry: entry.create_revision)
+
+    def find_last_deletion(self, prefix: bytes) -> int:
+        entries = chain.from_iterable(entries for _, entries in self._iter_rows(prefix))
+        # Entries start with their revision, and sort by it.
+        newest = max(filter(is_deleted_entry, entries), default=None)
+        return 0 if newest is None else main_revision(newest)

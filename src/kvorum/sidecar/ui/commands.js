@@ -69,6 +69,13 @@ function ctl(name, args = [], flags = []) {
   return addTarget(`kvorumctl ${name} ${arrangeWords(args, flags)}`.trimEnd());
 }
 
+/** @typedef {{ name: string, prefix: string }} QueueName as `decodeKey` returns them */
+
+/** @param {QueueName} queue @param {string} flag quoted */
+function ctlQueue({ name, prefix }, flag) {
+  return ctl("queues", [quoteKey(name)], [flag, `--prefix=${quoteKey(prefix)}`]);
+}
+
 /** The time in the name keeps `mv` from moving a directory into that of an earlier restore. @param {string} path quoted */
 function moveAway(path) {
   return `mv ${path} ${path}.old-${new Date(performance.timeOrigin).toISOString().replace(/\D/g, "").slice(0, 14)}`;
@@ -129,6 +136,12 @@ export const commands = {
   /** @param {string} since */
   listEvents: (since) => ctl("events", [], ["--since", quote(since)]),
   listQueues: () => ctl("queues"),
+  /** @param {QueueName} queue */
+  listQueueItems: (queue) => ctlQueue(queue, "--list"),
+  /** @param {QueueName} queue @param {string} id */
+  retryQueueItem: (queue, id) => ctlQueue(queue, `--retry=${quote(id)}`),
+  /** @param {QueueName} queue @param {string} id */
+  deleteQueueItem: (queue, id) => ctlQueue(queue, `--delete=${quote(id)}`),
   openDashboard: () => ctl("ui"),
   /** @param {string} [member] on whose machine it runs */
   createJoinToken: (member = serverInfo.member) => addTarget("kvorumctl member token", member),

@@ -158,7 +158,7 @@ def test_tasks_count_by_what_happens_to_them_next(site: writers.Site) -> None:
     expect_queues(site, {"celery": (0, 1, 1, 0), "a/b": (3, 0, 1, 0)})
     (worker,) = count_queues(site)[1]
     assert worker.name == THIS_PROCESS
-    assert list(worker.holds) == [pb.Holding(queue=b"celery", taken=1, delayed=1)]
+    assert [(one.queue, one.taken, one.delayed) for one in worker.holds] == [(b"celery", 1, 1)]
     assert "secret" not in str(send(site.db, QUEUES, pb.QueuesRequest()))
 
 

@@ -45,6 +45,7 @@ from kvorum.sidecar.insight.rules.report_sanitizer import sanitize_member_report
 from kvorum.sidecar.insight.rules.rule_engine import (
     diagnose_cluster,
     diagnose_with_evidence,
+    extract_cluster_state,
     rerun_diagnosis,
 )
 
@@ -79,7 +80,7 @@ class MemberDiagnosis(NamedTuple):
 
     @property
     def cluster_state(self) -> ClusterState:
-        return _extract_cluster_state(self.response)
+        return extract_cluster_state(self.response)
 
     @property
     def rank(self) -> tuple[int, bool, int]:
@@ -99,19 +100,6 @@ class MemberDiagnosis(NamedTuple):
             for member in self.response.members
             if (member.silence or member.secondhand) and member.release != "etcd"
         ]
-
-
-def _extract_cluster_state(response: pb.DiagnoseResponse) -> ClusterState:
-    evidence = response.evidence
-    now = evidence.now or max((member.last_heard for member in response.members), default=0)
-    return ClusterState(
-        response.members,
-        now,
-        evidence.revision,
-        evidence.traffic if evidence.HasField("traffic") else None,
-        evidence.usual if evidence.HasField("usual") else None,
-        evidence.space if evidence.HasField("space") else None,
-    )
 
 
 class DiagnosisCollector:

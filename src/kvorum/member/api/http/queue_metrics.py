@@ -36,6 +36,9 @@ class QueueMetrics:
             "Tasks or jobs that workers are running, or that Celery's workers have prefetched.",
             *labels,
         )
+        self.running = r.gauge_family(
+            "kvorum_queue_running", "Tasks or jobs that workers are running.", *labels
+        )
         self.delayed = r.gauge_family(
             "kvorum_queue_delayed", "Tasks or jobs that wait for their ETA, or a retry.", *labels
         )
@@ -47,6 +50,19 @@ class QueueMetrics:
         self.oldest_age = r.gauge_family(
             "kvorum_queue_oldest_age_seconds",
             "How long the oldest waiting task or job has been due, or 0 if none waits.",
+            *labels,
+        )
+        self.set_aside = r.gauge_family(
+            "kvorum_queue_set_aside",
+            "Tasks or jobs that stay in the store until somebody retries or deletes them.",
+            *labels,
+        )
+        self.workers = r.gauge_family(
+            "kvorum_queue_workers", "Live workers that serve the queue, if that is known.", *labels
+        )
+        self.unserved_age = r.gauge_family(
+            "kvorum_queue_unserved_age_seconds",
+            "How long tasks or jobs have been waiting without a worker, or 0 if none are.",
             *labels,
         )
         self.complete = r.gauge(
@@ -102,6 +118,10 @@ def render_queue_metrics(response: pb.QueuesResponse) -> bytes:
         "delayed": metrics.delayed,
         "failed": metrics.failed,
         "oldest_age": metrics.oldest_age,
+        "running": metrics.running,
+        "set_aside": metrics.set_aside,
+        "workers": metrics.workers,
+        "unserved_age": metrics.unserved_age,
     }
     for queue in response.queues:
         names = (name.decode(errors="backslashreplace") for name in (queue.prefix, queue.name))

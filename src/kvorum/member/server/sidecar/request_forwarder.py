@@ -38,6 +38,7 @@ P = ParamSpec("P")
 
 _REQUIRED_READ_RANGES: Final[Mapping[str, Callable[[Any], KeyRange]]] = {
     "Tree": lambda request: prefix_range(request.prefix),
+    "QueueItems": lambda request: prefix_range(request.prefix),
     "Versions": lambda request: (request.key, b""),
 }
 """The range of keys that a user must be allowed to read, for the methods that return keys."""
@@ -66,6 +67,8 @@ class SidecarForwarder:
                 self._state.permissions.check_key_accesses(((False, *keys, NO_LEASE),), principal)
             if method in _FILTERED_METHODS:
                 self._set_readable_keys(request, principal)
+            elif method == "Diagnose":
+                self._set_readable_keys_or_none(request, principal)
             data = request.SerializeToString()
             return await self._sidecar.call(
                 to_sidecar.CLIENT_REQUEST, method, data, self._is_root(principal)
@@ -83,6 +86,13 @@ class SidecarForwarder:
             request.readable.spans.add(start=start, end=end)
         if not request.readable.spans:
             raise PermissionDenied
+
+    def _set_readable_keys_or_none(self, request: Any, principal: Principal) -> None:
+        """For a method that guests and users without a role may call, too."""
+        try:
+            self._set_readable_keys(request, principal)
+        except EtcdError:
+            request.readable.SetInParent()
 
     def _is_root(self, principal: Principal) -> bool:
         """Whether a user may see everything. Everyone may while authentication is disabled."""

@@ -78,6 +78,10 @@ class InsightHandler(ABC):
         """Return the part of the cached public response that matches a request."""
         return public_response  # type: ignore[no-any-return]
 
+    async def add_readable_parts(self, request: Any, response: Any) -> Message:
+        """Return a client's response with what depends on its roles, and so cannot be shared."""
+        return response  # type: ignore[no-any-return]
+
 
 class FanOutHandler(InsightHandler):
     """A handler that merges the responses of all members, unless the request has ``local``."""

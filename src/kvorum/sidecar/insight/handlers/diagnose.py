@@ -14,11 +14,14 @@ from kvorum.pb import insightpb as pb
 from kvorum.sidecar.insight.cached_result import CachedResult
 from kvorum.sidecar.insight.field_visibility import AccessLevel, redact_message
 from kvorum.sidecar.insight.handlers.base import InsightHandler
+from kvorum.sidecar.insight.readable_keys import ReadableKeys
 from kvorum.sidecar.insight.rules.cluster_state import ClusterState, WriteAvailability
 from kvorum.sidecar.insight.rules.resolution import is_about_removed_member, is_resolved
 from kvorum.sidecar.insight.rules.rule_engine import (
     SUPERSEDED_BY,
+    add_queue_findings,
     diagnose_with_evidence,
+    extract_cluster_state,
     get_finding_key,
     make_resolved_finding,
 )
@@ -88,6 +91,16 @@ class DiagnoseHandler(InsightHandler):
     ) -> pb.DiagnoseResponse:
         response = pb.DiagnoseResponse()
         response.CopyFrom(public_response)
+        return response
+
+    async def add_readable_parts(
+        self, request: pb.DiagnoseRequest, response: pb.DiagnoseResponse
+    ) -> pb.DiagnoseResponse:
+        cluster, readable = extract_cluster_state(response), ReadableKeys(request)
+        may_read = not readable.is_limited or bool(request.readable.spans)
+        # No worker can run without a majority, and then the diagnosis must not wait.
+        if may_read and cluster.write_availability is WriteAvailability.AVAILABLE:
+            add_queue_findings(response, await self.insight.queues.check(readable))
         if not request.evidence:
             response.ClearField("evidence")
         return response

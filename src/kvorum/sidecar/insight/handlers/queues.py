@@ -2,10 +2,14 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Sequence
 from functools import cached_property
+from math import inf
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+from kvorum.common.request_error_log import log_request_error
+from kvorum.common.supervision import BackgroundTasks, keep_running
 from kvorum.member.mvcc.store_reader import StoreReader
 from kvorum.pb import insightpb as pb
 from kvorum.sidecar.insight.cached_result import BudgetedResult
@@ -19,6 +23,7 @@ from kvorum.sidecar.insight.handlers.base import (
 from kvorum.sidecar.insight.handlers.revision_authors import fill_in_revision_authors
 from kvorum.sidecar.insight.readable_keys import ReadableKeys
 from kvorum.sidecar.insight.store_keys import MemberStoreKeys
+from kvorum.sidecar.insight.unserved_queues import UnservedQueues
 
 if TYPE_CHECKING:
     from kvorum._toolkit.survey.queue_reports import QueueReport, Survey
@@ -27,11 +32,21 @@ if TYPE_CHECKING:
 
 MAX_QUEUE_ROWS: Final = 10_000
 """More than for other responses, because the metrics need all queues at once."""
+RECENT_COUNT_SECONDS: Final = 30.0
+"""How long a diagnosis can use a count while the next one is late."""
+SHORT_WAIT_SECONDS: Final = 0.3
+LONG_WAIT_SECONDS: Final = 2.0
+"""How long a diagnosis waits for a count if it has a recent one, and if it has none."""
+SEARCH_PAUSE_SECONDS: Final = 0.5
+"""Between two parts of a search for which no request is waiting."""
 
 
 class _Count(NamedTuple):
     surveys: list[Survey]
     time: float
+
+    def select(self, readable: ReadableKeys) -> list[Survey]:
+        return [one for one in self.surveys if all(map(readable.has_prefix, one.sources))]
 
 
 class QueuesHandler(InsightHandler):
@@ -44,6 +59,12 @@ class QueuesHandler(InsightHandler):
     def __init__(self, insight: InsightService) -> None:
         super().__init__(insight)
         self._count = BudgetedResult(self.context.loop, self._take_count)
+        self._unserved = UnservedQueues(insight.authors)
+        self._tasks = BackgroundTasks(on_failure=keep_running)
+        self._check_task: asyncio.Task[None] | None = None
+        self._checked = _Count([], 0)
+        """The last count for a diagnosis."""
+        self._checked_at = -inf
 
     @cached_property
     def _finder(self) -> QueueFinder:
@@ -56,7 +77,7 @@ class QueuesHandler(InsightHandler):
         count, readable = await self._count.get(), ReadableKeys(request)
         if self._finder.is_searching:
             self._count.invalidate()
-        surveys = [one for one in count.surveys if all(map(readable.has_prefix, one.sources))]
+        surveys = count.select(readable)
         queues = [report.queue for one in surveys for report in one.queues]
         queues = [queue for queue in queues if request.search in queue.name]
         workers = [w for one in surveys for w in one.workers if _is_match(w, request.search)]
@@ -69,7 +90,8 @@ class QueuesHandler(InsightHandler):
             all_queues=len(queues),
             all_waiting=sum(queue.waiting for queue in queues),
             workers=workers[start:end],
-            all_workers=len(workers),
+            all_workers=sum(not worker.gone for worker in workers),
+            gone_workers=sum(worker.gone for worker in workers),
             counted=round(count.time * 1000),
             limited=readable.is_limited,
             searching=self._finder.is_searching,
@@ -77,11 +99,44 @@ class QueuesHandler(InsightHandler):
             leaderless=not (await self.context.fetch_status()).leader,
         )
 
+    async def check(self, readable: ReadableKeys) -> pb.QueuesResponse:
+        """Return the queues that need attention and the workers that are gone, for a diagnosis."""
+        loop, finder = self.context.loop, self._finder
+        if self._check_task is None or self._check_task.done():
+            self._check_task = self._tasks.spawn(self._count_for_diagnosis())
+        is_recent = loop.time() - self._checked_at < RECENT_COUNT_SECONDS
+        timeout = SHORT_WAIT_SECONDS if is_recent else LONG_WAIT_SECONDS
+        await asyncio.wait((self._check_task,), timeout=timeout)
+        surveys = self._checked.select(readable)
+        if loop.time() - self._checked_at > RECENT_COUNT_SECONDS + timeout:
+            return pb.QueuesResponse(searching=bool(surveys))
+        queues = (report.queue for one in surveys for report in one.queues)
+        return pb.QueuesResponse(
+            queues=[queue for queue in queues if queue.set_aside or queue.unserved_age][:MAX_ROWS],
+            workers=[worker for one in surveys for worker in one.workers if worker.gone][:MAX_ROWS],
+            searching=not finder.has_finished,
+        )
+
+    async def _count_for_diagnosis(self) -> None:
+        """Only the first search may exceed the CPU budget, because most stores have no queues."""
+        try:
+            while True:
+                self._checked = await self._count.get()
+                self._checked_at = self.context.loop.time()
+                if self._finder.has_finished:
+                    return
+                self._count.invalidate()
+                await asyncio.sleep(SEARCH_PAUSE_SECONDS)
+        except Exception as error:
+            log_request_error("diagnosis: Queues", error)
+
     async def _take_count(self) -> _Count:
         store = await self.context.files.refresh()
         now = self.context.unix_time()
         surveys = await run_in_time_slices(self._survey(store))
-        await self._add_ages([report for one in surveys for report in one.queues], now)
+        reports = [report for one in surveys for report in one.queues]
+        self._unserved.add_ages(reports, store.compact_rev, now)
+        await self._add_ages(reports, now)
         return _Count(surveys, now)
 
     def _survey(self, store: StoreReader) -> CooperativeTask[list[Survey]]:
@@ -100,7 +155,7 @@ class QueuesHandler(InsightHandler):
         writers = [pb.Writer(revision=revision) for revision in revisions - {0}]
         await fill_in_revision_authors(self.insight, writers)
         times = {0: 0.0} | {one.revision: one.time / 1000 for one in writers if one.time}
-        for queue, moments in reports:
+        for queue, moments, _ in reports:
             if not queue.problem and all(revision in times for revision, _ in moments):
                 since = [times[revision] + seconds for revision, seconds in moments]
                 queue.oldest_age = round(now - min([now, *since]), 3)

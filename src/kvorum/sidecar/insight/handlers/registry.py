@@ -16,6 +16,7 @@ from kvorum.sidecar.insight.handlers.permissions import (
     PrefixPermissionsHandler,
     UserLastSeenHandler,
 )
+from kvorum.sidecar.insight.handlers.queue_items import QueueItemsHandler
 from kvorum.sidecar.insight.handlers.queues import QueuesHandler
 from kvorum.sidecar.insight.handlers.revision_authors import RevisionAuthorsHandler
 from kvorum.sidecar.insight.handlers.space_usage import SpaceUsageHandler
@@ -32,6 +33,7 @@ HANDLER_TYPES: Final[tuple[type[InsightHandler], ...]] = (
     RevisionAuthorsHandler,
     LeasesAndLocksHandler,
     QueuesHandler,
+    QueueItemsHandler,
     PrefixPermissionsHandler,
     UserLastSeenHandler,
     BackupsHandler,

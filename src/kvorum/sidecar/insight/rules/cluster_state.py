@@ -32,8 +32,8 @@ class WriteAvailability(Enum):
 class ClusterState(NamedTuple):
     """The cluster at the Unix time ``now``, in milliseconds. ``revision`` is the store's revision.
 
-    ``traffic`` covers the last minute, and ``baseline_traffic`` the last hour. These and ``space``
-    are None if unknown.
+    ``traffic`` covers the last minute, and ``baseline_traffic`` the last hour. These, ``space`` and
+    ``queues`` are None if unknown.
     """
 
     members: Sequence[pb.MemberReport]
@@ -42,6 +42,7 @@ class ClusterState(NamedTuple):
     traffic: pb.TrafficResponse | None = None
     baseline_traffic: pb.TrafficResponse | None = None
     space: pb.SpaceResponse | None = None
+    queues: pb.QueuesResponse | None = None
 
     @property
     def responsive_members(self) -> list[pb.MemberReport]:

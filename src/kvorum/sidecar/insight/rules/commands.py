@@ -8,6 +8,7 @@ commands only appear in sentences.
 
 from __future__ import annotations
 
+import re
 from typing import Final
 
 from kvorum.common.shell_commands import format_command, format_replace_command
@@ -47,6 +48,29 @@ def set_quota(size: int) -> str:
     """``size`` is in bytes, and is rounded up."""
     unit, shift = ("GiB", 30) if size >> 30 > 1 else ("MiB", 20)
     return f"kvorumctl config set {QUOTA} {-(-size >> shift)}{unit}"
+
+
+# Queues
+
+LIST_QUEUES: Final = "kvorumctl queues"
+RETRY_ANY_ITEM: Final = "kvorumctl queues NAME --retry ID"
+
+
+def list_queue_items(queue: pb.Queue) -> str:
+    """Return the command that lists a queue's tasks, or its figures if no shell can pass its
+    name."""
+    if b"\0" in queue.name + queue.prefix:
+        return LIST_QUEUES
+    name, prefix = (part.decode(errors="surrogateescape") for part in (queue.name, queue.prefix))
+    flags = "--list", f"--prefix={prefix}"
+    words = (*flags, "--", name) if name.startswith("-") else (name, *flags)
+    return format_command("kvorumctl", "queues", *words)
+
+
+def start_celery_worker(queue: pb.Queue) -> str:
+    """This one appears in a sentence, so it only includes a plain name."""
+    name = queue.name.decode() if re.fullmatch(rb"\w[\w.:/-]{0,99}", queue.name) else "NAME"
+    return f"celery -A APP worker -Q {name}"
 
 
 # Members

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from typing import Final, NamedTuple
 
 from kvorum.pb import insightpb as pb
@@ -14,6 +14,7 @@ from kvorum.sidecar.insight.rules import (
     data_integrity,
     heavy_clients,
     member_outliers,
+    queues,
     quorum,
     quota,
     space_and_alarms,
@@ -32,6 +33,13 @@ class DiagnosticRule(NamedTuple):
     check: Callable[[ClusterState], Iterator[pb.Finding]]
     resolved_text: str
 
+
+_QUEUE_RULES: Final = (
+    DiagnosticRule("unserved", queues.check_unserved_queues, ""),
+    DiagnosticRule("set-aside", queues.check_work_set_aside, ""),
+    DiagnosticRule("queues-unchecked", queues.check_count_is_complete, ""),
+)
+"""Each user sees other queues, so a member keeps no history of these findings."""
 
 RULES: Final = (
     DiagnosticRule("no-majority", quorum.check_quorum_lost, "Writes work again."),
@@ -151,6 +159,7 @@ RULES: Final = (
         member_outliers.check_uncompiled_members,
         "All responding members are compiled.",
     ),
+    *_QUEUE_RULES,
     DiagnosticRule("growing", space_and_alarms.forecast_database_full, ""),
     DiagnosticRule("certificate-later", certificate_expiry.forecast_certificate_expiry, ""),
 )
@@ -170,15 +179,11 @@ SUPERSEDED_BY: Final = {
 
 def diagnose_cluster(cluster: ClusterState) -> pb.DiagnoseResponse:
     """Apply all rules to the cluster state."""
-    findings = []
-    for rule in RULES:
-        for finding in rule.check(cluster):
-            finding.rule = rule.name
-            findings.append(finding)
+    findings = list(_apply_rules(RULES, cluster))
     findings = connectivity.drop_findings_caused_by_clock_skew(findings, cluster)
     findings = _drop_repeated_autopilot_advice(findings, cluster)
     add_exit_reasons_to_findings(findings, cluster.members)
-    findings.sort(key=lambda finding: (finding.severity == pb.NOTE, -finding.severity))
+    findings.sort(key=_get_severity_sort_key)
     return pb.DiagnoseResponse(
         facts=build_health_summary(cluster),
         findings=[finding for finding in findings if finding.severity != pb.LATER],
@@ -190,6 +195,20 @@ def diagnose_cluster(cluster: ClusterState) -> pb.DiagnoseResponse:
         members=cluster.members,
         autopilot=autopilot.describe_status(cluster),
     )
+
+
+def _apply_rules(rules: Iterable[DiagnosticRule], cluster: ClusterState) -> Iterator[pb.Finding]:
+    for rule in rules:
+        for finding in rule.check(cluster):
+            finding.rule = rule.name
+            yield finding
+
+
+def add_queue_findings(diagnosis: pb.DiagnoseResponse, evidence: pb.QueuesResponse) -> None:
+    """Add the findings about queues to a diagnosis that was made without them."""
+    diagnosis.evidence.queues.CopyFrom(evidence)
+    diagnosis.findings.extend(_apply_rules(_QUEUE_RULES, extract_cluster_state(diagnosis)))
+    diagnosis.findings.sort(key=_get_severity_sort_key)
 
 
 def _drop_repeated_autopilot_advice(
@@ -205,11 +224,27 @@ def _drop_repeated_autopilot_advice(
 def diagnose_with_evidence(cluster: ClusterState) -> pb.DiagnoseResponse:
     """Return a diagnosis that includes the full cluster state, so that the rules can be rerun."""
     response = diagnose_cluster(cluster)
-    _, now, revision, traffic, baseline, space = cluster
-    response.evidence.CopyFrom(
-        pb.Evidence(now=now, revision=revision, traffic=traffic, usual=baseline, space=space)
+    _, now, revision, traffic, usual, space, counted = cluster
+    evidence = pb.Evidence(
+        now=now, revision=revision, traffic=traffic, usual=usual, space=space, queues=counted
     )
+    response.evidence.CopyFrom(evidence)
     return response
+
+
+def extract_cluster_state(response: pb.DiagnoseResponse) -> ClusterState:
+    """Return the state from which `diagnose_with_evidence` has made a diagnosis."""
+    evidence = response.evidence
+    now = evidence.now or max((member.last_heard for member in response.members), default=0)
+    return ClusterState(
+        response.members,
+        now,
+        evidence.revision,
+        evidence.traffic if evidence.HasField("traffic") else None,
+        evidence.usual if evidence.HasField("usual") else None,
+        evidence.space if evidence.HasField("space") else None,
+        evidence.queues if evidence.HasField("queues") else None,
+    )
 
 
 def rerun_diagnosis(earlier: pb.DiagnoseResponse, cluster: ClusterState) -> pb.DiagnoseResponse:
@@ -271,6 +306,11 @@ def make_resolved_finding(finding: pb.Finding, now: int) -> pb.Finding:
         address=finding.address,
         prefix=finding.prefix,
     )
+
+
+def _get_severity_sort_key(finding: pb.Finding) -> tuple[bool, bool, int]:
+    """Put the worst first, and those that have been resolved last."""
+    return finding.HasField("ended"), finding.severity == pb.NOTE, -finding.severity
 
 
 def _get_date_sort_key(finding: pb.Finding) -> float:

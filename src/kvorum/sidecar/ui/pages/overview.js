@@ -93,7 +93,7 @@ function FindingList() {
     more=${more > 0 && html`<a href=${buildUrlWithParams({ findings: "all" })}>${more} more</a>`}
   >
     <ul class="findings">
-      ${visible.map((item) => html`<${FindingRow} key=${`${item.rule} ${item.member} ${item.user}`} finding=${item} />`)}
+      ${visible.map((item) => html`<${FindingRow} key=${`${item.rule} ${item.member} ${item.user} ${item.command}`} finding=${item} />`)}
       ${isAllClear &&
       html`<li class="three">
         <p class="both"><${SeverityIcon} severity="SOUND" /><span><b>No problems found.</b> ${checks} checks passed.</span><span class="quiet when">at ${formatHourMinute(at)}</span></p>

@@ -4,20 +4,27 @@ import { useQuery } from "../queries.js";
 import { commands } from "../commands.js";
 import { Command, html } from "../components.js";
 import { DataState, Unknown } from "../data_state.js";
+import { route } from "../route.js";
 import { Table } from "../table.js";
-import { decodeKey, formatAge, formatCount } from "../format.js";
+import { decodeKey, formatAge, formatCount, toNumber } from "../format.js";
 import { CountNotes, ListSearch, LongList, UNKNOWN, formatLeaseId, formatProcess, getSelection } from "./long_lists.js";
+import { QueueItems, buildQueueUrl } from "./queue_items.js";
 
 /** Maximum number of queues to name in a worker's row. */
 const MAX_QUEUES_PER_ROW = 5;
 
 export function Page() {
+  return route.value.params["kind"] ? html`<${QueueItems} />` : html`<${QueueLists} />`;
+}
+
+function QueueLists() {
   const selection = getSelection(["queues", "workers"]);
   const state = useQuery("insight/queues", selection.request, 5);
   const { response } = state;
   const queues = response && (response.queues ?? []);
   const workers = response && (response.workers ?? []);
   const note = response && `${formatCount(response.all_queues ?? 0)}, with ${formatCount(response.all_waiting ?? 0)} waiting`;
+  const [alive, gone] = [toNumber(response?.all_workers), toNumber(response?.gone_workers)];
   return html`<${ListSearch} label="Search queues and workers" selection=${selection} />
     <${DataState} state=${state}>
       <${CountNotes} state=${state} />
@@ -30,10 +37,10 @@ export function Page() {
       <${LongList}
         name="workers"
         title="Workers"
-        note=${response && formatCount(response.all_workers ?? 0)}
+        note=${response && `${formatCount(alive)}${gone ? `, and ${formatCount(gone)} dead` : ""}`}
         selection=${selection}
         rows=${workers}
-        total=${response?.all_workers}
+        total=${String(alive + gone)}
       >
         <${WorkerTable} workers=${workers} />
       <//>
@@ -46,8 +53,12 @@ function Explanation({ queues }) {
   if (queues?.length === 0) {
     return html`<p class="refused">A queue of Celery or of the recipe Queue is listed once a process with this release of Kvorum has used it.</p>`;
   }
-  if (!queues?.some(({ kind }) => kind === "CELERY")) return null;
-  return html`<p class="refused">Celery's taken tasks are running or prefetched, and its failed ones are those of the last day.</p>`;
+  const notes = [
+    queues?.some(({ kind }) => kind === "CELERY") && "Celery's failed tasks are those of the last day.",
+    queues?.some(({ kind, workers, problem }) => kind !== "CELERY" && !workers && !problem) &&
+      "A worker that polls a Queue is only seen while it has a job.",
+  ].filter(Boolean);
+  return notes.length > 0 && html`<p class="refused">${notes.join(" ")}</p>`;
 }
 
 /** Several Celery applications can share a store, each with its own prefix. @param {pb.Queue | pb.Worker} row */
@@ -67,7 +78,19 @@ function formatOldest({ oldest_age: age, waiting }) {
   return waiting === "0" ? html`<span class="quiet">none</span>` : formatAge(age);
 }
 
-/** The kind has no column, so that all figures fit on a phone. @param {pb.Queue} queue */
+/** @param {pb.Queue} queue */
+function formatPrefetched({ kind, taken, running }) {
+  if (kind !== "CELERY") return undefined;
+  return running === undefined ? UNKNOWN : formatCount(toNumber(taken) - toNumber(running));
+}
+
+/** @param {pb.Queue} queue */
+function formatWorkerCount({ workers, last_worker_age: age }) {
+  if (workers === "0") return "none";
+  return workers === undefined && age !== undefined ? `seen ${formatAge(age)} ago` : formatFigure(workers);
+}
+
+/** The kind has no column, so that more figures fit on a phone. @param {pb.Queue} queue */
 function formatQueue(queue) {
   return html`<span class="key">${decodeKey(queue.name)}</span> <span class="quiet">${formatKind(queue)}</span>`;
 }
@@ -78,10 +101,14 @@ function QueueTable({ queues }) {
   const columns = [
     { header: "Queue", width: 200, cell: formatQueue },
     { header: "Waiting", width: 70, isNumeric: true, cell: ({ waiting }) => formatFigure(waiting) },
-    { header: "Oldest", width: 70, isNumeric: true, cell: formatOldest },
-    { header: "Taken", width: 70, isNumeric: true, cell: ({ taken }) => formatFigure(taken) },
-    { header: "Delayed", width: 70, isNumeric: true, cell: ({ delayed }) => formatFigure(delayed) },
-    { header: "Failed", width: 70, isNumeric: true, cell: ({ failed }) => formatFigure(failed) },
+    { header: "Oldest", width: 70, isNumeric: true, isWideOnly: true, cell: formatOldest },
+    { header: "Workers", width: 70, isNumeric: true, cell: formatWorkerCount },
+    { header: "Running", width: 70, isNumeric: true, cell: ({ running }) => formatFigure(running) },
+    { header: "Prefetched", width: 70, isNumeric: true, isWideOnly: true, cell: formatPrefetched },
+    { header: "Delayed", width: 70, isNumeric: true, isWideOnly: true, cell: ({ delayed }) => formatFigure(delayed) },
+    // The jobs that have failed are those that are set aside.
+    { header: "Failed", width: 70, isNumeric: true, isWideOnly: true, cell: ({ kind, failed }) => (kind === "CELERY" ? formatFigure(failed) : undefined) },
+    { header: "Set aside", width: 70, isNumeric: true, cell: ({ set_aside: count }) => formatFigure(count) },
   ];
   return html`<${Table}
     label="Queues"
@@ -89,24 +116,35 @@ function QueueTable({ queues }) {
     rows=${queues}
     empty="No queues were found."
     id=${(/** @type {pb.Queue} */ { kind, prefix, name }) => `${kind} ${prefix} ${name}`}
+    to=${(/** @type {pb.Queue} */ queue) => (queue.problem ? undefined : buildQueueUrl(queue))}
     mergedCell=${(/** @type {pb.Queue} */ { problem }) => problem && `It cannot be counted: ${problem}.`}
   />`;
 }
 
 /** @param {pb.Worker} worker */
 function formatWorker({ name, lease, gone }) {
-  if (gone) return html`<span class="long">lease ${formatLeaseId(lease)}</span> <span class="quiet">has ended; its tasks wait for another worker</span>`;
-  return formatProcess(name) || html`<span class="long">lease ${formatLeaseId(lease)}</span> <span class="quiet">name unknown</span>`;
+  const label = formatProcess(name) || `lease ${formatLeaseId(lease)}`;
+  const note = gone ? "has died; its tasks count as waiting" : !name && "name unknown";
+  return html`<span class="long">${label}</span> ${note && html`<span class="quiet">${note}</span>`}`;
+}
+
+/** @param {pb.Holding} holding */
+function formatHolding({ taken, running, delayed }) {
+  const others = toNumber(taken) - toNumber(running);
+  const counts = { running: toNumber(running), [running === undefined ? "taken" : "prefetched"]: others, delayed: toNumber(delayed) };
+  const parts = Object.entries(counts).flatMap(([state, count]) => (count ? `${formatCount(count)} ${state}` : []));
+  return parts.join(", ") || "idle";
 }
 
 /** @param {pb.Worker} worker */
-function formatHoldings({ holds = [] }) {
-  if (!holds.length) return html`<span class="quiet">nothing</span>`;
-  const named = holds.slice(0, MAX_QUEUES_PER_ROW).map(({ queue, taken = "0", delayed }, index) => {
-    const counts = `${formatCount(taken)}${delayed ? ` and ${formatCount(delayed)} delayed` : ""}`;
-    return html`${index > 0 && ", "}${counts} of <span class="key">${decodeKey(queue)}</span>`;
-  });
-  return [named, holds.length > MAX_QUEUES_PER_ROW && `, and tasks of ${formatCount(holds.length - MAX_QUEUES_PER_ROW)} more`];
+function formatHoldings({ holds = [], gone, queues_unknown: isUnknown }) {
+  const busyFirst = [...holds].sort((one, other) => toNumber(other.taken) - toNumber(one.taken));
+  const named = busyFirst
+    .slice(0, MAX_QUEUES_PER_ROW)
+    .map((holding) => html`<div><span class="key">${decodeKey(holding.queue)}</span>${!gone && `: ${formatHolding(holding)}`}</div>`);
+  const more = holds.length > MAX_QUEUES_PER_ROW && html`<div>and ${formatCount(holds.length - MAX_QUEUES_PER_ROW)} more</div>`;
+  if (!holds.length) return isUnknown || gone ? UNKNOWN : html`<span class="quiet">none</span>`;
+  return [named, more, isUnknown && html`<div class="quiet">others unknown</div>`];
 }
 
 /** @param {{ workers?: pb.Worker[] }} props */
@@ -114,7 +152,7 @@ function WorkerTable({ workers }) {
   /** @type {import("../table.js").Column<pb.Worker>[]} */
   const columns = [
     { header: "Worker", width: 200, cell: formatWorker },
-    { header: "Holds", width: 210, cell: formatHoldings },
+    { header: "Queues", width: 210, cell: formatHoldings },
     { header: "Kind", width: 70, isWideOnly: true, cell: formatKind },
     { header: "Runs at once", width: 70, isNumeric: true, cell: ({ slots }) => formatFigure(slots) },
   ];
