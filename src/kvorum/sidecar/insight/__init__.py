@@ -19,5 +19,6 @@ estimated. Requests and backups are outside the budget.
 The recipes interpret their own keys (`kvorum._toolkit.survey`). Queues are found by their
 descriptions, and locks through their leases. All users share one count, and get the previous count
 with its time once its CPU share is used up. The server writes the caller's readable ranges into the
-request, and the handler filters the rows by them.
+request, and the handler filters the rows by them. A diagnosis gets its findings about queues in the
+same way, after the part that users share.
 """

@@ -199,6 +199,13 @@ def test_deployments_and_cron_jobs_cause_no_warning(
     assert compute_exit_code(diagnosis) == (pb.WARNING in severities)
 
 
+def test_dead_worker_is_named_at_once() -> None:
+    dead = pb.Worker(name="celery@web", gone=True, holds=[pb.Holding(queue=b"q")])
+    queues = [pb.Queue(kind="CELERY", name=one, waiting=1, unserved_age=1) for one in (b"q", b"r")]
+    (finding,) = diagnose_members(queues=pb.QueuesResponse(queues=queues, workers=[dead])).findings
+    assert (finding.severity, "celery@web has died" in finding.figures) == (pb.NOTE, True)
+
+
 def test_findings_are_few_and_names_stay_text() -> None:
     name = b"-`reboot`\xff"
     queue = pb.Queue(kind="CELERY", name=name, waiting=1, set_aside=1, unserved_age=HOUR)

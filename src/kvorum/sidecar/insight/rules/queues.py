@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from math import inf
 from typing import Final
 
 from kvorum.pb import insightpb as pb
@@ -12,7 +13,7 @@ from kvorum.sidecar.insight.rules.formatting import format_age, format_prefix, j
 
 UNSERVED_TASKS_SECONDS: Final = (60, 300)
 """How long a backlog can be without a worker before a note, and before a warning. A deployment may
-stop all workers for a few minutes."""
+stop all workers for a few minutes. If a worker has died, the note does not wait."""
 UNSERVED_JOBS_SECONDS: Final = (300, 4200)
 """The same for a `Queue`, whose workers may poll, for example from an hourly cron job."""
 MAX_NAMED: Final = 3
@@ -24,9 +25,11 @@ _LINK: Final = "#/queues"
 def check_unserved_queues(cluster: ClusterState) -> Iterator[pb.Finding]:
     """Report backlogs that no worker serves."""
     count = cluster.queues or pb.QueuesResponse()
-    queues = [queue for queue in count.queues if _rate_unserved(queue) != pb.SOUND]
-    queues.sort(key=lambda queue: (_rate_unserved(queue) != pb.WARNING, -queue.waiting))
-    for queue in queues[:MAX_NAMED]:
+    died = {(one.prefix, holding.queue) for one in count.workers for holding in one.holds}
+    rated = [(one, _rate_unserved(one, (one.prefix, one.name) in died)) for one in count.queues]
+    rated = [(queue, severity) for queue, severity in rated if severity != pb.SOUND]
+    rated.sort(key=lambda pair: (pair[1] != pb.WARNING, -pair[0].waiting))
+    for queue, severity in rated[:MAX_NAMED]:
         waiting, age = _format_count(queue, queue.waiting), format_age(queue.unserved_age)
         if queue.kind == pb.Queue.CELERY:
             fault = f"No worker serves the queue {_format_name(queue.name)}."
@@ -40,9 +43,9 @@ def check_unserved_queues(cluster: ClusterState) -> Iterator[pb.Finding]:
                 f"No worker has taken a job from the queue {_format_name(queue.name)} for {age}."
             )
             figures = f"It has {waiting} waiting. Check that its workers are running."
-        yield _make_finding(queue, _rate_unserved(queue), fault, figures)
-    if others := queues[MAX_NAMED:]:
-        yield _summarize(others, _rate_unserved(others[0]), "a backlog without a worker")
+        yield _make_finding(queue, severity, fault, figures)
+    if others := rated[MAX_NAMED:]:
+        yield _summarize(len(others), others[0][1], "a backlog without a worker")
 
 
 def check_work_set_aside(cluster: ClusterState) -> Iterator[pb.Finding]:
@@ -59,7 +62,7 @@ def check_work_set_aside(cluster: ClusterState) -> Iterator[pb.Finding]:
         advice = f"Fix the cause, and run `{commands.RETRY_ANY_ITEM}`, or use --delete instead."
         yield _make_finding(queue, pb.WARNING, fault, f"{cause} {advice}")
     if others := queues[MAX_NAMED:]:
-        yield _summarize(others, pb.WARNING, "set aside tasks or jobs")
+        yield _summarize(len(others), pb.WARNING, "set aside tasks or jobs")
 
 
 def check_count_is_complete(cluster: ClusterState) -> Iterator[pb.Finding]:
@@ -72,10 +75,10 @@ def check_count_is_complete(cluster: ClusterState) -> Iterator[pb.Finding]:
         )
 
 
-def _rate_unserved(queue: pb.Queue) -> pb.Severity.ValueType:
+def _rate_unserved(queue: pb.Queue, has_dead_worker: bool) -> pb.Severity.ValueType:
     is_celery = queue.kind == pb.Queue.CELERY
     note, warning = UNSERVED_TASKS_SECONDS if is_celery else UNSERVED_JOBS_SECONDS
-    if not note <= queue.unserved_age < float("inf"):
+    if not (0 if has_dead_worker else note) < queue.unserved_age < inf:
         return pb.SOUND
     return pb.WARNING if queue.unserved_age >= warning else pb.NOTE
 
@@ -100,8 +103,8 @@ def _make_finding(
     return pb.Finding(severity=severity, fault=fault, figures=figures, command=command, link=_LINK)
 
 
-def _summarize(queues: list[pb.Queue], severity: pb.Severity.ValueType, problem: str) -> pb.Finding:
-    subject = "One more queue has" if len(queues) == 1 else f"{len(queues):,} more queues have"
+def _summarize(count: int, severity: pb.Severity.ValueType, problem: str) -> pb.Finding:
+    subject = "One more queue has" if count == 1 else f"{count:,} more queues have"
     fault = f"{subject} {problem}."
     return pb.Finding(severity=severity, fault=fault, command=commands.LIST_QUEUES, link=_LINK)
 

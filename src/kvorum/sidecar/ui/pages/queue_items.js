@@ -83,6 +83,7 @@ function PageLinks({ start, next }) {
 /** @param {{ queue: QueueName, item: pb.QueueItem, noun: string }} props */
 function ItemDetails({ queue, item: { id = "", state, arguments: text }, noun }) {
   const label = noun === "task" ? "arguments" : "contents";
+  const isHeld = ["prefetched", "running", "taken"].includes(state ?? "");
   const toggleUrl = buildUrlWithParams({ arguments: text === undefined ? "1" : undefined });
   return html`<dl class="queue-item" aria-label=${`Selected ${noun}`} key=${id} ref=${scrollTo}>
     <dt>ID</dt>
@@ -91,7 +92,7 @@ function ItemDetails({ queue, item: { id = "", state, arguments: text }, noun })
     <dd><span class="key">${reveal(text)}</span> <a href=${toggleUrl}>${text === undefined ? "Show" : "Hide"} ${label}</a></dd>
     ${state === "set aside" && html`<dt>Retry</dt><dd><${Command} text=${commands.retryQueueItem(queue, id)} /></dd>`}
     <dt>Delete</dt>
-    <dd><${Command} text=${commands.deleteQueueItem(queue, id)} /></dd>
+    <dd>${isHeld ? `Not while a worker has this ${noun}.` : html`<${Command} text=${commands.deleteQueueItem(queue, id)} />`}</dd>
   </dl>`;
 }
 

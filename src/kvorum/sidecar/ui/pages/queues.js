@@ -54,6 +54,7 @@ function Explanation({ queues }) {
     return html`<p class="refused">A queue of Celery or of the recipe Queue is listed once a process with this release of Kvorum has used it.</p>`;
   }
   const notes = [
+    queues && "Select a queue to list its tasks or jobs.",
     queues?.some(({ kind }) => kind === "CELERY") && "Celery's failed tasks are those of the last day.",
     queues?.some(({ kind, workers, problem }) => kind !== "CELERY" && !workers && !problem) &&
       "A worker that polls a Queue is only seen while it has a job.",
@@ -102,13 +103,13 @@ function QueueTable({ queues }) {
     { header: "Queue", width: 200, cell: formatQueue },
     { header: "Waiting", width: 70, isNumeric: true, cell: ({ waiting }) => formatFigure(waiting) },
     { header: "Oldest", width: 70, isNumeric: true, isWideOnly: true, cell: formatOldest },
-    { header: "Workers", width: 70, isNumeric: true, cell: formatWorkerCount },
+    { header: "Workers", width: 70, isNumeric: true, cell: formatWorkerCount, mark: ({ workers, waiting }) => (workers === "0" && waiting !== "0" ? "NOTE" : undefined) },
     { header: "Running", width: 70, isNumeric: true, cell: ({ running }) => formatFigure(running) },
     { header: "Prefetched", width: 70, isNumeric: true, isWideOnly: true, cell: formatPrefetched },
     { header: "Delayed", width: 70, isNumeric: true, isWideOnly: true, cell: ({ delayed }) => formatFigure(delayed) },
     // The jobs that have failed are those that are set aside.
     { header: "Failed", width: 70, isNumeric: true, isWideOnly: true, cell: ({ kind, failed }) => (kind === "CELERY" ? formatFigure(failed) : undefined) },
-    { header: "Set aside", width: 70, isNumeric: true, cell: ({ set_aside: count }) => formatFigure(count) },
+    { header: "Set aside", width: 70, isNumeric: true, cell: ({ set_aside: count }) => formatFigure(count), mark: ({ set_aside: count }) => (toNumber(count) ? "WARNING" : undefined) },
   ];
   return html`<${Table}
     label="Queues"
