@@ -177,9 +177,6 @@ def run_queue_commands(shell: UserShell, suggest: Suggestions, db: Client) -> No
     shell.run(suggest.of_finding("RETRY_ANY_ITEM").replace("NAME --retry ID", "plain --retry 42"))
     assert len(list(app.db.range(prefix="bodies/"))) == 1
     assert not list(app.db.range(prefix="aside/"))
-    shell.fake_programs("celery")
-    start = suggest.of_finding("start_celery_worker", pb.Queue(name=b"plain"))
-    assert shell.run(start) == "[celery][-A][APP][worker][-Q][plain]"
 
 
 def run_diagnosis_commands(shell: UserShell, suggest: Suggestions) -> None:
@@ -233,7 +230,9 @@ def run_machine_commands(shell: UserShell, suggest: Suggestions, host: Simulated
     command = suggest.of_finding("START_AT_ANY_ADDRESS")
     start_member(host, shell, command.replace("NEW_ADDRESS", host.address))
 
-    shell.fake_programs("du", "make", "nft", "pip", "timedatectl")
+    shell.fake_programs("celery", "du", "make", "nft", "pip", "timedatectl")
+    start = suggest.of_finding("start_celery_worker", pb.Queue(name=b"plain"))
+    assert shell.run(start) == "[celery][-A][APP][worker][-Q][plain]"
     usage = shell.run(suggest.of_finding("show_disk_usage", host.member_dir.data_dir))
     assert re.fullmatch(r"\[du]\[-xah]\[/.*]\n", usage)
     assert shell.run(suggest.of_finding("SYNCHRONIZE_CLOCK")) == "[timedatectl][set-ntp][true]"

@@ -71,14 +71,14 @@ def _read_page(store: StoreReader, request: pb.QueueItemsRequest) -> QueuePage:
     from kvorum.client.format_marker import LaterFormat
     from kvorum.client.namespace import key_to_str
 
-    if request.kind == pb.Queue.CELERY:
-        list_items, prefix, name = list_tasks, request.prefix, request.name
-    else:  # The request's name could lead to keys whose permissions were not checked.
-        list_items, prefix, name = list_jobs, b"", request.prefix.removesuffix(b"/")
     limit = min(request.limit, MAX_ITEMS) if request.limit > 0 else DEFAULT_ITEMS
-    reading = list_items(
-        key_to_str(name), start=request.start, limit=limit, arguments=request.arguments
-    )
+    start, arguments = request.start, request.arguments
+    if request.kind == pb.Queue.CELERY:
+        prefix, name = request.prefix, key_to_str(request.name)
+        reading = list_tasks(name, start=start, limit=limit, arguments=arguments)
+    else:  # The request's name could lead to keys whose permissions were not checked.
+        prefix, name = b"", key_to_str(request.prefix.removesuffix(b"/"))
+        reading = list_jobs(name, start=start, limit=limit, arguments=arguments)
     try:
         return read_store(MemberStoreKeys(store), prefix, reading)
     except LaterFormat:
