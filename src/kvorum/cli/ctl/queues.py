@@ -2,8 +2,9 @@
 
 With ``-w json``, unknown figures are absent. Some figures have exceptions:
 
-- The store cannot tell running Celery tasks from prefetched ones, but a worker runs at most as many
-  as it has slots. A task with ``acks_late=False`` is not counted once it starts.
+- Celery's workers report their queues and running tasks within five seconds. While a worker of an
+  earlier release is running, both are unknown.
+- A worker that polls a ``Queue`` is only seen while it has a job.
 - Celery's workers report failures within five seconds. Their number is unknown while a worker of an
   earlier release is running.
 - The age of a Celery task comes from its sender's clock. That of a job in a ``Queue`` is unknown if
@@ -35,7 +36,7 @@ MAX_SEARCH_REQUESTS: Final = 60
 """With each request, a member searches its keys for another second."""
 _UNKNOWN: Final = "unknown"
 _KINDS: Final = {pb.Queue.QUEUE: "Queue", pb.Queue.CELERY: "Celery"}
-_FIGURES: Final = ("waiting", "taken", "delayed", "failed")
+_FIGURES: Final = ("waiting", "taken", "running", "delayed", "failed", "set_aside", "workers")
 
 
 def run_queues(invocation: Invocation) -> int:
@@ -78,11 +79,11 @@ def _print_tables(response: pb.QueuesResponse) -> None:
     if not response.queues:
         write_stdout("No queues were found.\n")
     else:
-        headers = "queue", "kind", *_FIGURES, "oldest"
+        headers = "queue", "kind", *(one.replace("_", " ") for one in _FIGURES), "oldest"
         write_stdout(format_table(headers, map(_format_queue, response.queues)))
     if response.workers:
         rows = map(_format_worker, response.workers)
-        write_stdout(format_table(("worker", "kind", "slots", "holds"), rows))
+        write_stdout(format_table(("worker", "kind", "slots", "queues"), rows))
 
 
 def _format_queue(queue: pb.Queue) -> Sequence[str]:
@@ -97,13 +98,24 @@ def _format_queue(queue: pb.Queue) -> Sequence[str]:
 def _format_worker(worker: pb.Worker) -> Sequence[str]:
     name = _format_name(worker.name.encode()) or f"{_UNKNOWN} (lease {worker.lease:x})"
     holds = [
-        f"{one.taken:,}{f' and {one.delayed:,} delayed' if one.delayed else ''}"
-        f" of {_format_name(one.queue)}"
-        for one in worker.holds
+        _format_name(one.queue) if worker.gone else _format_holding(one) for one in worker.holds
     ]
+    if worker.queues_unknown:
+        holds.append(f"others {_UNKNOWN}" if holds else _UNKNOWN)
     slots = f"{worker.slots:,}" if worker.HasField("slots") else _UNKNOWN
-    name += ", gone" if worker.gone else ""
-    return name, _format_kind(worker), slots, "\n".join(holds) or "nothing"
+    name += ", dead" if worker.gone else ""
+    return name, _format_kind(worker), slots, "\n".join(holds) or "-"
+
+
+def _format_holding(holding: pb.Holding) -> str:
+    others = "prefetched" if holding.HasField("running") else "taken"
+    counts = {
+        "running": holding.running,
+        others: holding.taken - holding.running,
+        "delayed": holding.delayed,
+    }
+    parts = ", ".join(f"{count:,} {state}" for state, count in counts.items() if count)
+    return f"{_format_name(holding.queue)}: {parts or 'idle'}"
 
 
 def _format_kind(row: pb.Queue | pb.Worker) -> str:
@@ -124,9 +136,13 @@ def _list_notes(response: pb.QueuesResponse) -> list[str]:
         for queue in response.queues
         if queue.problem
     ]
-    is_cut_off = (
-        len(response.queues) < response.all_queues or len(response.workers) < response.all_workers
-    )
+    all_workers = response.all_workers + response.gone_workers
+    notes += [
+        f"no worker serves the backlog of {_format_name(queue.name)}"
+        for queue in response.queues
+        if queue.waiting and queue.HasField("workers") and not queue.workers
+    ]
+    is_cut_off = len(response.queues) < response.all_queues or len(response.workers) < all_workers
     if response.too_many or is_cut_off:
         notes.append("there are too many queues and workers to list all")
     if response.searching:
