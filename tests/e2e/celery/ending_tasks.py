@@ -1,23 +1,66 @@
 """More tasks for the application in `tasks`, which end in unusual ways."""
 
 import asyncio
-import sys
+import os
+import signal
 
+import gevent
+from celery import Task, exceptions, signals
+from celery.worker.control import control_command
 from tasks import app, hold, record, repeat
+
+ERRORS = {
+    "SystemExit": SystemExit,
+    "KeyboardInterrupt": KeyboardInterrupt,
+    "CancelledError": asyncio.CancelledError,
+    "GreenletExit": gevent.GreenletExit,
+    "Timeout": gevent.Timeout,
+    "WorkerLostError": exceptions.WorkerLostError,
+    "MemoryError": MemoryError,
+}
+
+
+class RaisingHook(Task):
+    def before_start(self, task_id, args, kwargs):
+        record("started", f"early {args[0]}")
+        raise ERRORS[args[0]]
 
 
 @app.task(name="tasks.leave")
 def leave(name):
     record("started", name)
-    if name == "canceled":
-        raise asyncio.CancelledError
-    sys.exit(0)
+    raise ERRORS[name]
+
+
+@app.task(name="tasks.leave_early", base=RaisingHook)
+def leave_early(name):
+    pass
+
+
+@signals.before_task_publish.connect
+def die_before_callback(sender, **_):
+    if sender == "tasks.work" and os.path.exists("doomed"):
+        os.remove("doomed")
+        os.kill(os.getpid(), signal.SIGKILL)
+
+
+@control_command()
+def stop_at_next_task(state):
+    """Let the worker stop after it has sent a task to a process, which has not confirmed it yet."""
+    processes = state.consumer.pool._pool
+
+    def stop_once_sent():
+        if any(job._write_to for job in processes._cache.values()):
+            raise exceptions.WorkerShutdown(0)
+
+    state.consumer.hub.on_tick.add(stop_once_sent)
+    return True
 
 
 @app.task(name="tasks.catch_exit")
 def catch_exit():
     try:
-        leave("nested")
+        leave("SystemExit")
     except SystemExit:
         return "caught"
 

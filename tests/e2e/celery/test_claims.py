@@ -137,7 +137,8 @@ def test_new_connection_keeps_running_tasks(make_site: SiteFactory, pool: str) -
     worker = site.start_worker(f"--pool={pool}", "-c1")
     waiting = fill_worker(site)
     site.app.control.broadcast("break_connection")
-    wait_for(lambda: read_log(site).count("] received") >= 7, "the waiting tasks to return")
+    received = 7 if pool == "prefork" else 5  # the threads keep their own queue
+    wait_for(lambda: read_log(site).count("] received") >= received, "the waiting tasks to return")
     release(site)
     site.wait_until_drained()
     stop_warmly(worker)

@@ -1,14 +1,16 @@
-"""Tasks that exit, or reach a time limit while they wait for the store."""
+"""Tasks that end in unusual ways, or reach a time limit while they wait for the store."""
 
 from __future__ import annotations
 
 import os
 import shutil
 import signal
+import subprocess
 import time
 from pathlib import Path
 
 import pytest
+from celery import chord
 from celery.exceptions import SoftTimeLimitExceeded, TimeLimitExceeded
 
 from kvorum.testing import Factory
@@ -21,24 +23,72 @@ LIMIT = 8
 """In seconds. It includes the time that it takes to fill the store."""
 
 
-def start_worker(site: Site, *flags: str) -> None:
+def start_worker(site: Site, *flags: str) -> subprocess.Popen[str]:
     shutil.copy(Path(__file__).with_name("ending_tasks.py"), site.machine.directory)
-    site.start_worker("--include=ending_tasks", *flags)
+    return site.start_worker("--include=ending_tasks", *flags)
 
 
 @pytest.mark.parametrize(
     "pool",
-    ["prefork", *(pytest.param(one, marks=pytest.mark.long) for one in ("threads", "gevent"))],
+    [
+        "prefork",
+        *(
+            pytest.param(one, marks=pytest.mark.long)
+            for one in ("spawn", "threads", "gevent", "solo")
+        ),
+    ],
 )
-def test_task_that_exits_fails_once(make_site: SiteFactory, pool: str) -> None:
-    site = make_site()
-    start_worker(site, f"--pool={pool}")
-    for name in ("exited", "canceled"):
-        with pytest.raises(RuntimeError, match="the task has raised"):
-            site.send("leave", name).get(HANG_SECONDS)
+def test_task_fails_once_whatever_it_raises(make_site: SiteFactory, pool: str) -> None:
+    site = make_site(worker_pool_start_method="spawn" if pool == "spawn" else "fork")
+    start_worker(site, f"--pool={pool.replace('spawn', 'prefork')}", "-c1")
+    names = [
+        "SystemExit",
+        "KeyboardInterrupt",
+        "CancelledError",
+        "GreenletExit",
+        "Timeout",
+        "WorkerLostError",
+    ]
+    results = [site.send(task, name) for name in names for task in ("leave", "leave_early")]
     assert site.send("catch_exit").get(HANG_SECONDS) == "caught"
+    results.append(site.send("leave", "MemoryError"))  # last, because Celery may exit
     site.wait_until_drained()
-    assert count_starts(site) == {"exited": 1, "canceled": 1, "nested": 1}
+    assert {result.state for result in results} == {"FAILURE"}
+    starts = count_starts(site)
+    assert starts.pop("SystemExit") == 2
+    assert list(starts.values()) == [1] * (len(results) - 1)
+
+
+@pytest.mark.long
+def test_chord_survives_death_before_its_callback(make_site: SiteFactory) -> None:
+    site = make_site()
+    (site.machine.directory / "doomed").touch()
+    start_worker(site)
+    parts = [site.app.signature("tasks.work", (n, f"part{n}")) for n in (1, 2)]
+    assert chord(parts)(site.app.signature("tasks.work", ("sum",))).get(HANG_SECONDS) == 5
+    assert not (site.machine.directory / "doomed").exists()
+
+
+@pytest.mark.long
+def test_warm_shutdown_finishes_a_task_that_is_on_its_way(make_site: SiteFactory) -> None:
+    site = make_site()
+    worker = start_worker(site)
+    assert site.app.control.broadcast(
+        "stop_at_next_task", reply=True, limit=1, timeout=HANG_SECONDS
+    )
+    site.send("work", 0, "last")
+    assert worker.wait(HANG_SECONDS) == 0
+    assert count_starts(site) == {"last": 1}
+    assert not site.db.count(prefix="bodies/")
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("limit", ["soft_time_limit", "time_limit"])
+def test_tracking_the_start_does_not_postpone_a_limit(make_site: SiteFactory, limit: str) -> None:
+    site = make_site(task_track_started=True)
+    site.start_worker()
+    with pytest.raises((SoftTimeLimitExceeded, TimeLimitExceeded)):
+        site.send("work", 0, "slow", 1.8, **{limit: 0.2}).get(HANG_SECONDS)
 
 
 @pytest.mark.long
@@ -58,6 +108,7 @@ def test_task_starts_again_if_its_process_is_terminated(make_site: SiteFactory) 
     [
         ("prefork", "time_limit", TimeLimitExceeded),
         ("prefork", "soft_time_limit", SoftTimeLimitExceeded),
+        ("spawn", "time_limit", TimeLimitExceeded),
         ("gevent", "time_limit", TimeLimitExceeded),
     ],
 )
@@ -71,8 +122,9 @@ def test_time_limit_spares_a_task_that_has_returned(
     error: type[Exception],
 ) -> None:
     with kvorum_factory.member(quota_backend_bytes=QUOTA) as member:
-        site = make_site(member.url, **{f"task_{limit}": LIMIT})
-        start_worker(site, f"--pool={pool}", "-c4")
+        method = "spawn" if pool == "spawn" else "fork"
+        site = make_site(member.url, worker_pool_start_method=method, **{f"task_{limit}": LIMIT})
+        start_worker(site, f"--pool={pool.replace('spawn', 'prefork')}", "-c4")
         link = site.app.signature("tasks.repeat", (2,))
         following = site.app.AsyncResult(link.freeze().id)
         spared = {

@@ -6,23 +6,24 @@ an outage or a full store would turn a success into a failure, and cut the chain
 
 from __future__ import annotations
 
-import inspect
 import mmap
 import os
 import signal
 import sys
 from collections.abc import Callable
 from contextlib import suppress
-from functools import partial
+from functools import partial, wraps
 from math import inf
 from threading import Timer
 from time import monotonic
 from typing import Any, Final, TypeVar
 
-from celery import Task, signals
+from celery import Celery, current_app
+from celery.app import trace
 from celery.exceptions import SoftTimeLimitExceeded
 
 from kvorum.integrations.celery.accepted_work import get_running_task
+from kvorum.integrations.celery.internals import get_pid
 
 T = TypeVar("T")
 
@@ -32,11 +33,14 @@ _KILL_SECONDS: Final = 0.5
 """How long a process may outlive its hard limit."""
 _MAX_PID: Final = 1 << 22
 """Linux's limit. Only the pages of the table that are used take memory."""
-_FINAL_CALLS: Final = (Task.retry.__code__, Task.replace.__code__)
-"""A task calls these itself, but they end it."""
+_TABLE_BYTES: Final = 8 * _MAX_PID
+_IS_OWN_CODE: Final = {"run": True, "retry": False, "replace": False}
+"""By the method of a task. A task calls the last two itself, but they end it."""
 
 _spared_until: memoryview[float] | None = None
-"""By process ID, on the monotonic clock. A worker shares it with the processes that it forks."""
+"""By process ID, on the monotonic clock. A worker shares it with the processes of its pool."""
+_table_path = ""
+"""Where a process that was not forked finds that table, if the system has such a path."""
 
 
 def outlast_time_limits(attempt: Callable[[], T]) -> T:
@@ -56,16 +60,34 @@ def outlast_time_limits(attempt: Callable[[], T]) -> T:
 
 
 def _is_task_finishing() -> bool:
-    """Celery has no signal between the end of a task's function and these writes."""
     task = get_running_task()
-    if task is None or (own_code := getattr(task.run, "__code__", None)) is None:
+    requests = task.request_stack.stack if task else ()  # the later ones are direct calls
+    return bool(requests) and getattr(requests[0], "kvorum_is_in_own_code", None) is False
+
+
+def _track_own_code(task: Any) -> bool:
+    """Celery has no signal between the end of a task's function and the writes that follow. Return
+    False if the task is already tracked."""
+    if getattr(task, "kvorum_is_tracked", False):
         return False
-    frame = inspect.currentframe()
-    while frame is not None and not any(frame.f_code is code for code in _FINAL_CALLS):
-        if frame.f_code is own_code:
-            return False
-        frame = frame.f_back
+    task.kvorum_is_tracked = True
+    for name, is_own_code in _IS_OWN_CODE.items():  # as Celery does for `autoretry_for`
+        setattr(task, name, _track(task, getattr(task, name), is_own_code))
     return True
+
+
+def _track(task: Any, method: Callable[..., T], is_own_code: bool) -> Callable[..., T]:
+    @wraps(method)
+    def tracked(*args: Any, **kwargs: Any) -> T:
+        request = task.request
+        was_own_code = getattr(request, "kvorum_is_in_own_code", False)
+        request.kvorum_is_in_own_code = is_own_code
+        try:
+            return method(*args, **kwargs)
+        finally:
+            request.kvorum_is_in_own_code = was_own_code
+
+    return tracked
 
 
 def _spare_until(time: float) -> None:
@@ -73,32 +95,53 @@ def _spare_until(time: float) -> None:
         _spared_until[os.getpid() % _MAX_PID] = time
 
 
-def _on_task_start(**_: Any) -> None:
-    _spare_until(0.0)
+def prepare_worker(app: Celery) -> None:
+    """Call this before the worker creates its pool."""
+    global _table_path
+    for task in app.tasks.values():
+        _track_own_code(task)
+    if _spared_until is not None:
+        return
+    descriptor = -1
+    if sys.platform == "linux":
+        descriptor = os.memfd_create("kvorum-time-limits")
+        os.ftruncate(descriptor, _TABLE_BYTES)
+        _table_path = f"/proc/{os.getpid()}/fd/{descriptor}"
+    _map_table(descriptor)
 
 
-def prepare_for_forks() -> None:
-    """Call this in a worker, before it creates its pool."""
-    global _spared_until
+def get_table_path() -> str:
+    return _table_path
+
+
+def prepare_process(table_path: str, task_name: str, hostname: str) -> None:
+    """Call this in a process of the pool, before each task. A spawned one has inherited nothing."""
     if _spared_until is None:
-        _spared_until = memoryview(mmap.mmap(-1, 8 * _MAX_PID)).cast("d")
-        signals.task_prerun.connect(_on_task_start)
+        with suppress(OSError), open(table_path, "r+b") as file:
+            _map_table(file.fileno())
+    _spare_until(0.0)
+    task = current_app.tasks.get(task_name)
+    if task is not None and _track_own_code(task):
+        task.__trace__ = trace.build_tracer(task_name, task, hostname=hostname, app=task.app)
 
 
-def adjust_time_limits(pool: Any, timer: Any) -> None:
+def _map_table(descriptor: int) -> None:
+    global _spared_until
+    _spared_until = memoryview(mmap.mmap(descriptor, _TABLE_BYTES)).cast("d")
+
+
+def adjust_time_limits(processes: Any, timer: Any) -> None:
     """Make a prefork pool spare the processes that are in `outlast_time_limits`, and no others."""
-    processes: Any = getattr(pool, "_pool", None)
-    if hasattr(processes, "on_hard_timeout"):
-        soft, hard = processes.on_soft_timeout, partial(_kill_in_time, processes.on_hard_timeout)
-        processes.on_soft_timeout = partial(_enforce_unless_spared, soft, timer)
-        processes.on_hard_timeout = partial(_enforce_unless_spared, hard, timer)
+    soft, hard = processes.on_soft_timeout, partial(_kill_in_time, processes.on_hard_timeout)
+    processes.on_soft_timeout = partial(_enforce_unless_spared, soft, timer)
+    processes.on_hard_timeout = partial(_enforce_unless_spared, hard, timer)
 
 
 def _enforce_unless_spared(enforce: Callable[[Any], None], timer: Any, job: Any) -> None:
     assert _spared_until is not None
     if job.ready():
         return
-    if monotonic() < _spared_until[job._worker_pid % _MAX_PID]:
+    if monotonic() < _spared_until[get_pid(job) % _MAX_PID]:
         timer.call_after(_GRACE_SECONDS, _enforce_unless_spared, (enforce, timer, job))
     else:
         enforce(job)
@@ -110,7 +153,7 @@ def _kill_in_time(enforce: Callable[[Any], None], job: Any) -> None:
 
     def kill() -> None:
         with suppress(ProcessLookupError):
-            os.kill(job._worker_pid, signal.SIGKILL)
+            os.kill(get_pid(job), signal.SIGKILL)
 
     killer = Timer(_KILL_SECONDS, kill)
     killer.start()

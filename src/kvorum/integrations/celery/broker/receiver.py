@@ -18,8 +18,6 @@ class Delivery:
 
     def __init__(self, receiver: Receiver, message: HeldMessage) -> None:
         self._receiver, self.message = receiver, message
-        self.request: Any = None
-        """Celery's request, once it has been passed to the pool."""
         self._has_failed = False
 
     @property

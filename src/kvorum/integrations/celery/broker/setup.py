@@ -8,7 +8,6 @@ from celery import Celery
 from celery.worker.consumer import Gossip, Mingle
 from kombu.transport import TRANSPORT_ALIASES
 
-from kvorum.integrations.celery.broker.exits import make_exits_fail
 from kvorum.integrations.celery.broker.late_acks import make_tasks_ack_late
 from kvorum.integrations.celery.broker.options import (
     TTL_OPTION,
@@ -53,7 +52,6 @@ def prepare_worker(worker: Any) -> None:
     options = {**app.conf.broker_transport_options, TTL_OPTION: get_worker_ttl(app)}
     override(app.conf, "broker_transport_options", options)
     make_tasks_ack_late(app)
-    make_exits_fail(app)
     install_worker_step(worker)
     install_revocations(worker)
 

@@ -13,20 +13,18 @@ from celery.worker import state
 from kvorum._toolkit.descriptions import Description, Kind
 from kvorum._toolkit.task_queue.holdings import Outcome
 from kvorum.integrations.celery.broker.channel import Channel, get_delivery
-from kvorum.integrations.celery.broker.failures import count_failed_tasks
-from kvorum.integrations.celery.broker.receiver import Delivery, Receiver
-from kvorum.integrations.celery.broker.start_guard import guard_pool, guard_worker, settle
+from kvorum.integrations.celery.broker.dispatcher import Dispatcher
+from kvorum.integrations.celery.broker.receiver import Receiver
+from kvorum.integrations.celery.broker.request import use_request_class
 from kvorum.integrations.celery.store import log
-from kvorum.integrations.celery.time_limits import adjust_time_limits, prepare_for_forks
+from kvorum.integrations.celery.time_limits import prepare_worker
 
 _UNKNOWN_TASK_SECONDS: Final = 24 * 3600
 """How long a task looks for a worker that knows it."""
 
 
 def install_worker_step(worker: Any) -> None:
-    guard_worker(worker)
-    prepare_for_forks()
-    count_failed_tasks()
+    prepare_worker(worker.app)
     worker.app.steps["consumer"].add(Claims)
 
 
@@ -38,8 +36,7 @@ class Claims(bootsteps.StartStopStep):  # type: ignore[misc]
     def __init__(self, consumer: Any, **options: Any) -> None:
         super().__init__(consumer, **options)
         self._receiver: Receiver | None = None
-        guard_pool(consumer.pool)
-        consumer.on_close = partial(_keep_running_jobs, consumer.on_close, consumer.pool)
+        self._dispatcher = Dispatcher(consumer)
         consumer.on_unknown_task = partial(_postpone_unknown_task, consumer.on_unknown_task)
 
     def start(self, consumer: Any) -> None:
@@ -47,14 +44,13 @@ class Claims(bootsteps.StartStopStep):  # type: ignore[misc]
         if not isinstance(channel, Channel):  # the application has since changed its broker
             return
         if self._receiver is None:
-            adjust_time_limits(consumer.pool, consumer.timer)
+            self._dispatcher.adjust_pool(consumer.timer)
+            use_request_class(consumer.app)
+            consumer.update_strategies()
             on_lost = partial(_cancel_lost_tasks, consumer)
             self._receiver = Receiver(channel.connection, on_lost, _describe_worker(consumer))
         channel.borrow_receiver(self._receiver)
-        # Celery has forgotten the tasks that were waiting when it lost its previous connection.
-        for delivery in self._receiver.deliveries.copy():
-            if not _has_started(delivery):
-                delivery.settle(Outcome.NOT_STARTED)
+        self._dispatcher.resume(self._receiver)
 
     def shutdown(self, consumer: Any) -> None:
         receiver, self._receiver = self._receiver, None
@@ -68,21 +64,6 @@ def _describe_worker(consumer: Any) -> Description:
     return Description(Kind.TASK_QUEUES, consumer.hostname, int(slots or 0))
 
 
-def _has_started(delivery: Delivery) -> bool:
-    """Whether Celery is going to settle it."""
-    request = delivery.request
-    return request is not None and bool(request.time_start) and not request._already_cancelled
-
-
-def _keep_running_jobs(on_close: Callable[[], None], pool: Any) -> None:
-    """After a connection error, the prefork pool of Celery 5.5 also forgets its running jobs, which
-    would then never be acknowledged."""
-    jobs = getattr(getattr(pool, "_pool", None), "_cache", {})
-    running = {id: job for id, job in jobs.items() if job.accepted()}
-    on_close()
-    jobs.update({id: job for id, job in running.items() if not job.ready()})
-
-
 def _cancel_lost_tasks(consumer: Any) -> None:
     """A lost lease is to Kvorum what a lost connection is to other brokers."""
     if not consumer.app.conf.worker_cancel_long_running_tasks_on_connection_loss:
@@ -92,11 +73,10 @@ def _cancel_lost_tasks(consumer: Any) -> None:
         # All of them first, because `cancel` then waits for the result backend.
         for request in requests:
             consumer.pool.terminate_job(request.worker_pid)
+            request.is_canceled = True
             log.warning("Task %s is canceled, because the lease was lost", request.humaninfo())
     except NotImplementedError:  # threads cannot be stopped
         return
-    for request in requests:
-        settle(request, Outcome.INTERRUPTED)
     for request in requests:
         request.cancel(consumer.pool)
 

@@ -1,0 +1,159 @@
+"""Decides what becomes of a task's message once the task was handed to a pool.
+
+Celery acknowledges late only on the paths that it expects. So each way in which a pool can report
+an end leads to `Job._ending`, which settles the message even if Celery's handler raises an error.
+The message is put back only for a reason, and is otherwise finished:
+
+- The task has not started, because another worker may have taken it over.
+- Its process has died, or the worker has canceled it.
+- Celery asks for it, as with ``Reject(requeue=True)``.
+
+If a pool reports nothing, the worker is exiting, and its consumer puts the message back.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from typing import Any
+
+from billiard.einfo import ExceptionInfo
+from celery.exceptions import Terminated, WorkerLostError, WorkerShutdown, WorkerTerminate
+from celery.worker import state
+
+from kvorum._toolkit.task_queue.holdings import Outcome
+from kvorum.integrations.celery.broker.receiver import Delivery
+from kvorum.integrations.celery.broker.request import Request, get_error
+from kvorum.integrations.celery.internals import KILLED_GREENLET, is_process_terminating
+from kvorum.integrations.celery.store import log
+from kvorum.integrations.celery.time_limits import prepare_process
+
+
+class Job:
+    """Stands between a request and the pool, which calls its ``on_`` methods in any thread."""
+
+    def __init__(self, request: Request, delivery: Delivery, on_end: Callable[[Job], None]) -> None:
+        self.request, self.delivery, self._on_end = request, delivery, on_end
+        self.result: Any = None
+        """What the pool has returned for it."""
+        self._has_ended = False
+
+    # Starting
+
+    def admit(self) -> bool:
+        """Return whether the task may start, and otherwise put it back. Celery holds prefetched
+        tasks in timers, rate limits and the pool's own queue, and has no way to withdraw one."""
+        if not self.delivery.may_start:
+            name = self.request.humaninfo()
+            log.info("Task %s is not started, because another worker may have it", name)
+            self.end(Outcome.NOT_STARTED)
+        return not self._has_ended
+
+    def on_accepted(self, *args: Any) -> None:
+        try:
+            self.request.on_accepted(*args)
+        finally:
+            if self.request.acknowledged:  # early, and Celery's thread may be asleep
+                self.request.settle(Outcome.DONE)
+
+    def on_dequeued(self, *args: Any) -> None:
+        """Replaces `on_accepted` if the task runs in the worker's own process."""
+        if self.admit():
+            self.on_accepted(*args)
+
+    def run_here(self, trace: Callable[..., Any], *args: Any) -> Any:
+        """Report the errors that the pools without processes would swallow."""
+        try:
+            return None if self._has_ended else trace(*args)
+        except Exception:
+            return self.on_error(ExceptionInfo())
+        except (WorkerShutdown, WorkerTerminate) as error:
+            if not _is_set(state.should_terminate):  # so the task has raised it
+                self.fail(WorkerLostError(repr(error)))
+            raise
+
+    # Ending
+
+    def on_result(self, result: Any) -> None:
+        request = self.request
+        if self._has_ended:
+            return
+        if isinstance(result, ExceptionInfo):  # the task has raised SystemExit or the like
+            self.fail(get_error(result))
+        elif result == KILLED_GREENLET:
+            self._on_killed()
+        elif result[0] and isinstance(get_error(result[1]), WorkerLostError):
+            # The task has raised it, for example from `get`. Celery would take it for a death.
+            with self._ending(Outcome.DONE):
+                request.announce_failure(result[1])
+        else:
+            with self._ending():
+                request.on_success(result)
+
+    def _on_killed(self) -> None:
+        if self.request.is_terminated:
+            self.end(Outcome.DONE)
+        elif self.request.is_canceled:
+            self.end(Outcome.INTERRUPTED)
+        else:
+            self.fail(WorkerLostError("GreenletExit()"))
+
+    def on_error(self, info: Any) -> None:
+        """The task has no result, because its process is gone or Celery's own code has failed."""
+        request, error = self.request, get_error(info)
+        # A signal for the previous task of a process can hit this one.
+        is_stopped = request.is_canceled or isinstance(error, Terminated)
+        if is_stopped and not (request.is_terminated or request.acknowledged):
+            self.end(Outcome.INTERRUPTED)
+        elif isinstance(error, MemoryError):  # Celery would leave it pending
+            self.fail(error)
+        else:
+            with self._ending():
+                request.on_failure(info)
+
+    def on_timeout(self, soft: bool, timeout: float) -> None:
+        if soft:
+            self.request.on_timeout(soft, timeout)
+        else:
+            with self._ending():
+                self.request.on_timeout(soft, timeout)
+
+    def fail(self, error: BaseException) -> None:
+        with self._ending(Outcome.DONE):
+            self.request.fail(error)
+
+    def end(self, outcome: Outcome) -> None:
+        with self._ending(outcome):
+            pass
+
+    @contextmanager
+    def _ending(self, outcome: Outcome | None = None) -> Iterator[None]:
+        """Settle the message after the block. Without an outcome, the block is Celery's handler."""
+        request, self._has_ended = self.request, True
+        try:
+            yield
+        finally:
+            asked = Outcome.INTERRUPTED if request.is_requeued else Outcome.DONE
+            request.settle(outcome or asked)
+            self._on_end(self)
+            if outcome is not None:  # Celery's own bookkeeping
+                state.task_ready(request)
+                request.acknowledge()
+
+
+def _is_set(exit_code: object) -> bool:
+    """Celery's flags for a shutdown hold the exit code, which can be 0."""
+    return exit_code is not None and exit_code is not False
+
+
+def run_in_child(table: str, trace: Any, name: str, id: str, fields: Any, *args: Any) -> Any:
+    """Run a task in a process of the pool. If it raises SystemExit or the like, report that as the
+    other pools do. Otherwise it would count as the death of the process, and run again."""
+    prepare_process(table, name, fields["hostname"])
+    try:
+        return trace(name, id, fields, *args)
+    except BaseException as error:
+        if isinstance(error, Exception) or is_process_terminating():
+            raise
+        lost = WorkerLostError(repr(error))
+        return ExceptionInfo((WorkerLostError, lost, error.__traceback__))

@@ -1,0 +1,68 @@
+"""What a worker needs from Celery and billiard beyond their documented interfaces, and why.
+
+``tests/integration/integrations/test_celery_internals.py`` fails if a version has changed one of
+these. Three more are used elsewhere, because they are not calls:
+
+- `late_acks` reads the order of a task's attributes. Nothing else tells ``acks_late=False`` from
+  the default that Celery has copied before it imported Kvorum.
+- `Dispatcher` replaces the pool's ``apply_async``. Celery derives its own class from a custom
+  request class, and overrides the methods that start and finish a task.
+- `time_limits` replaces the prefork pool's ``on_soft_timeout`` and ``on_hard_timeout``, because a
+  request is only notified of a limit and cannot postpone it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, Final
+
+from billiard import common
+from celery.worker.request import Request
+
+KILLED_GREENLET: Final = (False, None, None)
+"""What the gevent pool reports for a task that it has killed. Celery takes it for a success."""
+
+
+class ChordSafeRequest(Request):  # type: ignore[misc]
+    def _success_was_stored(self) -> Any:
+        """Celery 5.7 does not repeat a task whose process died after it stored its result. But a
+        part of a chord is only counted after that, and then sends the callback."""
+        is_repeatable = not self.acknowledged and self.task.reject_on_worker_lost
+        return False if self.chord and is_repeatable else super()._success_was_stored()
+
+
+def get_context(request: Any) -> Any:
+    """Return what the backend needs to fail a task's chord, chain and errbacks."""
+    return request._context
+
+
+def is_process_terminating() -> bool:
+    """Whether a signal has raised SystemExit in this process of the pool, and not the task."""
+    return bool(common._should_have_exited[0])
+
+
+def get_process_pool(pool: Any) -> Any:
+    """Return billiard's pool behind a prefork pool, which enforces the time limits. Else None."""
+    processes = getattr(pool, "_pool", None)
+    return processes if hasattr(processes, "on_hard_timeout") else None
+
+
+def get_pid(result: Any) -> int:
+    """Return the process that has accepted a job of billiard's pool."""
+    return int(result.worker_pids()[0])
+
+
+def flush_unsent_jobs(processes: Any, flush: Callable[[], None]) -> list[Any]:
+    """Flush a prefork pool, and return the results of the jobs that it has dropped.
+
+    Celery does that when it stops or reconnects. It also drops jobs that a process has received but
+    not confirmed yet, and version 5.5 even running ones. Those would run, but never be finished.
+    """
+    cache = processes._cache
+    before = dict(cache)
+    flush()
+    for id, job in before.items():
+        is_sent = job.accepted() or (job._write_to is not None and job._write_to.is_alive())
+        if is_sent and not job.ready():
+            cache[id] = job
+    return [job for id, job in before.items() if id not in cache and not job.ready()]
