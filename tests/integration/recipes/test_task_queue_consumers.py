@@ -13,9 +13,18 @@ import pytest
 
 from kvorum import AsyncClient, Client, Put
 from kvorum._toolkit.large_values import MAX_SMALL_BYTES
-from kvorum._toolkit.layouts.task_queues import list_waiting_prefixes
+from kvorum._toolkit.layouts.task_queues import REPORTS, list_waiting_prefixes
+from kvorum._toolkit.layouts.worker_report import WorkerReport
 from kvorum._toolkit.space import Usage
-from kvorum._toolkit.task_queue import claim_gate, preview, recovery, sweeper, tickets, waiting
+from kvorum._toolkit.task_queue import (
+    claim_gate,
+    preview,
+    recovery,
+    reporter,
+    sweeper,
+    tickets,
+    waiting,
+)
 from kvorum._toolkit.task_queue.holdings import Holdings, Outcome
 from kvorum._toolkit.task_queue.purge import purge
 from kvorum._toolkit.task_queue.tickets import Ticket, get_due_time
@@ -157,6 +166,31 @@ async def take_over(site: Site, name: str) -> Worker:
     await until(lambda: first.session is not session, "the first worker to return")
     await until(lambda: site.count("waiting/") == 2, "the first worker to recover")
     return second
+
+
+@async_test
+async def test_report_follows_its_consumer(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+    def read() -> list[tuple[Any, ...]]:
+        return [WorkerReport.decode(one.raw)[1:] for one in site.db.range(prefix=REPORTS.prefix)]
+
+    monkeypatch.setattr(reporter, "REPORT_SECONDS", 0.01)
+    site.db.put(REPORTS.make_key("1"), WorkerReport("forgotten", [], {}).encode())
+    async with site:
+        worker = await site.start_worker()
+        await until(lambda: read() == [(["q"], {})], "the first report")
+        worker.set_queues({"r"})
+        worker.reporter.running.add(Ticket("q+split", "id", 0, 0))
+        await until(lambda: read() == [(["r"], {"q": ["id"]})], "the next report")
+        (written,) = site.db.range(prefix=REPORTS.prefix)
+        await asyncio.sleep(0.1)
+        assert site.db.get(written.key).mod_revision == written.mod_revision
+        await site.kill(worker)
+        assert site.db.get(written.key)
+        worker = await site.start_worker()
+        await until(lambda: read() == [(["q"], {})], "the dead consumer to be forgotten")
+        worker.close()
+        await asyncio.wait_for(worker.task, HANG_SECONDS)
+        assert read() == []
 
 
 @async_test

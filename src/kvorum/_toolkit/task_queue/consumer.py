@@ -16,6 +16,7 @@ from kvorum._toolkit.task_queue.claimer import Claimer, Deliver
 from kvorum._toolkit.task_queue.failures import FailureCounter
 from kvorum._toolkit.task_queue.holdings import HeldMessage, Holdings, Outcome
 from kvorum._toolkit.task_queue.recovery import keep_comparing, recover
+from kvorum._toolkit.task_queue.reporter import Reporter
 from kvorum._toolkit.task_queue.session import Session, log
 from kvorum._toolkit.task_queue.sweeper import Sweeper, forget, return_claims
 from kvorum.client import AsyncClient, Delete, Get, Lease, Put
@@ -44,6 +45,7 @@ class Consumer:
         self.description = Description(Kind.TASK_QUEUES, get_host_and_pid())
         """Can be replaced before `run`."""
         self.failures = FailureCounter(db)
+        self.reporter = Reporter()
         self._holdings = Holdings()
         self._queues: set[str] = set()
         self._former_names: deque[str] = deque(maxlen=_MAX_FORMER_SESSIONS)
@@ -58,6 +60,7 @@ class Consumer:
 
     def set_queues(self, queues: set[str]) -> None:
         self._queues = queues
+        self.reporter.set_queues(queues)
         self._holdings.has_changed.set()
 
     def settle(self, message: HeldMessage, outcome: Outcome) -> None:
@@ -146,6 +149,7 @@ class Consumer:
         async with asyncio.TaskGroup() as group:
             sweeper = group.create_task(Sweeper(session, self._holdings, self._dead_since).run())
             comparer = group.create_task(keep_comparing(session, self._holdings))
+            reporter = group.create_task(self.reporter.run(session, self.description.by))
             claimer = Claimer(session, self._holdings, self._deliver, group)
             while not self._is_closing:
                 has_changed.clear()
@@ -158,6 +162,7 @@ class Consumer:
                 await has_changed.wait()
             sweeper.cancel()
             comparer.cancel()
+            reporter.cancel()
             claimer.cancel()
 
     async def _put_back_settled(self, session: Session) -> None:

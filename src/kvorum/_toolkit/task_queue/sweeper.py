@@ -15,6 +15,7 @@ from kvorum._toolkit.layouts.task_queues import (
     BODIES,
     CONSUMERS,
     DELAYED,
+    REPORTS,
     STATE,
     get_claims_prefix,
 )
@@ -57,6 +58,7 @@ class Sweeper:
                 self._session.lease.ttl / _LOOKS_PER_TTL,
             )
             await self._notice_finished_messages()
+            await self._delete_leftovers(state)
             if pause > 0:
                 with suppress(Compacted):
                     wait = partial(self._wait_for_change, state.revision, pause)
@@ -64,7 +66,10 @@ class Sweeper:
 
     async def _look(self) -> CommitResult:
         state = await self._session.commit_unless_later(
-            Get(prefix=CONSUMERS.prefix), Scan(ALIVE.prefix), Scan(DELAYED, _PAGE_KEYS)
+            Get(prefix=CONSUMERS.prefix),
+            Scan(ALIVE.prefix),
+            Scan(DELAYED, _PAGE_KEYS),
+            Scan(REPORTS.prefix),
         )
         now = boottime()
         if now - self._looked_at > self._session.lease.ttl * _OUTAGE_SHARE_OF_TTL:
@@ -121,6 +126,14 @@ class Sweeper:
         for message in taken_over:
             message.is_finished_elsewhere = message.ticket.body_key not in bodies
 
+    async def _delete_leftovers(self, state: CommitResult) -> None:
+        """An earlier release does not know reports. A forgotten consumer never comes back."""
+        await self._session.commit_each(
+            Delete(report.key)
+            for report in REPORTS.select(state.found.values())
+            if CONSUMERS.make_key(REPORTS.get_leaf(report.key)) not in state.found
+        )
+
     async def _wait_for_change(self, revision: int, seconds: float) -> None:
         context = self._session.context
         async with context.db.watch(prefix=STATE, after=revision) as changes:
@@ -147,7 +160,7 @@ async def return_claims(
 async def forget(session: Session, consumer: str, *, when: Sequence[TxnGuard]) -> bool:
     """Delete a consumer's keys, unless it has claims. One that is on its way then has no effect."""
     claims = Folder(get_claims_prefix(consumer), ".+")
-    deletes = Delete(ALIVE.make_key(consumer)), Delete(CONSUMERS.make_key(consumer))
+    deletes = (Delete(folder.make_key(consumer)) for folder in (ALIVE, CONSUMERS, REPORTS))
     return bool(await session.commit(*deletes, when=[*when, IsEmpty(claims.prefix, claims.end)]))
 
 

@@ -50,6 +50,7 @@ class Job:
         return not self._has_ended
 
     def on_accepted(self, *args: Any) -> None:
+        self.delivery.set_running(not self._has_ended)
         try:
             self.request.on_accepted(*args)
         finally:
@@ -134,6 +135,7 @@ class Job:
             yield
         finally:
             asked = Outcome.INTERRUPTED if request.is_requeued else Outcome.DONE
+            self.delivery.set_running(False)
             request.settle(outcome or asked)
             self._on_end(self)
             if outcome is not None:  # Celery's own bookkeeping

@@ -32,6 +32,11 @@ class Delivery:
         """Only the first outcome counts."""
         self._receiver.settle(self, outcome)
 
+    def set_running(self, is_running: bool) -> None:
+        """For the worker's report. A task that was acknowledged early is still running."""
+        running = self._receiver.running
+        (running.add if is_running else running.discard)(self.message.ticket)
+
     def count_failure(self) -> None:
         """Only once, because Celery reports a hard time limit as two failures."""
         if not self._has_failed:
@@ -57,6 +62,7 @@ class Receiver:
         self._consumer = Consumer(
             transport.async_db, transport.worker_ttl, self._receive, self._notice_loss
         )
+        self.running = self._consumer.reporter.running
         if description is not None:
             self._consumer.description = description
         self._task = transport.start_task(self._consumer.run, self._post)
