@@ -13,17 +13,22 @@ import sys
 import time
 
 from celery import Celery, chord, group, signals
+from celery.exceptions import Reject
 from celery.worker.control import control_command
 
 from kvorum import Delete, Put, Unavailable
-from kvorum._toolkit.task_queue import sweeper
+from kvorum._toolkit.task_queue import sweeper, tickets
 from kvorum._toolkit.task_queue.consumer import Consumer
 from kvorum._toolkit.task_queue.tickets import Ticket
 from kvorum.integrations.celery import backend, configure
+from kvorum.integrations.celery.broker import dispatcher
 
 app = Celery("tasks")
 configure(app, os.environ["TEST_STORE"])
 app.conf.update(worker_lost_wait=1)
+if os.environ.get("TEST_NO_DELAYS"):
+    tickets._vary = lambda _: 0
+    sweeper.GRACE_SECONDS = 0
 app.conf.update(json.loads(os.environ.get("TEST_SETTINGS", "{}")))
 
 
@@ -78,11 +83,23 @@ def fan_out(text):
 
 
 @app.task
-def kill(name, victim):
-    record("started", name, time.monotonic())
+def kill(name, victim, seconds=0):
+    record("started", name, time.monotonic(), os.getpid(), "")
+    if os.path.exists("released"):
+        return
+    time.sleep(seconds)
     if victim == "worker":
         os.kill(os.getppid(), signal.SIGKILL)
     os.kill(os.getpid(), signal.SIGKILL)
+
+
+@app.task
+def reject(times):
+    record("rejected")
+    with open("journal") as journal:
+        if journal.read().count("rejected") < times:
+            raise Reject(requeue=True)
+    return times
 
 
 @app.task
@@ -157,6 +174,8 @@ match os.environ.get("TEST_CELERY_BUG"):
         Consumer.settle = lambda self, *arguments: (
             settle(self, *arguments) if random.random() < 0.8 else None
         )
+    case "suspects are never alone":
+        dispatcher._ATTEMPTS_ALONE = 0
     case "results do not wait":
         backend.storage.keep_trying = lambda attempt, *_, **__: attempt()
 

@@ -39,6 +39,7 @@ from tests.integration.recipes.task_queue_workers import Site, Worker, until
 pytestmark = pytest.mark.realtime
 
 SPLIT = MAX_SMALL_BYTES + 1
+FINAL_OUTCOMES = (Outcome.DONE, Outcome.SET_ASIDE)
 QUEUES = ["q", "q-2", "q.3", "r", "s", "t"]
 
 
@@ -71,8 +72,13 @@ class RandomRun:
 
     async def put_back(self, worker: Worker) -> None:
         if worker.held:
-            outcome = self._rng.choice([one for one in Outcome if one is not Outcome.DONE])
+            outcome = self._rng.choice([one for one in Outcome if one not in FINAL_OUTCOMES])
             worker.end(self._rng.choice(sorted(worker.held)), outcome)
+
+    async def start(self, worker: Worker) -> None:
+        for message in worker.held.values():
+            if message.ticket.is_suspect:
+                worker.record_start(message, lambda: None)
 
     async def lose_lease(self, worker: Worker) -> None:
         worker.lose_lease(also_on_server=self._rng.random() < 0.7)
@@ -115,7 +121,7 @@ class RandomRun:
         for _ in range(3):
             await self._start_worker()
         steps = {self.publish: 8, self.finish: 6, self.put_back: 3, self.lose_lease: 2}
-        steps |= {self.change_network: 2, self.change_queues: 0.5, self.replace: 0.2}
+        steps |= {self.change_network: 2, self.change_queues: 0.5, self.replace: 0.2, self.start: 3}
         for step in self._rng.choices(list(steps), list(steps.values()), k=step_count):
             await step(self._rng.choice(self._site.workers))
             await asyncio.sleep(self._rng.choice([0, 0.001, 0.01]))
@@ -191,6 +197,60 @@ async def test_report_follows_its_consumer(site: Site, monkeypatch: pytest.Monke
         worker.close()
         await asyncio.wait_for(worker.task, HANG_SECONDS)
         assert read() == []
+
+
+@pytest.mark.usefixtures("short_delays")
+@pytest.mark.parametrize(
+    ("ending", "deaths"),
+    [("killed", 1), ("DIED", 1), ("INTERRUPTED", 0), ("closed", 0), ("taken over", 0)],
+)
+@async_test
+async def test_only_death_after_a_recorded_start_counts(
+    site: Site, ending: str, deaths: int
+) -> None:
+    async with site:
+        first = await site.start_worker()
+        site.publish("task")
+        for _ in range(2):
+            await until(lambda: first.held, "the delivery")
+            first.end("task", Outcome.DIED)
+        await until(lambda: first.held, "the suspect")
+        first.record_start(first.held["task"], (recorded := asyncio.Event()).set)
+        await asyncio.wait_for(recorded.wait(), HANG_SECONDS)
+        first.set_queues(set())
+        if ending == "killed":
+            await site.kill(first)
+        elif ending == "closed":
+            first.close()
+        elif ending == "taken over":
+            first.cut_off()
+            first.lose_lease()
+        else:
+            first.end("task", Outcome[ending])
+        second = await site.start_worker()
+        await until(lambda: second.held, "the next delivery")
+        first.proxy.clear_faults()
+        await until(lambda: site.count("starts/") == deaths, "the count")
+        assert second.held["task"].deaths == deaths or ending == "taken over"
+        second.end("task")
+        await until(site.is_empty, "the deletion")
+        assert not site.count("starts/")
+
+
+@async_test
+async def test_what_is_set_aside_stays_as_long_as_its_body(site: Site) -> None:
+    async with site:
+        first, second = await site.start_worker(), await take_over(site, "task")
+        site.db.put(second.held["task"].ticket.starts_key, "10")
+        second.end("task", Outcome.SET_ASIDE)
+        await until(lambda: site.count("aside/"), "the ticket to move")
+        session = first.session
+        first.lose_lease()
+        await until(lambda: first.session is not session, "the first worker to return")
+        await until(lambda: site.count("state/consumers/") == 2, "the first worker to recover")
+        assert (site.count("aside/", "starts/"), site.count("claims/")) == (2, 0)
+        first.end("task")  # like an earlier release, it deletes only the body
+        await until(lambda: not site.count("aside/", "starts/"), "the sweeper")
 
 
 @async_test

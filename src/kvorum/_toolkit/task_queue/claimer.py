@@ -17,6 +17,7 @@ from kvorum._toolkit.task_queue.holdings import Claim, HeldMessage, Holdings, Ou
 from kvorum._toolkit.task_queue.lookout import Lookout
 from kvorum._toolkit.task_queue.preview import PREVIEW_SIZE, Preview
 from kvorum._toolkit.task_queue.session import Session
+from kvorum._toolkit.task_queue.starts import read_deaths
 from kvorum._toolkit.task_queue.tickets import Ticket
 from kvorum._toolkit.task_queue.waiting import MAX_CLAIMS, View, Waiter, list_tickets, scan_queue
 from kvorum._toolkit.waiting_line import WaitingLine
@@ -203,12 +204,14 @@ class Claimer:
     ) -> None:
         for ticket in earlier:
             body = await self._read_body(bodies.found.get(ticket.body_key))
+            deaths = await read_deaths(self._session, ticket)
             claim = Claim(self._session.get_claim_key(ticket), revision, self._session.lease)
             if (message := self._holdings.add(ticket, claim, earlier[ticket])) is None:
                 continue
             if body is None:  # it was finished by a consumer that had lost its claim
                 self._holdings.settle(message, Outcome.DONE)
             else:
+                message.deaths = deaths
                 self._deliver(message, body)
 
     async def _read_body(self, entry: Entry | None) -> bytes | None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from math import inf
 from typing import Final
 
@@ -18,10 +18,13 @@ from kvorum._toolkit.task_queue.holdings import HeldMessage, Holdings, Outcome
 from kvorum._toolkit.task_queue.recovery import keep_comparing, recover
 from kvorum._toolkit.task_queue.reporter import Reporter
 from kvorum._toolkit.task_queue.session import Session, log
+from kvorum._toolkit.task_queue.starts import record_start, withdraw_start
 from kvorum._toolkit.task_queue.sweeper import Sweeper, forget, return_claims
 from kvorum.client import AsyncClient, Delete, Get, Lease, Put
 from kvorum.client.errors import LeaseLost, OutcomeUnknown, QuotaExceeded, Unavailable
 from kvorum.client.lock_keys import get_host_and_pid
+
+_Count = Callable[[Session, HeldMessage], Awaitable[None]]
 
 _DESCRIPTION: Final = "the consumer of tasks"
 _MAX_FORMER_SESSIONS: Final = 16
@@ -49,6 +52,7 @@ class Consumer:
         self._holdings = Holdings()
         self._queues: set[str] = set()
         self._former_names: deque[str] = deque(maxlen=_MAX_FORMER_SESSIONS)
+        self._to_count: deque[tuple[_Count, HeldMessage, Callable[[], None]]] = deque()
         self._dead_since: dict[str, float] = {}
         self._has_finished_late = False
         """Whether it has finished a message that another consumer may be about to start."""
@@ -61,6 +65,16 @@ class Consumer:
     def set_queues(self, queues: set[str]) -> None:
         self._queues = queues
         self.reporter.set_queues(queues)
+        self._holdings.has_changed.set()
+
+    def record_start(self, message: HeldMessage, then: Callable[[], None]) -> None:
+        """Do this before you start a suspect message. Check `may_start` again in ``then``."""
+        self._to_count.append((record_start, message, then))
+        self._holdings.has_changed.set()
+
+    def withdraw_start(self, message: HeldMessage, then: Callable[[], None]) -> None:
+        """Call ``then`` once this consumer's death would no longer count for a settled message."""
+        self._to_count.append((withdraw_start, message, then))
         self._holdings.has_changed.set()
 
     def settle(self, message: HeldMessage, outcome: Outcome) -> None:
@@ -99,7 +113,7 @@ class Consumer:
     async def _delete_finished(self, context: RecipeCallContext) -> None:
         """A late request does no harm, because no other message has these keys."""
         holdings = self._holdings
-        for messages in (batches := Batches(list(holdings.to_delete.values()), ops_per_item=4)):
+        for messages in (batches := Batches(list(holdings.to_delete.values()), ops_per_item=5)):
             claims = [message.claim for message in messages]
             with batches.shrink_if_refused(messages):
                 await context.commit(*(op for message in messages for op in _delete(message)))
@@ -158,6 +172,7 @@ class Consumer:
                 claimer.set_queues(self._queues)
                 await claimer.leave_lines()
                 await self._put_back_settled(session)
+                await self._count_starts(session)
                 await self._announce_late_finish(session)
                 await has_changed.wait()
             sweeper.cancel()
@@ -165,8 +180,17 @@ class Consumer:
             reporter.cancel()
             claimer.cancel()
 
+    async def _count_starts(self, session: Session) -> None:
+        while self._to_count:
+            count, message, then = self._to_count[0]
+            await count(session, message)
+            self._to_count.popleft()
+            then()
+
     async def _put_back_settled(self, session: Session) -> None:
         while settled := self._holdings.to_put_back.copy():
+            for message in settled:
+                await withdraw_start(session, message)
             # The others have been taken over.
             own = [message for message in settled if message.claim.lease is session.lease]
             for batch in (batches := Batches(own, ops_per_item=2)):
@@ -185,6 +209,8 @@ class Consumer:
             await self._delete_finished(session.context)
         await self._announce_late_finish(session)
         await self._put_back_settled(session)
+        for message in list(self._holdings.unsettled.values()):
+            await withdraw_start(session, message)
         if not await forget(session, session.name, when=[]):
             # Without the first key, a claim that is still on its way has no effect.
             ops = Delete(session.alive_key), Put(session.consumer_key, "closed")

@@ -27,6 +27,10 @@ class Outcome(Enum):
     """Put it back as it was."""
     INTERRUPTED = auto()
     """Put it back, with a delay if that has happened before."""
+    DIED = auto()
+    """Like `INTERRUPTED`, but the process that ran it has died, so a recorded start counts."""
+    SET_ASIDE = auto()
+    """Keep it out of its queue, until somebody retries or deletes it."""
     PASSED_ON = auto()
     """Put it back for the next consumer in line, because this one cannot handle it."""
     POSTPONED = auto()
@@ -41,7 +45,7 @@ class Claim(NamedTuple):
 
 
 class HeldMessage:
-    """One delivery of a message. Other threads may read ``ticket`` and `may_start`."""
+    """One delivery of a message. Other threads may read ``ticket``, ``deaths`` and `may_start`."""
 
     def __init__(self, ticket: Ticket, claim: Claim) -> None:
         self.ticket = ticket
@@ -49,6 +53,9 @@ class HeldMessage:
         """The latest one. If its lease has ended, another consumer may have the message."""
         self.outcome: Outcome | None = None
         self.is_finished_elsewhere = False
+        self.deaths = 0
+        """How many recorded starts had ended in a death when it was claimed."""
+        self.has_recorded_start = False
 
     @property
     def may_start(self) -> bool:
@@ -60,7 +67,9 @@ class HeldMessage:
             return self.ticket.pass_on()
         if self.outcome is Outcome.POSTPONED:
             return self.ticket.postpone()
-        return self.ticket.put_back(is_interrupted=self.outcome is Outcome.INTERRUPTED)
+        if self.outcome is Outcome.SET_ASIDE:
+            return self.ticket.set_aside()
+        return self.ticket.put_back(is_interrupted=self.outcome is not Outcome.NOT_STARTED)
 
 
 class Holdings:

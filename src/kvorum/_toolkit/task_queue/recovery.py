@@ -10,6 +10,7 @@ from kvorum._toolkit.layouts.task_queues import DELAYED, get_claims_prefix
 from kvorum._toolkit.lowlevel import Batches
 from kvorum._toolkit.task_queue.holdings import Claim, HeldMessage, Holdings
 from kvorum._toolkit.task_queue.session import Session, log
+from kvorum._toolkit.task_queue.starts import withdraw_start
 from kvorum._toolkit.task_queue.sweeper import return_claims
 from kvorum._toolkit.task_queue.tickets import Ticket
 from kvorum.client import Delete, Entry, Get, LeaseLost, Put
@@ -77,6 +78,8 @@ async def recover(session: Session, holdings: Holdings, former_names: Sequence[s
                 for message, claim in await _take_back(session, batch):
                     holdings.renew(message, claim)
                     del messages[message.ticket.id]
+    for message in messages.values():  # these were taken over, and this consumer is not dead
+        await withdraw_start(session, message)
     # What is left was never delivered, because the response to its claim was lost, or is back
     # after a restore.
     for name in former_names:

@@ -12,10 +12,12 @@ from typing import Final, NoReturn
 from kvorum._toolkit.keys import Folder
 from kvorum._toolkit.layouts.task_queues import (
     ALIVE,
+    ASIDE,
     BODIES,
     CONSUMERS,
     DELAYED,
     REPORTS,
+    STARTS,
     STATE,
     get_claims_prefix,
 )
@@ -47,6 +49,8 @@ class Sweeper:
         sweeper which is interrupted again and again does not wait forever."""
         self._looked_at = self._grace_ends_at = -inf
         self._has_offered = False
+        self._next_keys = {STARTS: "", ASIDE: ""}
+        """Where the search for leftovers continues. Each look reads one page."""
 
     async def run(self) -> NoReturn:
         while True:
@@ -70,6 +74,7 @@ class Sweeper:
             Scan(ALIVE.prefix),
             Scan(DELAYED, _PAGE_KEYS),
             Scan(REPORTS.prefix),
+            *(Scan(prefix, _PAGE_KEYS, start=key) for prefix, key in self._next_keys.items()),
         )
         now = boottime()
         if now - self._looked_at > self._session.lease.ttl * _OUTAGE_SHARE_OF_TTL:
@@ -127,17 +132,33 @@ class Sweeper:
             message.is_finished_elsewhere = message.ticket.body_key not in bodies
 
     async def _delete_leftovers(self, state: CommitResult) -> None:
-        """An earlier release does not know reports. A forgotten consumer never comes back."""
-        await self._session.commit_each(
-            Delete(report.key)
+        """Delete what belongs to a consumer or a message that is gone, and so never comes back. An
+        earlier release does not know these keys, nor does a consumer that finishes a task late."""
+        leftovers = [
+            report.key
             for report in REPORTS.select(state.found.values())
             if CONSUMERS.make_key(REPORTS.get_leaf(report.key)) not in state.found
-        )
+        ]
+        for prefix in self._next_keys:
+            keys = [key for key in state.found if key.startswith(prefix)]
+            self._next_keys[prefix] = f"{max(keys)}\0" if len(keys) == _PAGE_KEYS else ""
+            ids = {key: _get_id(key) for key in keys}
+            bodies = await self._session.commit_each(
+                Scan(BODIES, start=f"{BODIES}{id}.", end=f"{BODIES}{id}/") for id in ids.values()
+            )
+            unfinished = set(map(_get_id, bodies))
+            leftovers += [key for key in keys if ids[key] not in unfinished]
+        await self._session.commit_each(map(Delete, leftovers))
 
     async def _wait_for_change(self, revision: int, seconds: float) -> None:
         context = self._session.context
         async with context.db.watch(prefix=STATE, after=revision) as changes:
             await context.poll_event(changes, seconds)
+
+
+def _get_id(key: str) -> str:
+    """Return the ticket's ID in any key that belongs to a message."""
+    return key.rpartition("/")[2].partition(".")[0]
 
 
 def _list_dead_consumers(state: CommitResult) -> dict[str, bool]:

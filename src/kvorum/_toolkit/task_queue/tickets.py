@@ -7,7 +7,7 @@ import time
 from typing import Final, NamedTuple
 
 from kvorum._toolkit.large_values import delete_parts
-from kvorum._toolkit.layouts.task_queues import BODIES, DELAYED, QUEUES, SPLIT_SUFFIX
+from kvorum._toolkit.layouts.task_queues import ASIDE, BODIES, DELAYED, QUEUES, SPLIT_SUFFIX, STARTS
 from kvorum.client import Delete, Put
 from kvorum.client.backoff import get_retry_delay
 
@@ -19,6 +19,9 @@ SENT_DIGITS: Final = slice(2, 16)
 STORED_TASKS: Final = "the store of tasks and results"
 """How errors refer to all of the keys."""
 
+_SUSPECT_INTERRUPTIONS: Final = 2
+_MAX_DELAY_SECONDS: Final = 30
+"""After an interruption. A message that kills ten consumers is set aside within minutes."""
 _MIN_POSTPONE_SECONDS: Final = 1
 _MAX_POSTPONE_SECONDS: Final = 300
 """Short enough that a message soon finds a consumer that can handle it, if there is one."""
@@ -50,6 +53,15 @@ class Ticket(NamedTuple):
         return f"{BODIES}{self.id}.{self.size}"
 
     @property
+    def starts_key(self) -> str:
+        return f"{STARTS}{self.id}"
+
+    @property
+    def is_suspect(self) -> bool:
+        """Whether its starts are recorded, because it may be what kills its consumers."""
+        return self.interruptions >= _SUSPECT_INTERRUPTIONS
+
+    @property
     def waiting_prefix(self) -> str:
         """What its key starts with while it is in the queue, whatever has happened to it."""
         return f"{QUEUES}{self.queue}/{self.id}."
@@ -69,9 +81,13 @@ class Ticket(NamedTuple):
         return self.eta < 0
 
     def delete_body(self) -> list[Delete]:
+        """Delete all that belongs to the message, except the ticket. That takes up to three ops."""
+        ops = [Delete(self.body_key)]
         if self.queue.endswith(SPLIT_SUFFIX):
-            return [Delete(self.body_key), delete_parts(self.body_key)]
-        return [Delete(self.body_key)]
+            ops.append(delete_parts(self.body_key))
+        if self.is_suspect:
+            ops.append(Delete(self.starts_key))
+        return ops
 
     def get_postponed_seconds(self, now: float) -> float:
         """Return the time since it was first postponed, or 0 if it never was."""
@@ -79,6 +95,9 @@ class Ticket(NamedTuple):
 
     def enqueue(self) -> Put:
         return Put(f"{QUEUES}{self}", "")
+
+    def set_aside(self) -> Put:
+        return Put(f"{ASIDE}{self}", "")
 
     def put_back(self, *, is_interrupted: bool) -> Put:
         """Only the first interruption is retried at once. The delays are random, so a message that
@@ -88,7 +107,8 @@ class Ticket(NamedTuple):
         ticket = self._replace(interruptions=self.interruptions + 1)
         if not self.interruptions:
             return ticket.enqueue()
-        return ticket._delay_until(time.time() + _vary(get_retry_delay(1, self.interruptions)))
+        seconds = min(get_retry_delay(1, self.interruptions), _MAX_DELAY_SECONDS)
+        return ticket._delay_until(time.time() + _vary(seconds))
 
     def postpone(self) -> Put:
         """Wait until it is due, and after that for as long as it has been postponed so far."""

@@ -7,6 +7,7 @@ The message is put back only for a reason, and is otherwise finished:
 - The task has not started, because another worker may have taken it over.
 - Its process has died, or the worker has canceled it.
 - Celery asks for it, as with ``Reject(requeue=True)``.
+- The worker's shutdown has interrupted Celery's handler.
 
 If a pool reports nothing, the worker is exiting, and its consumer puts the message back.
 """
@@ -36,21 +37,28 @@ class Job:
         self.request, self.delivery, self._on_end = request, delivery, on_end
         self.result: Any = None
         """What the pool has returned for it."""
-        self._has_ended = False
+        self.has_ended = False
 
     # Starting
 
     def admit(self) -> bool:
         """Return whether the task may start, and otherwise put it back. Celery holds prefetched
         tasks in timers, rate limits and the pool's own queue, and has no way to withdraw one."""
-        if not self.delivery.may_start:
+        if not (self.has_ended or self.delivery.may_start):
             name = self.request.humaninfo()
             log.info("Task %s is not started, because another worker may have it", name)
             self.end(Outcome.NOT_STARTED)
-        return not self._has_ended
+        return not self.has_ended
+
+    def readmit(self) -> bool:
+        """Like `admit`, after a wait in which the task may also have been revoked."""
+        with self._putting_back_on_error():
+            if self.admit() and self.request.revoked():
+                self.end(Outcome.DONE)
+        return not self.has_ended
 
     def on_accepted(self, *args: Any) -> None:
-        self.delivery.set_running(not self._has_ended)
+        self.delivery.set_running(not self.has_ended)
         try:
             self.request.on_accepted(*args)
         finally:
@@ -59,13 +67,23 @@ class Job:
 
     def on_dequeued(self, *args: Any) -> None:
         """Replaces `on_accepted` if the task runs in the worker's own process."""
-        if self.admit():
-            self.on_accepted(*args)
+        if self.readmit():
+            with self._putting_back_on_error():
+                self.on_accepted(*args)
+
+    @contextmanager
+    def _putting_back_on_error(self) -> Iterator[None]:
+        """A pool would neither run the task nor report that."""
+        try:
+            yield
+        except BaseException:
+            self.end(Outcome.INTERRUPTED)
+            raise
 
     def run_here(self, trace: Callable[..., Any], *args: Any) -> Any:
         """Report the errors that the pools without processes would swallow."""
         try:
-            return None if self._has_ended else trace(*args)
+            return None if self.has_ended else trace(*args)
         except Exception:
             return self.on_error(ExceptionInfo())
         except (WorkerShutdown, WorkerTerminate) as error:
@@ -77,7 +95,7 @@ class Job:
 
     def on_result(self, result: Any) -> None:
         request = self.request
-        if self._has_ended:
+        if self.has_ended:
             return
         if isinstance(result, ExceptionInfo):  # the task has raised SystemExit or the like
             self.fail(get_error(result))
@@ -109,7 +127,8 @@ class Job:
         elif isinstance(error, MemoryError):  # Celery would leave it pending
             self.fail(error)
         else:
-            with self._ending():
+            has_died = isinstance(error, WorkerLostError) and not is_worker_stopping()
+            with self._ending(if_requeued=Outcome.DIED if has_died else Outcome.INTERRUPTED):
                 request.on_failure(info)
 
     def on_timeout(self, soft: bool, timeout: float) -> None:
@@ -119,8 +138,8 @@ class Job:
             with self._ending():
                 self.request.on_timeout(soft, timeout)
 
-    def fail(self, error: BaseException) -> None:
-        with self._ending(Outcome.DONE):
+    def fail(self, error: BaseException, outcome: Outcome = Outcome.DONE) -> None:
+        with self._ending(outcome):
             self.request.fail(error)
 
     def end(self, outcome: Outcome) -> None:
@@ -128,19 +147,28 @@ class Job:
             pass
 
     @contextmanager
-    def _ending(self, outcome: Outcome | None = None) -> Iterator[None]:
+    def _ending(
+        self, outcome: Outcome | None = None, *, if_requeued: Outcome = Outcome.INTERRUPTED
+    ) -> Iterator[None]:
         """Settle the message after the block. Without an outcome, the block is Celery's handler."""
-        request, self._has_ended = self.request, True
+        request, self.has_ended = self.request, True
         try:
             yield
+        except (WorkerShutdown, WorkerTerminate):  # for example, while it waited for the store
+            outcome = Outcome.INTERRUPTED
+            raise
         finally:
-            asked = Outcome.INTERRUPTED if request.is_requeued else Outcome.DONE
+            asked = if_requeued if request.is_requeued else Outcome.DONE
             self.delivery.set_running(False)
             request.settle(outcome or asked)
             self._on_end(self)
             if outcome is not None:  # Celery's own bookkeeping
                 state.task_ready(request)
                 request.acknowledge()
+
+
+def is_worker_stopping() -> bool:
+    return _is_set(state.should_stop) or _is_set(state.should_terminate)
 
 
 def _is_set(exit_code: object) -> bool:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from kvorum._toolkit.descriptions import Description
@@ -54,13 +55,13 @@ class Receiver:
         on_lost: Callable[[], None] = lambda: None,
         description: Description | None = None,
     ) -> None:
-        self._transport, self._on_lost = transport, on_lost
+        self._transport = transport
         self._deliver: Callable[[Delivery, bytes], bool] | None = None
         self.deliveries: set[Delivery] = set()
         """Those that are not settled."""
         self._queues: set[str] = set()
         self._consumer = Consumer(
-            transport.async_db, transport.worker_ttl, self._receive, self._notice_loss
+            transport.async_db, transport.worker_ttl, self._receive, partial(self._notify, on_lost)
         )
         self.running = self._consumer.reporter.running
         if description is not None:
@@ -79,6 +80,19 @@ class Receiver:
     def settle(self, delivery: Delivery, outcome: Outcome) -> None:
         self.deliveries.discard(delivery)
         self._transport.call_soon(self._consumer.settle, delivery.message, outcome)
+
+    def record_start(self, delivery: Delivery, then: Callable[[], None]) -> None:
+        """``then`` is called in Celery's thread."""
+        notify = partial(self._notify, then)
+        self._transport.call_soon(self._consumer.record_start, delivery.message, notify)
+
+    def withdraw_start(self, delivery: Delivery, then: Callable[[], None]) -> None:
+        notify = partial(self._notify, then)
+        self._transport.call_soon(self._consumer.withdraw_start, delivery.message, notify)
+
+    def call_in_celery(self, function: Callable[[], None]) -> None:
+        """Any thread may call this."""
+        self._transport.call_soon(self._notify, function)
 
     def count_failure(self, queue: str) -> None:
         self._transport.call_soon(self._consumer.failures.add, queue)
@@ -102,9 +116,9 @@ class Receiver:
         else:  # its consumer was canceled, and may never wait for a message again
             delivery.settle(Outcome.NOT_STARTED)
 
-    def _notice_loss(self) -> None:
-        def report() -> bool:
-            self._on_lost()
+    def _notify(self, function: Callable[[], None]) -> None:
+        def call() -> bool:
+            function()
             return False
 
-        self._post(report)
+        self._post(call)

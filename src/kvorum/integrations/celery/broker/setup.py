@@ -8,6 +8,7 @@ from celery import Celery
 from celery.worker.consumer import Gossip, Mingle
 from kombu.transport import TRANSPORT_ALIASES
 
+from kvorum.integrations.celery.broker.dispatcher import get_max_crashes
 from kvorum.integrations.celery.broker.late_acks import make_tasks_ack_late
 from kvorum.integrations.celery.broker.options import (
     TTL_OPTION,
@@ -47,6 +48,7 @@ def prepare_worker(worker: Any) -> None:
     app = worker.app
     if problem := _find_worker_problem(worker):
         raise ValueError(problem)
+    get_max_crashes(app)
     Mingle.compatible_transports.add(Transport.driver_type)
     Gossip.compatible_transports.add(Transport.driver_type)
     options = {**app.conf.broker_transport_options, TTL_OPTION: get_worker_ttl(app)}

@@ -44,13 +44,13 @@ class Claims(bootsteps.StartStopStep):  # type: ignore[misc]
         if not isinstance(channel, Channel):  # the application has since changed its broker
             return
         if self._receiver is None:
-            self._dispatcher.adjust_pool(consumer.timer)
             use_request_class(consumer.app)
             consumer.update_strategies()
             on_lost = partial(_cancel_lost_tasks, consumer)
             self._receiver = Receiver(channel.connection, on_lost, _describe_worker(consumer))
+            self._dispatcher.start(self._receiver)
         channel.borrow_receiver(self._receiver)
-        self._dispatcher.resume(self._receiver)
+        self._dispatcher.resume()
 
     def shutdown(self, consumer: Any) -> None:
         receiver, self._receiver = self._receiver, None
