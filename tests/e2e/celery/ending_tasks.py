@@ -26,6 +26,20 @@ class RaisingHook(Task):
         raise ERRORS[args[0]]
 
 
+class ExitingHooks(Task):
+    def on_success(self, *_):
+        raise SystemExit
+
+    on_failure = on_retry = on_success
+
+
+@app.task(name="tasks.leave_late", base=ExitingHooks, bind=True)
+def leave_late(self, divisor):
+    if not self.request.retries:
+        raise self.retry(countdown=0)
+    return 1 // divisor
+
+
 @app.task(name="tasks.leave")
 def leave(name):
     record("started", name)

@@ -51,11 +51,15 @@ def test_task_fails_once_whatever_it_raises(make_site: SiteFactory, pool: str) -
     ]
     results = [site.send(task, name) for name in names for task in ("leave", "leave_early")]
     assert site.send("catch_exit").get(HANG_SECONDS) == "caught"
+    errback = site.app.signature("tasks.work", (0, "errback"), immutable=True)
+    late = [site.send("leave_late", divisor, link_error=errback) for divisor in (1, 0)]
+    site.wait_until_drained()
+    assert [type(result.result) for result in late] == [int, ZeroDivisionError]
     results.append(site.send("leave", "MemoryError"))  # last, because Celery may exit
     site.wait_until_drained()
     assert {result.state for result in results} == {"FAILURE"}
     starts = count_starts(site)
-    assert starts.pop("SystemExit") == 2
+    assert (starts.pop("SystemExit"), starts.pop("errback")) == (2, 1)
     assert list(starts.values()) == [1] * (len(results) - 1)
 
 

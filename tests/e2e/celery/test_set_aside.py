@@ -28,7 +28,7 @@ def test_deadly_task_fails_and_can_be_retried(make_site: SiteFactory) -> None:
     deadly = site.app.signature("tasks.kill", ("deadly", "child"), link_error=errback)
     result = chord([deadly])(site.app.signature("tasks.work", ("callback",)))
     assert isinstance(result.get(HANG_SECONDS, propagate=False), ChordError)
-    wait_for(lambda: list_set_aside(site) and site.list_starts("errback"), "the errback")
+    wait_for(lambda: bool(list_set_aside(site) and site.list_starts("errback")), "the errback")
     assert isinstance(result.parent[0].result, WorkerLostError)
     assert count_starts(site) == {"deadly": 2 + 3, "errback": 1}
 

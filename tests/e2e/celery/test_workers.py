@@ -119,7 +119,7 @@ def test_task_of_a_killed_worker_does_not_wait_for_the_ttl(make_site: SiteFactor
 
 @pytest.mark.long
 @pytest.mark.parametrize("victim", ["child", "worker"])
-def test_deadly_message_is_delayed_ever_longer(make_site: SiteFactory, victim: str) -> None:
+def test_deadly_message_is_delayed(make_site: SiteFactory, victim: str) -> None:
     site = make_site(worker_prefetch_multiplier=8)
     site.send("kill", "deadly", victim)
     others = [site.send("work", n, f"other{n}", 0.1) for n in range(10)]

@@ -32,6 +32,8 @@ class Site:
         self.db = get_shared_client(self.app)
         url = store if isinstance(store, str) else str(machine.data_dir)
         machine.env |= {"TEST_STORE": url, "TEST_SETTINGS": json.dumps(settings)}
+        if path := os.environ.get("PYTHONPATH"):  # it may select a version of Celery
+            machine.env["PYTHONPATH"] += os.pathsep + path
         machine.env["C_FORCE_ROOT"] = "1"
         shutil.copy(Path(__file__).with_name("tasks.py"), machine.directory)
         (machine.directory / "journal").touch()

@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 from billiard import common, pool
 from celery import VERSION, Celery, Task
+from celery.app import trace
 from celery.concurrency import asynpool, base, gevent, prefork
 from celery.worker import request
 
@@ -29,6 +30,8 @@ from kvorum.integrations.celery import internals
                 "error_callback=self.on_failure,",
             ],
         ),
+        (trace.build_tracer, ["task_has_custom(task, 'on_success')", "else task.run"]),
+        (trace.fast_trace_task, [".__trace__("]),
         (base.apply_target, ["except BaseException", "callback(ExceptionInfo())"]),
         (gevent.TaskPool, [f"return {internals.KILLED_GREENLET}"]),
         (prefork.TaskPool, ["self._pool = Pool(", "self.flush = "]),

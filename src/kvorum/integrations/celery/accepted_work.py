@@ -9,6 +9,8 @@ from typing import Any
 from celery import signals
 from celery._state import _get_active_apps, _task_stack
 
+from kvorum.integrations.celery.progress import track_progress
+
 _worker_pid: int | None = None
 """The main process of the worker that this process is, or was forked from."""
 
@@ -18,20 +20,23 @@ def connect_signals() -> None:
     its process is also a sender. A pool's processes and an embedded beat inherit the answer."""
     signals.celeryd_after_setup.connect(_on_worker_setup)
     signals.beat_embedded_init.connect(_on_embedded_beat)
-    if _has_worker_started():
+    if _list_worker_apps():
         _on_worker_setup()
 
 
-def _has_worker_started() -> bool:
+def _list_worker_apps() -> list[Any]:
     """If Kvorum is only the result backend, Celery may import it after that signal."""
     if "celery.apps.worker" not in sys.modules:
-        return False
-    return any(app.loader.worker_initialized for app in list(_get_active_apps()))
+        return []
+    return [app for app in list(_get_active_apps()) if app.loader.worker_initialized]
 
 
 def _on_worker_setup(**_: Any) -> None:
     global _worker_pid
     _worker_pid = os.getpid()
+    for app in _list_worker_apps():
+        for task in app.tasks.values():
+            track_progress(task)
 
 
 def _on_embedded_beat(**_: Any) -> None:

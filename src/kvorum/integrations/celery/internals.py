@@ -1,10 +1,12 @@
 """What a worker needs from Celery and billiard beyond their documented interfaces, and why.
 
 ``tests/integration/integrations/test_celery_internals.py`` fails if a version has changed one of
-these. Three more are used elsewhere, because they are not calls:
+these. Four more are used elsewhere, because they are not calls:
 
 - `late_acks` reads the order of a task's attributes. Nothing else tells ``acks_late=False`` from
   the default that Celery has copied before it imported Kvorum.
+- `progress` makes a task's ``on_success`` look like its own, and a process of the pool then
+  rebuilds its ``__trace__``. A spawned process gets no signal before Celery builds that.
 - `Dispatcher` replaces the pool's ``apply_async``. Celery derives its own class from a custom
   request class, and overrides the methods that start and finish a task.
 - `time_limits` replaces the prefork pool's ``on_soft_timeout`` and ``on_hard_timeout``, because a

@@ -12,18 +12,17 @@ import signal
 import sys
 from collections.abc import Callable
 from contextlib import suppress
-from functools import partial, wraps
+from functools import partial
 from math import inf
 from threading import Timer
 from time import monotonic
 from typing import Any, Final, TypeVar
 
-from celery import Celery, current_app
-from celery.app import trace
 from celery.exceptions import SoftTimeLimitExceeded
 
 from kvorum.integrations.celery.accepted_work import get_running_task
 from kvorum.integrations.celery.internals import get_pid
+from kvorum.integrations.celery.progress import is_task_finishing
 
 T = TypeVar("T")
 
@@ -34,8 +33,6 @@ _KILL_SECONDS: Final = 0.5
 _MAX_PID: Final = 1 << 22
 """Linux's limit. Only the pages of the table that are used take memory."""
 _TABLE_BYTES: Final = 8 * _MAX_PID
-_IS_OWN_CODE: Final = {"run": True, "retry": False, "replace": False}
-"""By the method of a task. A task calls the last two itself, but they end it."""
 
 _spared_until: memoryview[float] | None = None
 """By process ID, on the monotonic clock. A worker shares it with the processes of its pool."""
@@ -46,10 +43,13 @@ _table_path = ""
 def outlast_time_limits(attempt: Callable[[], T]) -> T:
     """Make a call that waits for the store. Time limits only apply if the task's own code has made
     it. gevent's cannot be postponed, so the call is then repeated."""
-    if not _is_task_finishing():
+    if not is_task_finishing() or get_running_task() is None:
         return attempt()
-    gevent = sys.modules.get("gevent")
-    limits = (SoftTimeLimitExceeded, gevent.Timeout) if gevent else (SoftTimeLimitExceeded,)
+    # Another thread may be in the middle of importing it.
+    limits = (
+        SoftTimeLimitExceeded,
+        getattr(sys.modules.get("gevent"), "Timeout", SoftTimeLimitExceeded),
+    )
     _spare_until(inf)
     try:
         while True:
@@ -59,47 +59,14 @@ def outlast_time_limits(attempt: Callable[[], T]) -> T:
         _spare_until(monotonic() + _GRACE_SECONDS)
 
 
-def _is_task_finishing() -> bool:
-    task = get_running_task()
-    requests = task.request_stack.stack if task else ()  # the later ones are direct calls
-    return bool(requests) and getattr(requests[0], "kvorum_is_in_own_code", None) is False
-
-
-def _track_own_code(task: Any) -> bool:
-    """Celery has no signal between the end of a task's function and the writes that follow. Return
-    False if the task is already tracked."""
-    if getattr(task, "kvorum_is_tracked", False):
-        return False
-    task.kvorum_is_tracked = True
-    for name, is_own_code in _IS_OWN_CODE.items():  # as Celery does for `autoretry_for`
-        setattr(task, name, _track(task, getattr(task, name), is_own_code))
-    return True
-
-
-def _track(task: Any, method: Callable[..., T], is_own_code: bool) -> Callable[..., T]:
-    @wraps(method)
-    def tracked(*args: Any, **kwargs: Any) -> T:
-        request = task.request
-        was_own_code = getattr(request, "kvorum_is_in_own_code", False)
-        request.kvorum_is_in_own_code = is_own_code
-        try:
-            return method(*args, **kwargs)
-        finally:
-            request.kvorum_is_in_own_code = was_own_code
-
-    return tracked
-
-
 def _spare_until(time: float) -> None:
     if _spared_until is not None:
         _spared_until[os.getpid() % _MAX_PID] = time
 
 
-def prepare_worker(app: Celery) -> None:
+def create_table() -> None:
     """Call this before the worker creates its pool."""
     global _table_path
-    for task in app.tasks.values():
-        _track_own_code(task)
     if _spared_until is not None:
         return
     descriptor = -1
@@ -114,15 +81,12 @@ def get_table_path() -> str:
     return _table_path
 
 
-def prepare_process(table_path: str, task_name: str, hostname: str) -> None:
+def reset_table(table_path: str) -> None:
     """Call this in a process of the pool, before each task. A spawned one has inherited nothing."""
     if _spared_until is None:
         with suppress(OSError), open(table_path, "r+b") as file:
             _map_table(file.fileno())
     _spare_until(0.0)
-    task = current_app.tasks.get(task_name)
-    if task is not None and _track_own_code(task):
-        task.__trace__ = trace.build_tracer(task_name, task, hostname=hostname, app=task.app)
 
 
 def _map_table(descriptor: int) -> None:

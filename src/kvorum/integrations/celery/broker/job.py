@@ -16,18 +16,35 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from typing import Any
+from typing import Any, NamedTuple
 
 from billiard.einfo import ExceptionInfo
-from celery.exceptions import Terminated, WorkerLostError, WorkerShutdown, WorkerTerminate
+from celery import current_app, states
+from celery.app import trace as celery_trace
+from celery.exceptions import (
+    Reject,
+    Terminated,
+    TimeLimitExceeded,
+    WorkerLostError,
+    WorkerShutdown,
+    WorkerTerminate,
+)
 from celery.worker import state
 
 from kvorum._toolkit.task_queue.holdings import Outcome
 from kvorum.integrations.celery.broker.receiver import Delivery
 from kvorum.integrations.celery.broker.request import Request, get_error
 from kvorum.integrations.celery.internals import KILLED_GREENLET, is_process_terminating
+from kvorum.integrations.celery.progress import Progress, start_progress, track_progress
 from kvorum.integrations.celery.store import log
-from kvorum.integrations.celery.time_limits import prepare_process
+from kvorum.integrations.celery.time_limits import reset_table
+
+
+class _Escape(NamedTuple):
+    """An error that Celery has not handled in a process of the pool."""
+
+    info: Any
+    progress: Progress
 
 
 class Job:
@@ -38,6 +55,7 @@ class Job:
         self.result: Any = None
         """What the pool has returned for it."""
         self.has_ended = False
+        self._progress = Progress()
 
     # Starting
 
@@ -82,13 +100,14 @@ class Job:
 
     def run_here(self, trace: Callable[..., Any], *args: Any) -> Any:
         """Report the errors that the pools without processes would swallow."""
+        self._progress = start_progress()
         try:
             return None if self.has_ended else trace(*args)
         except Exception:
-            return self.on_error(ExceptionInfo())
+            return self._on_escape(ExceptionInfo())
         except (WorkerShutdown, WorkerTerminate) as error:
             if not _is_set(state.should_terminate):  # so the task has raised it
-                self.fail(WorkerLostError(repr(error)))
+                self._on_escape(_describe_exit(repr(error)))
             raise
 
     # Ending
@@ -97,8 +116,11 @@ class Job:
         request = self.request
         if self.has_ended:
             return
-        if isinstance(result, ExceptionInfo):  # the task has raised SystemExit or the like
-            self.fail(get_error(result))
+        if isinstance(result, _Escape):
+            self._progress = result.progress
+            self._on_escape(result.info)
+        elif isinstance(result, ExceptionInfo):  # the task has raised SystemExit or the like
+            self._on_escape(result)
         elif result == KILLED_GREENLET:
             self._on_killed()
         elif result[0] and isinstance(get_error(result[1]), WorkerLostError):
@@ -115,19 +137,33 @@ class Job:
         elif self.request.is_canceled:
             self.end(Outcome.INTERRUPTED)
         else:
-            self.fail(WorkerLostError("GreenletExit()"))
+            self._on_escape(_describe_exit("GreenletExit()"))
+
+    def _on_escape(self, info: Any) -> None:
+        """The task or Celery's code around it has raised an error that Celery has not handled."""
+        request, error = self.request, get_error(info)
+        if isinstance(error, Reject) and error.requeue:
+            with self._ending():
+                request.on_failure(info)
+        elif self._progress.state is None:
+            self.fail(error)
+        else:
+            with self._ending(Outcome.DONE):
+                log.error("Task %s had already ended:\n%s", request.humaninfo(), info.traceback)
+                if self._progress.state == states.FAILURE:
+                    request.announce_failure(info)
 
     def on_error(self, info: Any) -> None:
-        """The task has no result, because its process is gone or Celery's own code has failed."""
+        """The task has no result, because its process is gone or has reached a hard limit."""
         request, error = self.request, get_error(info)
         # A signal for the previous task of a process can hit this one.
         is_stopped = request.is_canceled or isinstance(error, Terminated)
         if is_stopped and not (request.is_terminated or request.acknowledged):
             self.end(Outcome.INTERRUPTED)
-        elif isinstance(error, MemoryError):  # Celery would leave it pending
-            self.fail(error)
         else:
-            has_died = isinstance(error, WorkerLostError) and not is_worker_stopping()
+            has_died = (
+                isinstance(error, WorkerLostError | TimeLimitExceeded) and not is_worker_stopping()
+            )
             with self._ending(if_requeued=Outcome.DIED if has_died else Outcome.INTERRUPTED):
                 request.on_failure(info)
 
@@ -135,7 +171,7 @@ class Job:
         if soft:
             self.request.on_timeout(soft, timeout)
         else:
-            with self._ending():
+            with self._ending(if_requeued=Outcome.DIED):
                 self.request.on_timeout(soft, timeout)
 
     def fail(self, error: BaseException, outcome: Outcome = Outcome.DONE) -> None:
@@ -176,14 +212,27 @@ def _is_set(exit_code: object) -> bool:
     return exit_code is not None and exit_code is not False
 
 
-def run_in_child(table: str, trace: Any, name: str, id: str, fields: Any, *args: Any) -> Any:
-    """Run a task in a process of the pool. If it raises SystemExit or the like, report that as the
-    other pools do. Otherwise it would count as the death of the process, and run again."""
-    prepare_process(table, name, fields["hostname"])
+def _describe_exit(text: str) -> Any:
+    """Return what Celery's pools without processes report for SystemExit and the like."""
     try:
+        raise WorkerLostError(text)
+    except WorkerLostError:
+        return ExceptionInfo()
+
+
+def run_in_child(table: str, trace: Any, name: str, id: str, fields: Any, *args: Any) -> Any:
+    """Run a task in a process of the pool. SystemExit and the like must not end the process,
+    because that would count as a death, and the task would run again."""
+    reset_table(table)
+    progress = start_progress()
+    try:
+        if track_progress(task := current_app.tasks[name]):
+            hostname = fields["hostname"]
+            task.__trace__ = celery_trace.build_tracer(name, task, hostname=hostname, app=task.app)
         return trace(name, id, fields, *args)
+    except Exception:
+        return _Escape(ExceptionInfo(), progress)
     except BaseException as error:
-        if isinstance(error, Exception) or is_process_terminating():
+        if is_process_terminating():
             raise
-        lost = WorkerLostError(repr(error))
-        return ExceptionInfo((WorkerLostError, lost, error.__traceback__))
+        return _Escape(_describe_exit(repr(error)), progress)

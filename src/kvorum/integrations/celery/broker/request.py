@@ -6,7 +6,6 @@ from functools import cache
 from typing import Any
 
 from billiard.einfo import ExceptionWithTraceback
-from celery import Celery
 from celery.app.trace import TraceInfo
 from celery.states import FAILURE
 from kombu.utils.encoding import safe_repr
@@ -70,10 +69,9 @@ def get_error(info: Any) -> BaseException:
     return error.exc if isinstance(error, ExceptionWithTraceback) else error  # type: ignore[no-any-return]
 
 
-def use_request_class(app: Celery) -> None:
+def use_request_class(task: Any) -> None:
     """A task's own request class keeps working, as a base of ours."""
-    for task in app.tasks.values():
-        task.Request = _extend(symbol_by_name(task.Request))
+    task.Request = _extend(symbol_by_name(task.Request))
 
 
 @cache

@@ -16,15 +16,16 @@ from kvorum.integrations.celery.broker.channel import Channel, get_delivery
 from kvorum.integrations.celery.broker.dispatcher import Dispatcher
 from kvorum.integrations.celery.broker.receiver import Receiver
 from kvorum.integrations.celery.broker.request import use_request_class
+from kvorum.integrations.celery.progress import track_progress
 from kvorum.integrations.celery.store import log
-from kvorum.integrations.celery.time_limits import prepare_worker
+from kvorum.integrations.celery.time_limits import create_table
 
 _UNKNOWN_TASK_SECONDS: Final = 24 * 3600
 """How long a task looks for a worker that knows it."""
 
 
 def install_worker_step(worker: Any) -> None:
-    prepare_worker(worker.app)
+    create_table()
     worker.app.steps["consumer"].add(Claims)
 
 
@@ -44,7 +45,9 @@ class Claims(bootsteps.StartStopStep):  # type: ignore[misc]
         if not isinstance(channel, Channel):  # the application has since changed its broker
             return
         if self._receiver is None:
-            use_request_class(consumer.app)
+            for task in consumer.app.tasks.values():
+                use_request_class(task)
+                track_progress(task)
             consumer.update_strategies()
             on_lost = partial(_cancel_lost_tasks, consumer)
             self._receiver = Receiver(channel.connection, on_lost, _describe_worker(consumer))

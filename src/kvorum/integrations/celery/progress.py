@@ -1,0 +1,78 @@
+"""Tracks how far a task has come in the process that runs it.
+
+Celery has no signal at the end of a task's function, and the task's hooks come between the storing
+of its outcome and the next signal. So this wraps the task's methods, as ``autoretry_for`` does.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextvars import ContextVar
+from dataclasses import dataclass
+from functools import wraps
+from typing import Any, Final, TypeVar
+
+from celery import states
+from celery.app.trace import task_has_custom
+
+T = TypeVar("T")
+
+_FINAL_CALLS: Final = ("retry", "replace")
+"""A task calls these itself, but they end it."""
+_HOOKS: Final = {
+    "on_success": states.SUCCESS,
+    "on_failure": states.FAILURE,
+    "on_retry": states.RETRY,
+}
+
+
+@dataclass
+class Progress:
+    is_in_own_code: bool | None = None
+    """None before the task's function has started."""
+    state: str | None = None
+    """The outcome that Celery has stored and acted on."""
+
+
+_current: Final = ContextVar[Progress | None]("progress", default=None)
+
+
+def start_progress() -> Progress:
+    """Call this in the thread or greenlet that is about to run a task."""
+    _current.set(progress := Progress())
+    return progress
+
+
+def is_task_finishing() -> bool:
+    """Whether this thread runs a task whose own code has ended."""
+    progress = _current.get()
+    return progress is not None and progress.is_in_own_code is False
+
+
+def track_progress(task: Any) -> bool:
+    """Return whether the task needs a new tracer, because it was not tracked yet."""
+    if getattr(task, "kvorum_is_tracked", False):
+        return False
+    task.kvorum_is_tracked = True
+    if not task_has_custom(task, "on_success"):  # or Celery would skip it
+        type(task).on_success = type(task).on_success
+    for name in ("run", *_FINAL_CALLS, *_HOOKS):
+        setattr(task, name, _track(task, name, getattr(task, name)))
+    return True
+
+
+def _track(task: Any, name: str, method: Callable[..., T]) -> Callable[..., T]:
+    @wraps(method)
+    def tracked(*args: Any, **kwargs: Any) -> T:
+        progress, request = _current.get(), task.request
+        if request.called_directly or request.is_eager or not (progress or name == "run"):
+            return method(*args, **kwargs)
+        progress = progress or start_progress()  # with another broker, nothing has started it
+        progress.state = _HOOKS.get(name, progress.state)
+        was_in_own_code, progress.is_in_own_code = progress.is_in_own_code, name == "run"
+        try:
+            return method(*args, **kwargs)
+        finally:
+            progress.is_in_own_code = bool(was_in_own_code)
+
+    return tracked
