@@ -64,8 +64,11 @@ def test_task_fails_once_whatever_it_raises(make_site: SiteFactory, pool: str) -
 
 
 @pytest.mark.long
-def test_chord_survives_death_before_its_callback(make_site: SiteFactory) -> None:
-    site = make_site()
+@pytest.mark.parametrize("deduplicates", [False, True])
+def test_chord_survives_death_before_its_callback(
+    make_site: SiteFactory, deduplicates: bool
+) -> None:
+    site = make_site(worker_deduplicate_successful_tasks=deduplicates)
     (site.machine.directory / "doomed").touch()
     start_worker(site)
     parts = [site.app.signature("tasks.work", (n, f"part{n}")) for n in (1, 2)]

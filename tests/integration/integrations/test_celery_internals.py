@@ -12,8 +12,6 @@ from celery.app import trace
 from celery.concurrency import asynpool, base, gevent, prefork
 from celery.worker import request
 
-from kvorum.integrations.celery import internals
-
 
 @pytest.mark.parametrize(
     ("owner", "uses"),
@@ -31,9 +29,9 @@ from kvorum.integrations.celery import internals
             ],
         ),
         (trace.build_tracer, ["task_has_custom(task, 'on_success')", "else task.run"]),
-        (trace.fast_trace_task, [".__trace__("]),
+        (trace.fast_trace_task, [".__trace__(", "else (0, Rstr, T)"]),
         (base.apply_target, ["except BaseException", "callback(ExceptionInfo())"]),
-        (gevent.TaskPool, [f"return {internals.KILLED_GREENLET}"]),
+        (gevent.TaskPool, ["return (False, None, None)"]),
         (prefork.TaskPool, ["self._pool = Pool(", "self.flush = "]),
         (asynpool.AsynPool, ["self._cache", "job._write_to = proc"]),
         (asynpool.AsynPool, ["self.on_soft_timeout(result)", "self.on_hard_timeout(result)"]),

@@ -16,21 +16,31 @@ these. Four more are used elsewhere, because they are not calls:
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, Final
+from typing import Any
 
 from billiard import common
 from celery.worker.request import Request
 
-KILLED_GREENLET: Final = (False, None, None)
-"""What the gevent pool reports for a task that it has killed. Celery takes it for a success."""
-
 
 class ChordSafeRequest(Request):  # type: ignore[misc]
+    """A part of a chord stores its result before it is counted and sends the callback. So if it
+    was interrupted, it must run again even if it has a result."""
+
+    def __init__(self, *args: Any, **kwargs: Any) -> None:
+        super().__init__(*args, **kwargs)
+        info = self.delivery_info
+        if info["redelivered"] and self.app.conf.worker_deduplicate_successful_tasks and self.chord:
+            info["redelivered"] = False
+
     def _success_was_stored(self) -> Any:
-        """Celery 5.7 does not repeat a task whose process died after it stored its result. But a
-        part of a chord is only counted after that, and then sends the callback."""
+        """Celery 5.7 asks this when a process has died, and then does not repeat the task."""
         is_repeatable = not self.acknowledged and self.task.reject_on_worker_lost
         return False if self.chord and is_repeatable else super()._success_was_stored()
+
+
+def is_killed_greenlet(result: Any) -> bool:
+    """The gevent pool reports a task that it has killed almost like a success, which has 0 here."""
+    return result[0] is False
 
 
 def get_context(request: Any) -> Any:

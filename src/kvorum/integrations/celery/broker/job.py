@@ -34,7 +34,7 @@ from celery.worker import state
 from kvorum._toolkit.task_queue.holdings import Outcome
 from kvorum.integrations.celery.broker.receiver import Delivery
 from kvorum.integrations.celery.broker.request import Request, get_error
-from kvorum.integrations.celery.internals import KILLED_GREENLET, is_process_terminating
+from kvorum.integrations.celery.internals import is_killed_greenlet, is_process_terminating
 from kvorum.integrations.celery.progress import Progress, start_progress, track_progress
 from kvorum.integrations.celery.store import log
 from kvorum.integrations.celery.time_limits import reset_table
@@ -121,7 +121,7 @@ class Job:
             self._on_escape(result.info)
         elif isinstance(result, ExceptionInfo):  # the task has raised SystemExit or the like
             self._on_escape(result)
-        elif result == KILLED_GREENLET:
+        elif is_killed_greenlet(result):
             self._on_killed()
         elif result[0] and isinstance(get_error(result[1]), WorkerLostError):
             # The task has raised it, for example from `get`. Celery would take it for a death.
