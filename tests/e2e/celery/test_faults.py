@@ -4,6 +4,7 @@
 - A task starts again only if its process has died, or another worker has taken over.
 - Each periodic run is sent exactly once.
 - Locks keep working, unless the store is down.
+- In a long run, one task in fifty kills its process. Only those are set aside.
 
 A long run has Celery's default settings. Others shorten ``kvorum_ttl``, so that they end sooner.
 For a long run: ``pytest tests/e2e/celery/test_faults.py -s --long --fault-seconds 1200``
@@ -20,8 +21,10 @@ from collections.abc import Iterator
 from contextlib import ExitStack, closing, contextmanager, suppress
 from datetime import datetime
 from itertools import pairwise
+from typing import Any
 
 import pytest
+from celery.exceptions import WorkerLostError
 
 from kvorum import Client, Compacted, Error, QuotaExceeded, embed
 from kvorum._toolkit import space
@@ -35,6 +38,9 @@ from tests.harness.random_seeds import make_rng
 
 SHORT_TTL, WORKERS, BEATS, BATCH_SECONDS = 5, 2, 2, 2
 QUOTA_BYTES, FILLER_BYTES = 32 << 20, 200_000
+TASKS_PER_DEADLY_TASK = 50
+DEADLY_PATIENCE = 3600
+"""In seconds. On a cluster, each death of a whole worker delays its tasks by the TTL."""
 OUTAGE_STEPS = ("kill_member", "pause_members", "partition")
 
 
@@ -71,7 +77,13 @@ class Run:
     """Each public method is a step, which happens while a producer submits a batch of tasks."""
 
     def __init__(
-        self, site: Site, cluster: Cluster | None, lock_user: LockUser, patience: float
+        self,
+        site: Site,
+        cluster: Cluster | None,
+        lock_user: LockUser,
+        patience: float,
+        *,
+        is_deadly: bool,
     ) -> None:
         self._site, self._cluster, self._patience, self._rng = site, cluster, patience, make_rng()
         self._lock_user = lock_user
@@ -80,7 +92,37 @@ class Run:
         self._paused = set[str]()
         """The workers from which others may have taken over in this step."""
         self._beats = [self._start_beat() for _ in range(BEATS)]
-        self._workers = [site.start_worker() for _ in range(WORKERS)]
+        self._is_deadly, self._deadly = is_deadly, list[Any]()
+        self._pools = ["prefork", "threads" if is_deadly else "prefork"]
+        self._workers = [site.start_worker(f"--pool={pool}") for pool in self._pools]
+        self._replacing = threading.Lock()
+
+    @contextmanager
+    def _supervise(self) -> Iterator[None]:
+        """Restart the workers that a deadly task has killed, as systemd would."""
+        is_over = threading.Event()
+
+        def restart() -> None:
+            while not is_over.wait(0.5):
+                with self._replacing:
+                    if self._is_deadly and self._workers[1].poll() == -signal.SIGKILL:
+                        self._start_worker(1)
+
+        (thread := threading.Thread(target=restart)).start()
+        try:
+            yield
+        finally:
+            is_over.set()
+            thread.join()
+
+    def _is_mortal(self, process: subprocess.Popen[str]) -> bool:
+        """Whether a deadly task can kill this process at any time."""
+        return self._is_deadly and "worker" in process.args and "--pool=prefork" not in process.args
+
+    def _start_worker(self, index: int) -> None:
+        pool = self._pools[index]
+        wait = pool == "prefork" or not self._is_deadly
+        self._workers[index] = self._site.start_worker(f"--pool={pool}", wait=wait)
 
     def _start_beat(self) -> subprocess.Popen[str]:
         with (self._site.machine.directory / "beat.log").open("a") as log:
@@ -94,23 +136,30 @@ class Run:
 
     def _replace(self, index: int) -> None:
         pool = self._rng.choice(["prefork", "prefork", "threads", "solo", "gevent"])
-        self._workers[index] = self._site.start_worker(f"--pool={pool if index else 'prefork'}")
+        self._pools[index] = pool if index else "prefork"
+        self._start_worker(index)
 
     def do_nothing(self) -> None:
         pass
 
     def deploy(self) -> None:
-        stop_warmly(self._workers[index := self._rng.randrange(WORKERS)])
-        self._replace(index)
+        with self._replacing:
+            if self._is_mortal(worker := self._workers[index := self._rng.randrange(WORKERS)]):
+                worker.terminate()
+                worker.wait(HANG_SECONDS)
+            else:
+                stop_warmly(worker)
+            self._replace(index)
 
     def kill_producer(self) -> None:
         self._producer.kill()
 
     def kill_worker(self) -> None:
-        worker = self._workers[index := self._rng.randrange(WORKERS)]
-        self._killed.add(get_name(worker))
-        signal_worker(worker, signal.SIGKILL)
-        self._replace(index)
+        with self._replacing:
+            worker = self._workers[index := self._rng.randrange(WORKERS)]
+            self._killed.add(get_name(worker))
+            signal_worker(worker, signal.SIGKILL)
+            self._replace(index)
 
     def _pick_child(self) -> int:
         children = set(find_child_pids(self._workers[0].pid)) - {*self._site.machine.find_members()}
@@ -209,18 +258,40 @@ class Run:
                 except site.app.backend.TimeoutError:
                     pytest.fail(f"an accepted task is lost after {step}")
         assert self._producer.wait(HANG_SECONDS) == 0 or step == "kill_producer"
-        site.wait_until_drained(self._patience)
+        self._wait_for_innocent_tasks()
         self._check_repetitions(batch, step)
         self._check_periodic_runs()
         self._lock_user.check(step)
         for process in (*self._workers, *self._beats):
-            assert process.poll() is None, f"{process.args} has exited"
+            allowed = (None, -signal.SIGKILL) if self._is_mortal(process) else (None,)
+            assert process.poll() in allowed, f"{process.args} has exited"
         self._compact()
+
+    def _wait_for_innocent_tasks(self) -> None:
+        db, left = self._site.db, len(self._deadly)
+        wait_for(
+            lambda: db.count(prefix="bodies/") == left, "all tasks to end", timeout=self._patience
+        )
+
+    def _send_deadly_tasks(self) -> None:
+        tasks = len({name for name, *_ in self._site.read_journal("started")})
+        while self._is_deadly and len(self._deadly) <= tasks // TASKS_PER_DEADLY_TASK:
+            self._deadly.append(self._site.send("kill", f"deadly{len(self._deadly)}", "child"))
+
+    def _check_deadly_tasks(self) -> None:
+        for result in self._deadly:
+            assert isinstance(result.get(self._patience, propagate=False), WorkerLostError)
+        self._wait_for_innocent_tasks()
+        db, count = self._site.db, len(self._deadly)
+        wait_for(lambda: db.count(prefix="aside/") == count, "the tasks to be set aside")
+        wait_for(lambda: db.count(prefix="starts/") == count, "the other counts to be deleted")
 
     def _check_repetitions(self, batch: str, step: str) -> None:
         starts: dict[str, list[tuple[int, str]]] = {}
         for name, _, pid, worker in self._site.read_journal("started"):
-            if name.startswith(f"{batch}/"):
+            if name.startswith("deadly"):
+                self._killed.add(pid)
+            elif name.startswith(f"{batch}/"):
                 starts.setdefault(name, []).append((pid, worker.partition("@")[2]))
         for name, attempts in starts.items():
             for (pid, worker), (_, next_worker) in pairwise(attempts):
@@ -247,6 +318,10 @@ class Run:
         wait_for(is_complete, "every periodic run", timeout=self._patience)
 
     def __call__(self, seconds: float, steps: list[str]) -> None:
+        with self._supervise():
+            self._take_steps(seconds, steps)
+
+    def _take_steps(self, seconds: float, steps: list[str]) -> None:
         """Take every step once, and then random ones until the time is up."""
         first, deadline = self._rng.sample(steps, len(steps)), time.monotonic() + seconds
         taken = Counter[str]()
@@ -257,6 +332,7 @@ class Run:
             slow = [
                 self._site.send("work", 1, f"{batch}/slow{n}", BATCH_SECONDS + 1) for n in (0, 1)
             ]
+            self._send_deadly_tasks()
             self._producer = self._site.machine.start("tasks.py", batch, str(BATCH_SECONDS))
             time.sleep(self._rng.uniform(0.5, BATCH_SECONDS))
             getattr(self, step)()
@@ -264,12 +340,12 @@ class Run:
                 self._wait_for_producer(step)
             self._check_batch(batch, step)
             assert [result.get(self._patience) for result in slow] == [2, 2]
-        self._site.wait_until_drained()
+        self._check_deadly_tasks()
         starts = Counter(name for name, *_ in self._site.read_journal("started"))
         accepted, repeated = len(self._site.read_journal("accepted")), starts.total() - len(starts)
         print(f"{accepted} accepted, {len(starts)} tasks, {repeated} repeated: {dict(taken)}")
         runs = len({due for due, _ in self._site.read_journal("ticked")})
-        print(f"{runs} periodic runs, {self._lock_user.taken} locks")
+        print(f"{runs} periodic runs, {self._lock_user.taken} locks, {len(self._deadly)} set aside")
         assert accepted
 
     def _wait_for_producer(self, step: str) -> None:
@@ -288,7 +364,12 @@ STEPS = [name for name in vars(Run) if name[0] != "_"]
 
 @contextmanager
 def start_run(
-    machine: Machine, store: str, patience: float = 3 * HANG_SECONDS, **settings: object
+    machine: Machine,
+    store: str,
+    patience: float = 3 * HANG_SECONDS,
+    *,
+    is_deadly: bool = False,
+    **settings: object,
 ) -> Iterator[Run]:
     with ExitStack() as stack:
         cluster = None
@@ -302,21 +383,27 @@ def start_run(
         entry = {"task": "tasks.tick", "schedule": 1, "options": {"catch_up": 3600}}
         site = Site(machine, target, beat_schedule={"tick": entry}, **settings)
         stack.callback(site.close)
-        yield Run(site, cluster, stack.enter_context(closing(LockUser(site.db))), patience)
+        lock_user = stack.enter_context(closing(LockUser(site.db)))
+        yield Run(site, cluster, lock_user, patience, is_deadly=is_deadly)
 
 
 @pytest.mark.timeout(0)  # each wait has its own limit
 @pytest.mark.parametrize("store", ["local", "cluster"])
 def test_no_task_is_lost(machine: Machine, store: str, pytestconfig: pytest.Config) -> None:
     seconds, is_long = pytestconfig.getoption("fault_seconds"), pytestconfig.getoption("long")
-    with start_run(machine, store, **({} if is_long else {"kvorum_ttl": SHORT_TTL})) as run:
+    options = (
+        {"patience": DEADLY_PATIENCE, "is_deadly": True} if is_long else {"kvorum_ttl": SHORT_TTL}
+    )
+    with start_run(machine, store, **options) as run:
         run(seconds, STEPS if is_long else make_rng().sample(STEPS, 2))
 
 
 @pytest.mark.long
 @pytest.mark.timeout(0)
 def test_no_task_is_lost_with_a_short_ttl(machine: Machine, pytestconfig: pytest.Config) -> None:
-    with start_run(machine, "cluster", kvorum_ttl=SHORT_TTL) as run:
+    with start_run(
+        machine, "cluster", DEADLY_PATIENCE, is_deadly=True, kvorum_ttl=SHORT_TTL
+    ) as run:
         run(pytestconfig.getoption("fault_seconds"), STEPS)
 
 

@@ -13,8 +13,10 @@ from celery._state import _task_stack
 from kombu import Connection, Exchange, Producer, Queue
 from kombu.exceptions import OperationalError
 
-from kvorum import AccessDenied, OutcomeUnknown
+from kvorum import AccessDenied, Delete, OutcomeUnknown
+from kvorum._toolkit.task_queue.holdings import Outcome
 from kvorum._toolkit.task_queue.revocations import store_revocations
+from kvorum._toolkit.task_queue.tickets import Ticket
 from kvorum.integrations.celery import Transport
 from kvorum.integrations.celery.broker.channel import Channel, get_delivery
 from tests.harness.faults import ANY, Bug, Call, Feature, Model, Scenario, me, other
@@ -524,6 +526,78 @@ class Revocations(Broker):
 
     async def lift(self) -> bool:
         return bool(self.store.delete(prefix="revoked/"))
+
+
+# --- starts -------------------------------------------------------------------------------------
+
+
+class StartModel(BrokerModel):
+    """The state is the most deaths that may be counted. Only a dead or absent consumer has any."""
+
+    initial = 0
+
+    def hold_suspect(self, state: int, call: Call) -> Iterator[tuple[int, Any]]:
+        yield state, None
+
+    def start(self, state: int, call: Call) -> Iterator[tuple[int, Any]]:
+        """A consumer that is denied exits."""
+        yield 1 if "denied" in call.fault else state, None
+
+    interrupt = set_aside = start
+
+    def deaths(self, state: int, call: Call) -> Iterator[tuple[int, Any]]:
+        yield from ((state, count) for count in range(state + 1))
+
+    def killed(self, state: int, who: str) -> Iterator[int]:
+        yield 1
+
+    def restored(self, state: int, backup: int) -> Iterator[int]:
+        yield 1
+
+    def tickets(self, state: int, call: Call) -> Iterator[tuple[int, Any]]:
+        yield state, 1
+
+
+class Starts(Broker):
+    model = StartModel()
+    permanent_keys = ("*",)  # `Tasks` checks what is left of messages
+    scenarios = (
+        Scenario("start", me.start(), before=[me.hold_suspect()], after=[me.interrupt()]),
+        Scenario("withdraw", me.interrupt(), before=[me.hold_suspect(), me.start()]),
+        Scenario("set-aside", me.set_aside(), before=[me.hold_suspect()]),
+    )
+    finally_ = (other.deaths(), other.tickets())
+
+    async def hold_suspect(self) -> None:
+        await self.publish("a")
+        (entry,) = self.store.range(prefix=f"queues/{QUEUE}/")
+        suspect = Ticket.parse(entry.key)._replace(interruptions=2)
+        self.store.commit(Delete(entry.key), suspect.enqueue())
+        await self.consume()
+        await self.receive()
+
+    async def start(self) -> None:
+        if delivery := get_delivery(self.held.get("a")):
+            delivery._receiver.record_start(delivery, lambda: None)
+        await self.sleep(0.5)
+
+    async def interrupt(self) -> None:
+        await self._settle(Outcome.NOT_STARTED)
+
+    async def set_aside(self) -> None:
+        await self._settle(Outcome.SET_ASIDE)
+
+    async def _settle(self, outcome: Outcome) -> None:
+        if delivery := get_delivery(self.held.pop("a", None)):
+            delivery.settle(outcome)
+        await self.sleep(2 * TTL)
+
+    async def deaths(self) -> int:
+        return sum(int(entry.raw) for entry in self.store.range(prefix="starts/"))
+
+    async def tickets(self) -> int:
+        kinds = "aside/", "claims/", f"queues/{QUEUE}/", "state/delayed/"
+        return sum(entry.key.startswith(kinds) for entry in self.store.range(prefix=""))
 
 
 # --- failures -----------------------------------------------------------------------------------
