@@ -90,6 +90,19 @@ def test_warm_shutdown_finishes_a_task_that_is_on_its_way(make_site: SiteFactory
 
 
 @pytest.mark.long
+@pytest.mark.parametrize("pool", ["prefork", "threads", "gevent", "solo"])
+def test_cold_shutdown_fails_no_task(make_site: SiteFactory, pool: str) -> None:
+    site = make_site()
+    worker = site.start_worker(f"--pool={pool}")
+    result = site.send("work", 0, "long", 3)
+    wait_for_start(site, "long")
+    worker.send_signal(signal.SIGQUIT)
+    worker.wait(HANG_SECONDS)
+    assert result.state != "FAILURE"
+    assert result.successful() or site.db.count(prefix="queues/celery/") == 1
+
+
+@pytest.mark.long
 @pytest.mark.parametrize("limit", ["soft_time_limit", "time_limit"])
 def test_tracking_the_start_does_not_postpone_a_limit(make_site: SiteFactory, limit: str) -> None:
     site = make_site(task_track_started=True)

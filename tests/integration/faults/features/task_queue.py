@@ -532,30 +532,31 @@ class Revocations(Broker):
 
 
 class StartModel(BrokerModel):
-    """The state is the most deaths that may be counted. Only a dead or absent consumer has any."""
+    """The state is what has happened. Only a consumer that has died may leave a count."""
 
-    initial = 0
+    initial = "nothing"
 
-    def hold_suspect(self, state: int, call: Call) -> Iterator[tuple[int, Any]]:
-        yield state, None
-
-    def start(self, state: int, call: Call) -> Iterator[tuple[int, Any]]:
+    def hold_suspect(self, state: str, call: Call) -> Iterator[tuple[str, Any]]:
         """A consumer that is denied exits."""
-        yield 1 if "denied" in call.fault else state, None
+        yield "died" if "denied" in call.fault else state, None
 
-    interrupt = set_aside = start
+    start = interrupt = set_aside = hold_suspect
 
-    def deaths(self, state: int, call: Call) -> Iterator[tuple[int, Any]]:
-        yield from ((state, count) for count in range(state + 1))
+    def deaths(self, state: str, call: Call) -> Iterator[tuple[str, Any]]:
+        yield state, 0
+        if state != "nothing":
+            yield state, 1
 
-    def killed(self, state: int, who: str) -> Iterator[int]:
-        yield 1
-
-    def restored(self, state: int, backup: int) -> Iterator[int]:
-        yield 1
-
-    def tickets(self, state: int, call: Call) -> Iterator[tuple[int, Any]]:
+    def tickets(self, state: str, call: Call) -> Iterator[tuple[str, Any]]:
         yield state, 1
+        if state == "restored":
+            yield state, 0
+
+    def killed(self, state: str, who: str) -> Iterator[str]:
+        yield "died"
+
+    def restored(self, state: str, backup: str) -> Iterator[str]:
+        yield "restored"
 
 
 class Starts(Broker):

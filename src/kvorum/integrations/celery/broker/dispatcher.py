@@ -96,12 +96,12 @@ class Dispatcher:
             self._line.append(_Waiter(job, partial(self._hand_over, job, target, args, options)))
             self._advance()
         elif job.admit():
-            self._hand_over(job, target, args, options)
+            return self._hand_over(job, target, args, options)
         else:
             self._release_slot()
-        return job.result
+        return None
 
-    def _hand_over(self, job: Job, trace: Any, args: Any, options: dict[str, Any]) -> None:
+    def _hand_over(self, job: Job, trace: Any, args: Any, options: dict[str, Any]) -> Any:
         if self._processes is None:
             run, accept = partial(job.run_here, trace), job.on_dequeued
         else:
@@ -113,7 +113,10 @@ class Dispatcher:
             "timeout_callback": job.on_timeout,
         }
         self._in_pool.add(job)
-        job.result = self._apply_async(run, args, **options)
+        result = self._apply_async(run, args, **options)
+        if self._processes is not None:  # Celery cannot terminate a thread's result if it is kept
+            job.result = result
+        return result
 
     def _release_slot(self) -> None:
         """Celery has taken one for each request to a prefork pool. Releasing it at once would
@@ -204,7 +207,4 @@ def _set_aside(job: Job, deaths: int) -> None:
         f"the task is set aside, because its process has died in {deaths} attempts. Use"
         " `kvorumctl queues` to retry or delete it"
     )
-    try:
-        job.fail(error, Outcome.SET_ASIDE)
-    except Exception:  # this task must not stop the worker once more
-        log.exception("The failure of task %s could not be reported", job.request.humaninfo())
+    job.fail(error, Outcome.SET_ASIDE)

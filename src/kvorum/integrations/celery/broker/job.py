@@ -53,7 +53,7 @@ class Job:
     def __init__(self, request: Request, delivery: Delivery, on_end: Callable[[Job], None]) -> None:
         self.request, self.delivery, self._on_end = request, delivery, on_end
         self.result: Any = None
-        """What the pool has returned for it."""
+        """What a prefork pool has returned for it."""
         self.has_ended = False
         self._progress = Progress()
 
@@ -176,7 +176,10 @@ class Job:
 
     def fail(self, error: BaseException, outcome: Outcome = Outcome.DONE) -> None:
         with self._ending(outcome):
-            self.request.fail(error)
+            try:
+                self.request.fail(error)
+            except Exception:  # in Celery's thread, it would stop the worker
+                log.exception("Cannot report the failure of task %s", self.request.humaninfo())
 
     def end(self, outcome: Outcome) -> None:
         with self._ending(outcome):

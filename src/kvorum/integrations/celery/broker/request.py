@@ -29,7 +29,10 @@ class Request(ChordSafeRequest):
 
     def cancel(self, *args: Any, **kwargs: Any) -> None:
         self.is_canceled = True
-        super().cancel(*args, **kwargs)
+        try:
+            super().cancel(*args, **kwargs)
+        except NotImplementedError:  # in the solo pool, a signal's handler raises it in the task
+            self.is_canceled = False
 
     def terminate(self, *args: Any, **kwargs: Any) -> None:
         self.is_terminated = True
