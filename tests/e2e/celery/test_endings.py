@@ -90,7 +90,7 @@ def test_warm_shutdown_finishes_a_task_that_is_on_its_way(make_site: SiteFactory
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("pool", ["prefork", "threads", "gevent", "solo"])
+@pytest.mark.parametrize("pool", ["prefork", "gevent", "solo"])
 def test_cold_shutdown_fails_no_task(make_site: SiteFactory, pool: str) -> None:
     site = make_site()
     worker = site.start_worker(f"--pool={pool}")

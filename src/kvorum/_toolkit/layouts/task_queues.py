@@ -24,8 +24,8 @@ STARTS: Final = "starts/"
 """``ID``: how often a consumer has died after it started this message, as a decimal number that
 includes a start in progress. Only a message that was interrupted twice has one."""
 ASIDE: Final = "aside/"
-"""``QUEUE/TICKET``: the messages that keep killing their consumers. They keep their bodies and their
-starts until somebody deletes or retries them."""
+"""``QUEUE/TICKET``: the messages that keep killing their consumers. They keep their bodies and
+their starts until somebody deletes or retries them."""
 REVOKED: Final = "revoked/"
 """The tasks that must not start."""
 REPORTS: Final = Folder("reports/", LEASE_ID)

@@ -34,7 +34,11 @@ async def _add(session: Session, ticket: Ticket, change: int, *when: TxnGuard) -
     key, entry = Key(ticket.starts_key), await _read(session, ticket)
     if (count := _parse(entry) + change) >= 0:
         write = Put(key, str(count)) if count else Delete(key)
-        await session.commit(write, when=[session.is_alive, entry or key.missing, *when])
+        guards = [session.is_alive, entry or key.missing, *when]
+        if not (
+            result := await session.commit(write, when=guards, otherwise=[Get(session.alive_key)])
+        ):
+            session.check_alive(result)  # the next session then tries again
 
 
 async def _read(session: Session, ticket: Ticket) -> Entry | None:

@@ -12,6 +12,7 @@ from kombu.utils.encoding import safe_repr
 from kombu.utils.imports import symbol_by_name
 
 from kvorum._toolkit.task_queue.holdings import Outcome
+from kvorum.integrations.celery.accepted_work import get_running_task
 from kvorum.integrations.celery.broker.channel import get_delivery
 from kvorum.integrations.celery.internals import ChordSafeRequest, get_context
 
@@ -31,8 +32,10 @@ class Request(ChordSafeRequest):
         self.is_canceled = True
         try:
             super().cancel(*args, **kwargs)
-        except NotImplementedError:  # in the solo pool, a signal's handler raises it in the task
+        except NotImplementedError:
             self.is_canceled = False
+            if get_running_task() is None:  # in the solo pool, it would become the task's result
+                raise
 
     def terminate(self, *args: Any, **kwargs: Any) -> None:
         self.is_terminated = True
