@@ -105,6 +105,7 @@ def test_chain_survives_chdir_and_a_killed_process(
         ("kvorum_url", "", "beat", "beat_scheduler is not set"),
         ("kvorum_url", "", "worker --beat", "beat_scheduler is not set"),
         ("kvorum_url", "app.conf.kvorum_ttl = '1m'", "worker", "kvorum_ttl must be"),
+        ("kvorum_url", "app.conf.kvorum_max_crashes = 0", "worker", "kvorum_max_crashes must be"),
         ("kvorum_url", "app.conf.result_backend = 'kvorum://./a'", "worker", "result_backend is"),
         ("kvorum_url", "app.conf.result_backend = 'kvorum://a:b/'", "worker", "result_backend is"),
         ("kvorum_url", "app.conf.broker_use_ssl = True", "beat -S kvorum", "broker_use_ssl"),
