@@ -1,0 +1,255 @@
+"""The application that runs on both brokers. It uses only Celery's own names.
+
+A task's ID is ``PLACE.ENDING.ROLE``. An ending is ``STEP-ACTION``, or several of them joined by
+``+``. The action happens when the task with the role ``task`` first reaches that step. Only
+`LASTING_FAULTS` happen again.
+"""
+
+import asyncio
+import json
+import os
+import signal
+import threading
+import time
+from functools import partial, wraps
+from pathlib import Path
+
+from celery import Celery, Task, current_task, exceptions, signals
+from celery.backends.base import Backend
+from celery.worker import state
+from celery.worker.request import Request
+
+app = Celery("compared")
+if (url := os.environ["TEST_STORE"]).startswith("redis:"):
+    app.conf.update(broker_url=url, result_backend=url)
+else:
+    from kvorum.integrations.celery import configure
+
+    configure(app, url)
+app.conf.update(json.loads(os.environ["TEST_SETTINGS"]))
+
+TICKS = Path("ticks")
+TICK_SECONDS = 0.1
+LASTING_FAULTS = {"body-error", "store-broken", "store_start-broken"}
+
+
+def record(event, task_id, *details):
+    with open("journal", "a") as journal:
+        journal.write(f"{json.dumps([event, task_id, *details])}\n")
+
+
+def reach(step, task_id):
+    case, _, role = task_id.rpartition(".")
+    if role != "task":
+        return
+    for fault in case.partition(".")[2].split("+"):
+        at, _, action = fault.partition("-")
+        done = Path("done", f"{case}.{fault}")
+        if at == step and (fault in LASTING_FAULTS or not done.exists()):
+            done.touch()
+            ACTIONS[action]()
+
+
+def throw(kind, *arguments):
+    raise kind(*arguments)
+
+
+def throw_from_gevent(name):
+    import gevent
+
+    raise getattr(gevent, name)()
+
+
+def hang():
+    while True:
+        time.sleep(TICK_SECONDS)
+
+
+def wait_for_worker(seconds):
+    """Measure with the worker's own timer, so that a slow worker has the time to do its part."""
+    end = TICKS.stat().st_size + seconds / TICK_SECONDS
+    while TICKS.stat().st_size < end:
+        time.sleep(TICK_SECONDS / 2)
+
+
+def overrun():
+    wait_for_worker(2)  # twice the time limit
+
+
+def catch_limit():
+    try:
+        hang()
+    except exceptions.SoftTimeLimitExceeded:
+        return
+
+
+def end_process(how, *arguments):
+    """Celery gives a task to another process unless it has heard that this one has accepted it."""
+    if os.getpid() != os.getpgrp():
+        wait_for_worker(2 * TICK_SECONDS)
+    how(*arguments)
+    hang()
+
+
+def stop_worker_coldly():
+    os.kill(os.getpgrp(), signal.SIGQUIT)
+    hang()
+
+
+def revoke_self():
+    app.control.revoke(current_task.request.id, terminate=True)
+    hang()
+
+
+class UnusualExit(BaseException):
+    pass
+
+
+ACTIONS = {
+    "nothing": lambda: None,
+    "error": partial(throw, ValueError),
+    "broken": partial(throw, OSError),
+    "unpicklable_error": lambda: throw(ValueError, threading.Lock()),
+    "MemoryError": partial(throw, MemoryError),
+    "SystemExit": partial(throw, SystemExit, 1),
+    "KeyboardInterrupt": partial(throw, KeyboardInterrupt),
+    "GeneratorExit": partial(throw, GeneratorExit),
+    "CancelledError": partial(throw, asyncio.CancelledError),
+    "BaseException": partial(throw, UnusualExit),
+    "BaseExceptionGroup": partial(throw, BaseExceptionGroup, "several", [UnusualExit()]),
+    "Timeout": partial(throw_from_gevent, "Timeout"),
+    "GreenletExit": partial(throw_from_gevent, "GreenletExit"),
+    "WorkerShutdown": partial(throw, exceptions.WorkerShutdown),
+    "WorkerTerminate": partial(throw, exceptions.WorkerTerminate),
+    "WorkerLostError": partial(throw, exceptions.WorkerLostError),
+    "Terminated": partial(throw, exceptions.Terminated),
+    "TimeLimitExceeded": partial(throw, exceptions.TimeLimitExceeded),
+    "Ignore": partial(throw, exceptions.Ignore),
+    "Reject": partial(throw, exceptions.Reject, "no", False),
+    "requeue": partial(throw, exceptions.Reject, "later", True),
+    "retry": lambda: current_task.retry(countdown=0),
+    "last_retry": lambda: current_task.retry(countdown=0, max_retries=0),
+    "replace": lambda: current_task.replace(follow.si()),
+    "soft_limit": overrun,
+    "hard_limit": overrun,
+    "caught_limit": catch_limit,
+    "hard_limit_hang": hang,
+    "revoke": revoke_self,
+    "exit": partial(end_process, os._exit, 1),
+    "sigkill": lambda: end_process(os.kill, os.getpid(), signal.SIGKILL),
+    "sigterm": lambda: end_process(os.kill, os.getpid(), signal.SIGTERM),
+    "warm_shutdown": lambda: os.kill(os.getpgrp(), signal.SIGTERM),
+    "cold_shutdown": stop_worker_coldly,
+    "worker_sigkill": partial(end_process, os.killpg, 0, signal.SIGKILL),
+}
+
+
+class Hooks(Task):
+    def before_start(self, task_id, *_):
+        reach("before_start", task_id)
+
+    def on_success(self, _value, task_id, *_):
+        reach("on_success", task_id)
+
+    def on_failure(self, _error, task_id, *_):
+        reach("on_failure", task_id)
+
+    def on_retry(self, _error, task_id, *_):
+        reach("on_retry", task_id)
+
+    def after_return(self, _state, _value, task_id, *_):
+        reach("after_return", task_id)
+
+
+class AckingRequest(Request):
+    """Has the step ``ack``, at which the worker's main process learns of a success. That is just
+    before a late acknowledgment."""
+
+    def acknowledge(self):
+        if Path("done", self.id).exists():
+            reach("ack", self.id)
+        super().acknowledge()
+
+    def send_event(self, type, **fields):
+        if type == "task-succeeded":
+            reach("ack", self.id)
+        super().send_event(type, **fields)
+
+
+@app.task(name="end", base=Hooks, bind=True)
+def end(self, *_):
+    reach("body", self.request.id)
+    return object() if ".result-unserializable." in self.request.id else "value"
+
+
+@app.task(name="end_at_ack", base=Hooks, Request=AckingRequest)
+def end_at_ack(*_):
+    return "value"
+
+
+@app.task(name="follow", bind=True)  # as an errback, a bound task gets a message of its own
+def follow(_self, *arguments):
+    return list(arguments)
+
+
+@app.task(name="mark", bind=True, ignore_result=True)
+def mark(self):
+    record("marked", self.request.id)
+
+
+@signals.worker_ready.connect
+def start_ticking(sender, **_):
+    ticks = TICKS.open("ab", buffering=0)
+    sender.timer.call_repeatedly(TICK_SECONDS, ticks.write, (b".",))
+
+
+@signals.task_received.connect
+def on_received(request, **_):
+    if request.name == "mark":
+        record("held", request.id, [one.id for one in tuple(state.reserved_requests)])
+    else:
+        record("received", request.id)
+
+
+@signals.task_prerun.connect
+def on_prerun(task_id, task, **_):
+    if task.name == "mark":
+        return
+    record("started", task_id)
+    if task_id.startswith("chord_part.") and task_id.endswith(".task"):
+        other_part = Path("done", task_id.removesuffix("task") + "before")
+        while not other_part.exists():  # so that this part is the one that sends the callback
+            time.sleep(TICK_SECONDS / 5)
+    reach("prerun", task_id)
+
+
+@signals.task_postrun.connect
+def on_postrun(task_id, task, **_):
+    if task.name != "mark":
+        Path("done", task_id).touch()
+        record("ended", task_id)
+        reach("postrun", task_id)
+
+
+def reach_in_task(step, **_):
+    if current_task and current_task.request.id:
+        reach(step, current_task.request.id)
+
+
+signals.before_task_publish.connect(partial(reach_in_task, "send"), weak=False)
+signals.after_task_publish.connect(partial(reach_in_task, "sent"), weak=False)
+
+
+def add_steps(store_result):
+    @wraps(store_result)
+    def store_with_steps(backend, task_id, result, state, *arguments, **options):
+        is_start = state == "STARTED"
+        reach("store_start" if is_start else "store", task_id)
+        stored = store_result(backend, task_id, result, state, *arguments, **options)
+        reach("stored_start" if is_start else "stored", task_id)
+        return stored
+
+    return store_with_steps
+
+
+Backend.store_result = add_steps(Backend.store_result)
