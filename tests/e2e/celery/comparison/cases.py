@@ -71,7 +71,7 @@ _DISTURBING: Final = {
     "spawn": f"{_WORKER_ENDING} MemoryError",
     "threads": f"{_WORKER_ENDING} exit sigkill",
     "gevent": f"{_WORKER_ENDING} exit sigkill WorkerShutdown WorkerTerminate",
-    "solo": f"{_WORKER_ENDING} exit sigkill MemoryError {EXITS}",
+    "solo": f"{_WORKER_ENDING} exit sigkill MemoryError Reject broken {EXITS}",
 }
 """The actions that can end the whole worker."""
 
@@ -102,12 +102,19 @@ class Case(NamedTuple):
         return self.has_action(_DISTURBING[self.pool])
 
     @property
+    def kills_worker(self) -> bool:
+        in_worker = "" if self.pool in PROCESS_POOLS else "exit sigkill"
+        return self.has_action(f"worker_sigkill cold_shutdown {in_worker}")
+
+    @property
     def is_possible(self) -> bool:
-        """Whether the task reaches the step, and the pool lets the action end."""
+        """Whether the task reaches the step, and the action has one certain outcome."""
         if self.ending.startswith(("store_start", "stored_start")):
             return self.settings == "track_started"
         if self.ending.startswith(("send", "sent")):
             return self.place not in {"alone", "chord_callback"}
+        if self.kills_worker and self.settings == "early_acks":
+            return False  # a race with the acknowledgment, for which Celery does not wait
         if "store" in self.ending and self.settings == "ignore_result":
             return False
         return all(self.pool in _POOLS_BY_ACTION.get(action, POOLS) for action in self.actions)

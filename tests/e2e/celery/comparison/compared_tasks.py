@@ -84,15 +84,10 @@ def catch_limit():
 
 
 def end_process(how, *arguments):
-    """Celery gives a task to another process unless it has heard that this one has accepted it."""
+    """Until the worker has heard that a process has accepted a task, that counts as waiting."""
     if os.getpid() != os.getpgrp():
         wait_for_worker(2 * TICK_SECONDS)
     how(*arguments)
-    hang()
-
-
-def stop_worker_coldly():
-    os.kill(os.getpgrp(), signal.SIGQUIT)
     hang()
 
 
@@ -139,7 +134,7 @@ ACTIONS = {
     "sigkill": lambda: end_process(os.kill, os.getpid(), signal.SIGKILL),
     "sigterm": lambda: end_process(os.kill, os.getpid(), signal.SIGTERM),
     "warm_shutdown": lambda: os.kill(os.getpgrp(), signal.SIGTERM),
-    "cold_shutdown": stop_worker_coldly,
+    "cold_shutdown": lambda: end_process(os.kill, os.getpgrp(), signal.SIGQUIT),
     "worker_sigkill": partial(end_process, os.killpg, 0, signal.SIGKILL),
 }
 
@@ -201,6 +196,7 @@ def mark(self):
 def start_ticking(sender, **_):
     ticks = TICKS.open("ab", buffering=0)
     sender.timer.call_repeatedly(TICK_SECONDS, ticks.write, (b".",))
+    record("ready", os.getpid())
 
 
 @signals.task_received.connect

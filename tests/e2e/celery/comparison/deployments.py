@@ -75,6 +75,7 @@ class Deployment:
         self._machine, self._app, self._pool, self._db = machine, app, pool, db
         self._numbers = count()
         self._exits = 0
+        self._log = machine.directory / "workers.log"
         self._events: list[list[Any]] = []
         self._worker: subprocess.Popen[str] | None = None
         shutil.copy(Path(__file__).with_name("compared_tasks.py"), machine.directory)
@@ -164,12 +165,14 @@ class Deployment:
     def _measure_progress(self) -> int:
         """Return a number that grows with each event of a case. Also restarts the worker."""
         assert self._worker is not None
-        if self._worker.poll() is not None:
+        has_exited = self._worker.poll() is not None
+        self._events += map(json.loads, self._journal.readlines())
+        if has_exited:
+            assert ["ready", self._worker.pid] in self._events, f"see {self._log}"
             self._exits += 1
             if self._exits > _BATCH_SIZE:
                 raise WaitTimeoutError("each worker exits")
             self._start_worker()
-        self._events += map(json.loads, self._journal.readlines())
         return self._exits + sum(event[0] not in {"held", "marked"} for event in self._events)
 
     def _read_leftovers(self) -> list[str]:
@@ -197,7 +200,7 @@ class Deployment:
         pool = "prefork" if self._pool in PROCESS_POOLS else self._pool
         command = f"-m celery -A compared_tasks worker -P {pool} -c 3 -l INFO -n {name}".split()
         command += "--without-mingle", "--without-gossip", "--without-heartbeat"
-        with (self._machine.directory / "workers.log").open("a") as log:
+        with self._log.open("a") as log:
             options = {"stdout": log, "stderr": log, "start_new_session": True}
             self._worker = self._machine.start(*command, **options)
 

@@ -79,16 +79,15 @@ def _fail_with(error: str) -> Callable[[Case, Outcomes], Outcome]:
         return failure._replace(
             task=rename(failure.task),
             next=on_redis[case].next if on_redis[case].next.runs else rename(failure.next),
-            worker_exits=on_redis[case].worker_exits,
+            worker_exits=Between(0, on_redis[case].worker_exits),
         )
 
     return expect
 
 
-def _loses_worker(case: Case) -> bool:
-    in_worker = "" if case.pool in PROCESS_POOLS else "exit sigkill"
-    is_lost = case.has_action(f"worker_sigkill cold_shutdown {in_worker}")
-    return is_lost and case.settings != "early_acks"
+def _keep_outcome(case: Case, on_redis: Outcomes) -> Outcome:
+    plain = _get_plain_outcome(case, on_redis)
+    return plain._replace(worker_exits=Between(0, plain.worker_exits))
 
 
 def _loses_process(case: Case) -> bool:
@@ -119,6 +118,12 @@ def _is_reported_twice(case: Case) -> bool:
     return case.ending in endings
 
 
+def _escapes_from_late_hook(case: Case) -> bool:
+    errors = f"MemoryError {EXITS} {'Reject' if celery.VERSION >= (5, 7) else ''}"
+    hooks = "on_success", "on_failure", "on_retry", "after_return", "postrun"
+    return case.step in hooks and case.has_action(errors)
+
+
 class Difference(NamedTuple):
     reason: str
     applies_to: Callable[[Case], bool]
@@ -128,7 +133,7 @@ class Difference(NamedTuple):
 DIFFERENCES: Final = (
     Difference(
         "A task starts again if its worker dies or interrupts it. Redis loses it.",
-        _loses_worker,
+        lambda case: case.kills_worker,
         _start_again,
     ),
     Difference(
@@ -164,12 +169,8 @@ DIFFERENCES: Final = (
         _fail_with("WorkerLostError"),
     ),
     Difference(
-        "A task fails if there is no memory to store its state. On Redis, the pools without "
-        "processes leave it pending.",
-        lambda case: (
-            case.pool not in PROCESS_POOLS
-            and case.ending in {"store-MemoryError", "store_start-MemoryError"}
-        ),
+        "A task fails if there is no memory to store its state. On Redis, it stays pending.",
+        lambda case: case.ending in {"store-MemoryError", "store_start-MemoryError"},
         _fail_with("MemoryError"),
     ),
     Difference(
@@ -188,14 +189,10 @@ DIFFERENCES: Final = (
         lambda case, on_redis: on_redis[case]._replace(errback=Fate(1, "SUCCESS", [])),
     ),
     Difference(
-        "A hook that raises SystemExit or the like does not change the outcome that is already "
-        "stored. On Redis, the prefork pool records a second one.",
-        lambda case: (
-            case.pool in PROCESS_POOLS
-            and case.has_action(f"MemoryError {EXITS}")
-            and case.step in {"on_success", "on_failure", "on_retry", "after_return", "postrun"}
-        ),
-        _get_plain_outcome,
+        "An error that escapes from a hook does not change the outcome that is already stored. On "
+        "Redis, the prefork pool records a second one, and the solo pool ends the worker.",
+        lambda case: case.pool in {*PROCESS_POOLS, "solo"} and _escapes_from_late_hook(case),
+        _keep_outcome,
     ),
 )
 """The first entry that applies to a case counts."""
