@@ -115,6 +115,8 @@ class Case(NamedTuple):
             return self.place not in {"alone", "chord_callback"}
         if self.kills_worker and self.settings == "early_acks":
             return False  # a race with the acknowledgment, for which Celery does not wait
+        if self.actions >= {"retry", "sigkill"} and self.settings in {"early_acks", "no_requeue"}:
+            return False  # a race between the retry and the WorkerLostError
         if "store" in self.ending and self.settings == "ignore_result":
             return False
         return all(self.pool in _POOLS_BY_ACTION.get(action, POOLS) for action in self.actions)

@@ -9,15 +9,19 @@ import asyncio
 import json
 import os
 import signal
+import sys
 import threading
 import time
+import traceback
 from functools import partial, wraps
+from itertools import chain
 from pathlib import Path
 
 from celery import Celery, Task, current_task, exceptions, signals
 from celery.backends.base import Backend
 from celery.worker import state
 from celery.worker.request import Request
+from greenlet import getcurrent
 
 app = Celery("compared")
 if (url := os.environ["TEST_STORE"]).startswith("redis:"):
@@ -31,6 +35,7 @@ app.conf.update(json.loads(os.environ["TEST_SETTINGS"]))
 TICKS = Path("ticks")
 TICK_SECONDS = 0.1
 LASTING_FAULTS = {"body-error", "store-broken", "store_start-broken"}
+greenlets = []
 
 
 def record(event, task_id, *details):
@@ -199,12 +204,37 @@ def start_ticking(sender, **_):
     record("ready", os.getpid())
 
 
+def is_pool_busy():
+    """A thread or greenlet goes on after ``task_postrun``, and may still send an errback."""
+    frames = chain.from_iterable(map(traceback.walk_stack, sys._current_frames().values()))
+    is_in_thread = any(frame.f_code.co_name == "apply_target" for frame, _ in frames)
+    return is_in_thread or any(one.parent and not one.dead for one in greenlets)
+
+
 @signals.task_received.connect
 def on_received(request, **_):
     if request.name == "mark":
-        record("held", request.id, [one.id for one in tuple(state.reserved_requests)])
+        held = [one.id for one in tuple(state.reserved_requests)]
+        record("held", request.id, held, is_pool_busy())
     else:
         record("received", request.id)
+
+
+def wait_for_end(task_id):
+    while not Path("done", task_id).exists():
+        time.sleep(TICK_SECONDS / 5)
+
+
+def keep_order(task_id, retries):
+    """Decide the races between the tasks of a case."""
+    case, _, role = task_id.rpartition(".")
+    if case.startswith("chord_part.") and role == "task":
+        wait_for_end(f"{case}.before")  # so that this part sends the callback
+    if retries or (case.startswith("chain_start.") and role == "next"):
+        # The run that has sent this task may still store a state for it.
+        if not case.endswith(("sigkill", "hang")):
+            wait_for_end(f"{case}.task")
+        wait_for_worker(3 * TICK_SECONDS)
 
 
 @signals.task_prerun.connect
@@ -212,10 +242,9 @@ def on_prerun(task_id, task, **_):
     if task.name == "mark":
         return
     record("started", task_id)
-    if task_id.startswith("chord_part.") and task_id.endswith(".task"):
-        other_part = Path("done", task_id.removesuffix("task") + "before")
-        while not other_part.exists():  # so that this part is the one that sends the callback
-            time.sleep(TICK_SECONDS / 5)
+    greenlets.append(getcurrent())
+    if os.environ["TEST_POOL"] != "solo":
+        keep_order(task_id, task.request.retries)
     reach("prerun", task_id)
 
 

@@ -155,12 +155,12 @@ class Deployment:
                 raise WaitTimeoutError("the worker takes no more tasks")
             if self._exits != exits:
                 return False
-        held = next(event[2] for event in self._events[seen:] if event[:2] == ["held", marker])
+        held, is_busy = next(one[2:] for one in self._events[seen:] if one[:2] == ["held", marker])
         if self._pool in PROCESS_POOLS:
             return not held
         # In these pools, Celery goes on counting some tasks that have ended as active.
         last_events = {task_id: event for event, task_id, *_ in self._events}
-        return all(last_events.get(task_id) in {"ended", "marked"} for task_id in held)
+        return not is_busy and all(last_events.get(one) in {"ended", "marked"} for one in held)
 
     def _measure_progress(self) -> int:
         """Return a number that grows with each event of a case. Also restarts the worker."""
@@ -250,7 +250,7 @@ def run_cases(broker: str, cases: list[Case], directory: Path) -> dict[Case, Out
             configure(app, db)
         stack.enter_context(app)
         app.conf.update(settings)
-        machine.env |= {"TEST_STORE": url, "TEST_SETTINGS": json.dumps(settings)}
+        machine.env |= {"TEST_STORE": url, "TEST_POOL": pool, "TEST_SETTINGS": json.dumps(settings)}
         machine.env |= {"C_FORCE_ROOT": "1", "PYTHONPATH": os.environ.get("PYTHONPATH", "")}
         deployment = Deployment(machine, app, pool, db)
         stack.callback(deployment.close)

@@ -101,13 +101,18 @@ def _is_known_success(case: Case) -> bool:
     return celery.VERSION >= (5, 7) and is_stored and case.settings != "ignore_result"
 
 
-def _stores_exits(case: Case) -> bool:
-    """Whether Celery's prefork pool stores other exceptions than those derived from Exception."""
-    return billiard.VERSION >= (4, 3) and case.settings != "ignore_result"
+def _exits_early(case: Case) -> bool:
+    if not (case.has_action(EXITS) and case.step in _EARLY_STEPS):
+        return False
+    if case.pool in PROCESS_POOLS:  # older versions also report WorkerLostError
+        return billiard.VERSION >= (4, 3) and case.settings != "ignore_result"
+    is_taken_for_limit = case.pool == "gevent" and case.settings == "distant_limit"
+    return not (is_taken_for_limit and case.has_action("Timeout"))
 
 
-def _exceeds_hard_limit(case: Case) -> bool:
-    is_enforced = case.pool != "threads" and case.has_action("hard_limit hard_limit_hang")
+def _is_requeued_at_limit(case: Case) -> bool:
+    pools = {*PROCESS_POOLS, "gevent"} if celery.VERSION >= (5, 7) else PROCESS_POOLS
+    is_enforced = case.pool in pools and case.has_action("hard_limit hard_limit_hang")
     return is_enforced or case.has_action("TimeLimitExceeded")
 
 
@@ -155,17 +160,13 @@ DIFFERENCES: Final = (
     Difference(
         "Without task_acks_on_failure_or_timeout, Celery asks to put back a task that exceeds its "
         "hard limit. That setting needs late acknowledgments, so it has no effect on Redis.",
-        lambda case: case.settings == "no_ack_on_failure" and _exceeds_hard_limit(case),
+        lambda case: case.settings == "no_ack_on_failure" and _is_requeued_at_limit(case),
         _fail_and_start_again,
     ),
     Difference(
         "A task that raises SystemExit or the like fails with WorkerLostError in every pool. On "
         "Redis, the error depends on the pool, and most pools leave the task pending.",
-        lambda case: (
-            case.has_action(EXITS)
-            and case.step in _EARLY_STEPS
-            and (case.pool not in PROCESS_POOLS or _stores_exits(case))
-        ),
+        _exits_early,
         _fail_with("WorkerLostError"),
     ),
     Difference(
@@ -182,9 +183,10 @@ DIFFERENCES: Final = (
         _fail_with("WorkerLostError"),
     ),
     Difference(
-        "A chord fails once. On Redis, a part that Celery 5.5 reports twice fails it twice.",
+        "A chord fails once. On Redis, it fails twice if Celery reports a part twice, as it does "
+        "before version 5.7.",
         lambda case: (
-            celery.VERSION < (5, 6) and case.place == "chord_part" and _is_reported_twice(case)
+            celery.VERSION < (5, 7) and case.place == "chord_part" and _is_reported_twice(case)
         ),
         lambda case, on_redis: on_redis[case]._replace(errback=Fate(1, "SUCCESS", [])),
     ),

@@ -59,7 +59,8 @@ def test_sample_of_endings(seed: int, tmp_path: Path) -> None:
     cases = [case for case in cases if case.place == place]
     harmless = [case for case in cases if not case.disturbs_others]
     disturbing = [case for case in cases if case.disturbs_others]
-    compare([*rng.sample(harmless, SAMPLE_SIZE), rng.choice(disturbing)], tmp_path)
+    rng.shuffle(harmless)
+    compare([*harmless[:SAMPLE_SIZE], rng.choice(disturbing)], tmp_path)
 
 
 def select_cases(pool: str, settings: str) -> list[Case]:
