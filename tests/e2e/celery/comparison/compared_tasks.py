@@ -32,6 +32,7 @@ else:
     configure(app, url)
 app.conf.update(json.loads(os.environ["TEST_SETTINGS"]))
 
+POOL = os.environ["TEST_POOL"]
 TICKS = Path("ticks")
 TICK_SECONDS = 0.1
 LASTING_FAULTS = {"body-error", "store-broken", "store_start-broken"}
@@ -96,6 +97,13 @@ def end_process(how, *arguments):
     hang()
 
 
+def stop_worker_coldly():
+    if POOL == "solo":  # which has no way to interrupt a task
+        os.kill(os.getpid(), signal.SIGQUIT)
+    else:
+        end_process(os.kill, os.getpgrp(), signal.SIGQUIT)
+
+
 def revoke_self():
     app.control.revoke(current_task.request.id, terminate=True)
     hang()
@@ -139,7 +147,7 @@ ACTIONS = {
     "sigkill": lambda: end_process(os.kill, os.getpid(), signal.SIGKILL),
     "sigterm": lambda: end_process(os.kill, os.getpid(), signal.SIGTERM),
     "warm_shutdown": lambda: os.kill(os.getpgrp(), signal.SIGTERM),
-    "cold_shutdown": lambda: end_process(os.kill, os.getpgrp(), signal.SIGQUIT),
+    "cold_shutdown": stop_worker_coldly,
     "worker_sigkill": partial(end_process, os.killpg, 0, signal.SIGKILL),
 }
 
@@ -243,7 +251,7 @@ def on_prerun(task_id, task, **_):
         return
     record("started", task_id)
     greenlets.append(getcurrent())
-    if os.environ["TEST_POOL"] != "solo":
+    if POOL != "solo":
         keep_order(task_id, task.request.retries)
     reach("prerun", task_id)
 

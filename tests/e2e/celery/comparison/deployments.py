@@ -140,7 +140,7 @@ class Deployment:
 
     def _is_stopping(self, cases: list[Case]) -> bool:
         """A worker that was told to stop may still run a few markers."""
-        return not self._exits and any("warm_shutdown" in case.actions for case in cases)
+        return not self._exits and any(case.ending.endswith("_shutdown") for case in cases)
 
     def _pass_marker(self) -> bool:
         """Run a task, and return whether the worker had nothing else to do when it arrived."""

@@ -137,6 +137,12 @@ class Difference(NamedTuple):
 
 DIFFERENCES: Final = (
     Difference(
+        "In a cold shutdown, the solo pool finishes its task, because it cannot interrupt it. On "
+        "Redis, Celery's attempt fails the task with NotImplementedError.",
+        lambda case: case.pool == "solo" and case.has_action("cold_shutdown"),
+        _get_plain_outcome,
+    ),
+    Difference(
         "A task starts again if its worker dies or interrupts it. Redis loses it.",
         lambda case: case.kills_worker,
         _start_again,
