@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from itertools import product
 from typing import Any, Final, NamedTuple
 
+import celery
 from celery import Celery, Signature, chord
 
 PROCESS_POOLS: Final = ("fork", "spawn")
@@ -117,6 +118,8 @@ class Case(NamedTuple):
             return False  # a race with the acknowledgment, for which Celery does not wait
         if self.actions >= {"retry", "sigkill"} and self.settings in {"early_acks", "no_requeue"}:
             return False  # a race between the retry and the WorkerLostError
+        if self.pool == "gevent" and self.has_action("cold_shutdown") and celery.VERSION < (5, 7):
+            return False  # the worker does not exit, whatever its broker
         if "store" in self.ending and self.settings == "ignore_result":
             return False
         return all(self.pool in _POOLS_BY_ACTION.get(action, POOLS) for action in self.actions)

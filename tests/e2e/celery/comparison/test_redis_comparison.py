@@ -33,6 +33,8 @@ PATTERN: Final = os.environ.get("ENDINGS") or "*"
 AVAILABLE_POOLS: Final = [pool for pool in POOLS if pool != "spawn" or celery.VERSION >= (5, 7)]
 """The setting for spawned processes is new in Celery 5.7."""
 SAMPLE_SIZE: Final = 25
+SPAWN_SAMPLE_SIZE: Final = 8
+"""A spawned process that dies takes as long to replace as a worker."""
 
 
 def compare(cases: list[Case], directory: Path) -> tuple[Outcomes, Outcomes]:
@@ -54,13 +56,15 @@ def test_sample_of_endings(seed: int, tmp_path: Path) -> None:
     """A worker takes seconds to start, so there is one pool, and one case that may end it."""
     rng = random.Random(seed)
     settings = rng.choice(["defaults", rng.choice(list(SETTINGS))])
-    cases = list(list_cases(rng.choice(AVAILABLE_POOLS), settings))
+    pool = rng.choice(AVAILABLE_POOLS)
+    cases = list(list_cases(pool, settings))
     place = rng.choice(cases).place
     cases = [case for case in cases if case.place == place]
     harmless = [case for case in cases if not case.disturbs_others]
     disturbing = [case for case in cases if case.disturbs_others]
     rng.shuffle(harmless)
-    compare([*harmless[:SAMPLE_SIZE], rng.choice(disturbing)], tmp_path)
+    size = SPAWN_SAMPLE_SIZE if pool == "spawn" else SAMPLE_SIZE
+    compare([*harmless[:size], rng.choice(disturbing)], tmp_path)
 
 
 def select_cases(pool: str, settings: str) -> list[Case]:
