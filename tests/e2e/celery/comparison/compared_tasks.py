@@ -242,7 +242,7 @@ def keep_order(task_id, retries):
         # The run that has sent this task may still store a state for it.
         if not case.endswith(("sigkill", "hang")):
             wait_for_end(f"{case}.task")
-        wait_for_worker(3 * TICK_SECONDS)
+        time.sleep(3 * TICK_SECONDS)  # a worker that is exiting has stopped its timer
 
 
 @signals.task_prerun.connect
