@@ -84,6 +84,8 @@ kubernetes: setup ## Run a Kubernetes control plane on Kvorum while leaders are 
 	$(BIN)/python -m tests.kubernetes $(ARGS)
 celery: setup ## Run Celery's own integration tests, with Redis as the control (needs redis-server; ARGS=--help)
 	$(BIN)/python -m tests.celery_suite $(ARGS)
+celery-endings: setup ## End tasks in every way on Kvorum and on Redis, and compare them (needs redis-server; ENDINGS=)
+	$(PYTEST_COMPILED) tests/e2e/celery/comparison --long --dist load -k test_every_ending $(ARGS)
 kubelet: $(VENV)/.ready ## Test the Helm chart on a real Kubernetes node (needs root, and lists what else; ARGS=--help)
 	$(BIN)/python -m tests.kubelet $(ARGS)
 test-image: $(VENV)/.ready ## Build the container image, and test a cluster of it (needs root, Podman, runc, debootstrap and Go)
