@@ -11,6 +11,7 @@ from uuid import uuid4
 
 import pytest
 from celery import Celery, group
+from celery.backends.base import DisabledBackend
 from celery.exceptions import ImproperlyConfigured
 from kombu import pools
 
@@ -168,3 +169,18 @@ def test_other_brokers_are_left_alone() -> None:
         app.send_task("first", queue=(queue := uuid4().hex))
         app.conf.update(broker_url="memory://other", result_backend="disabled")
         app.send_task("second", queue=queue)
+
+
+def test_other_backends_are_not_looked_up() -> None:
+    class OwnBackend(Celery):
+        def _get_backend(self) -> DisabledBackend:
+            return DisabledBackend(self)
+
+    with OwnBackend(broker="memory://", backend="own://", set_as_current=False) as app:
+        app.send_task("task", queue=uuid4().hex)
+
+
+def test_task_can_be_sent_while_another_thread_loads_the_settings() -> None:
+    with Celery(broker="memory://", set_as_current=False) as app:
+        app.configured = True  # Celery sets this before the settings are in place
+        app.send_task("task", queue=uuid4().hex)

@@ -34,7 +34,8 @@ def get_own_value(conf: Any, name: str, default: object = None) -> Any:
 def take_snapshot(app: Any, names: tuple[str, ...]) -> list[object]:
     """Return a list that changes when one of these settings does. Reading them would take several
     times as long, because Celery searches Django's settings for each spelling of a missing one."""
-    conf = app.conf if app.configured else app.conf.finalize()
+    # Celery sets `app.configured` too early to tell whether another thread is still loading them.
+    conf = app.conf if app.conf.defaults else app.conf.finalize()
     variables, keys, usual_keys = _list_spellings(conf.prefix, names)
     changes, *sources, _ = conf.maps
     written = (source.get(key) for source in sources for key in usual_keys)

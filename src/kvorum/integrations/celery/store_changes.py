@@ -64,7 +64,9 @@ def _check_stores(app: Celery) -> None:
         _check_same("broker_url", pool.connections.connection.hostname, broker)
     if is_kvorum_url(broker) and identify(broker) == UNNAMED:
         find_store_of_unnamed_broker()
-    _, backend = by_url(app.backend_cls or app.conf.result_backend, app.loader)
+    name = app.backend_cls or app.conf.result_backend
+    # `by_url` imports the backend, which Celery itself may never do.
+    backend = by_url(name, app.loader)[1] if "kvorum" in str(name) else None
     _check_same("result_backend", getattr(app.backend, "url", None), backend)
     store = getattr(app, "kvorum_backend_store", None)
     if store is not None and identify(store) != identify(find_store(app)):
