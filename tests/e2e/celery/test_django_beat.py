@@ -311,3 +311,15 @@ def test_project_that_does_not_use_kvorum_gets_no_election(shop: Shop) -> None:
     shop.start("beat")
     wait_for(lambda: bool(shop.read_journal("published")), "a run")
     assert not shop.read_journal("leads", "stands by")
+
+
+def test_variables_alone_give_the_election(shop: Shop) -> None:
+    shop.write_settings(broker_url="memory://", broker_transport=None, beat_scheduler="django")
+    loader = "kvorum.integrations.celery:Loader"
+    shop.machine.env |= {"CELERY_LOADER": loader, "CELERY_BROKER_URL": shop.url}
+    shop.admin("create", "once", "clocked")
+    for command in ("beat", COMMANDS[-1]):
+        shop.start(command)
+    shop.wait_for_election()
+    shop.wait_until_disabled("once")
+    assert len(shop.list_runs("once")) == 1
