@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import shlex
 from collections.abc import Sequence
@@ -145,7 +146,8 @@ def _list(db: Client, queue: _Queue, invocation: Invocation) -> None:
     options = invocation["start"], invocation["limit"], invocation["arguments"]
     page = run(client, operations.read_page, *options)
     if invocation["write-out"] == "json":
-        print_json(asdict(page))
+        # Unlike Go's JSON, this escapes all control codes, which a task's sender can choose.
+        write_stdout(json.dumps(asdict(page), separators=(",", ":")) + "\n")
     elif page.items:
         _print_page(page, queue, with_arguments=invocation["arguments"])
     else:

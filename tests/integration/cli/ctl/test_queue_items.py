@@ -89,6 +89,14 @@ def test_tasks(db: Client, run: Run) -> None:
     wait_for(lambda: "Celery" in run("list")[1], "the table of queues")
 
 
+def test_json_has_no_control_codes(db: Client, run: Run) -> None:
+    name = "\x1b\x7f\x9b2J\u202e"
+    send(db, "celery/", "codes", "a", text=name)
+    output = run("codes", "--list", "--arguments", "-w", "json")[1]
+    assert output.rstrip("\n").isprintable()
+    assert json.loads(output)["items"][0]["name"] == name
+
+
 def test_jobs(db: Client, run: Run) -> None:
     queue = Queue(db, "mails", max_attempts=1)
     id = queue.put("ada")
