@@ -31,7 +31,7 @@ from kvorum.provisioning.wait_reasons import load_wait_reason
 EXIT_HEALTHY: Final = 0
 """No problems were found."""
 EXIT_WARNING: Final = 1
-"""Warning: the cluster works, but may fail soon, or could not survive another failure."""
+"""Warning: the cluster may fail soon, could not survive another failure, or has a stuck queue."""
 EXIT_FAILING: Final = 2
 """Something has failed, or no member responds."""
 
