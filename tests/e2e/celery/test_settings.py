@@ -122,6 +122,17 @@ def test_program_names_the_setting_that_stops_it(
     assert message in project.log.read_text()
 
 
+@pytest.mark.parametrize("backend", ["cache+memory://", "kvorum://"])
+def test_tasks_are_only_wrapped_if_kvorum_is_used(project: Project, backend: str) -> None:
+    project.write(
+        f"app.conf.update(broker_url='memory://', result_backend={backend!r})\n"
+        "from celery.signals import worker_ready\n"
+        "worker_ready.connect(lambda **_: os._exit(10 + ('retry' in vars(build))), weak=False)"
+    )
+    status = project.start_celery("worker -P solo").wait(HANG_SECONDS)
+    assert status == 10 + (backend == "kvorum://"), project.log.read_text()
+
+
 def test_commands_hide_the_password_if_only_beat_uses_the_store(project: Project) -> None:
     url = "etcd://shop:hunter2@a:1,b:1/"
     project.write(f"app.conf.update(broker_url='memory://', kvorum_url={url!r})")

@@ -34,9 +34,15 @@ def _list_worker_apps() -> list[Any]:
 def _on_worker_setup(**_: Any) -> None:
     global _worker_pid
     _worker_pid = os.getpid()
-    for app in _list_worker_apps():
+    for app in filter(_names_kvorum, _list_worker_apps()):
         for task in app.tasks.values():
             track_progress(task)
+
+
+def _names_kvorum(app: Any) -> bool:
+    """The command ``celery`` imports Kvorum for all applications, even those that never use it."""
+    names = app.backend_cls, app.conf.result_backend, app.conf.broker_write_url
+    return bool(app.conf.get("kvorum_url")) or any("kvorum" in str(name) for name in names)
 
 
 def _on_embedded_beat(**_: Any) -> None:
