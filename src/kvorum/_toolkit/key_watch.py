@@ -8,6 +8,7 @@ from time import monotonic
 
 from kvorum.client import Client, Unavailable, WatchEvent
 from kvorum.client.blocking.watch_stream import WatchStream
+from kvorum.client.internal import get_transport, get_view
 from kvorum.client.operations.watch import PROGRESS_MARKER, WatchBatch
 from kvorum.client.plan import DeadlineExceeded
 from kvorum.http2.core.grpc_headers import RpcError
@@ -19,10 +20,11 @@ class KeyWatch(WatchStream):
     revision from which to continue: after a failure, read the keys again, and start a new watch."""
 
     def __init__(self, db: Client, keys: Sequence[str], *, after: int) -> None:
-        first, *self._other_keys = map(db._view.namespace.to_server_key, keys)
+        view = get_view(db)
+        first, *self._other_keys = map(view.namespace.to_server_key, keys)
         self._after = after
         super().__init__(
-            db._transport, db._view, (first, b""), after=after, reports_reconnects=True
+            get_transport(db), view, (first, b""), after=after, reports_reconnects=True
         )
 
     def start(self) -> int:

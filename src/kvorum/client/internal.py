@@ -19,6 +19,7 @@ if TYPE_CHECKING:
     from kvorum.client.aio.keeper import Resource
     from kvorum.client.blocking.background_runner import BackgroundRunner
     from kvorum.client.blocking.client import Client
+    from kvorum.client.blocking.transport import Transport
     from kvorum.client.plan import Plan
     from kvorum.client.rpc_methods import RpcMethod
 
@@ -47,6 +48,10 @@ async def run_plan_async(db: AsyncClient[Any], plan: Plan[M]) -> M:
 def get_view(db: Client[Any] | AsyncClient[Any]) -> SessionWithOptions:
     """Return the client's options and its session."""
     return db._view
+
+
+def get_transport(db: Client[Any]) -> Transport:
+    return db._transport
 
 
 def derive(db: C, **options: object) -> C:

@@ -33,7 +33,7 @@ EVERY: Final = StoredFormat("every", 2)
 TYPED_VALUES: Final = StoredFormat("typed-values", 2)
 APSCHEDULER: Final = StoredFormat("apscheduler", 2)
 BEAT: Final = StoredFormat("beat", 2)
-CELERY: Final = StoredFormat("celery", 3)
+CELERY: Final = StoredFormat("celery", 4)
 DJANGO_CACHE: Final = StoredFormat("django-cache", 1)
 LARGE_VALUES: Final = StoredFormat("large-values", 1)
 

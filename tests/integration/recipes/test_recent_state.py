@@ -185,7 +185,10 @@ def test_calls_in_a_row_send_one_request_for_each_write(db, name, request):
         use_all()
     # etcd may apply the claim before its lease's grant, and the claim is then repeated.
     allowed = (5,) if request.node.callspec.id == "kvorum" else (5, 6)
-    assert paths in [[TXN.path] * count + [LEASE_REVOKE.path] for count in allowed]
+    # The empty leases are revoked in the background, at any time.
+    assert [path for path in paths if path != LEASE_REVOKE.path] in [
+        [TXN.path] * count for count in allowed
+    ]
 
 
 def test_job_that_somebody_else_has_deleted_is_not_finished(db, name):

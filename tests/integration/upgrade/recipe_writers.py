@@ -238,6 +238,15 @@ def run_task(app: Celery, message: Any) -> None:
 
 
 def write_celery(site: Site) -> None:
+    app = write_tasks(site)
+    receive = consume(site, app, "deadly")
+    app.tasks["add"].apply_async((7, 8), task_id="aside", queue="deadly")
+    get_delivery(receive()).settle(Outcome.SET_ASIDE)
+    wait_for(lambda: site.db.count(prefix="celery/aside/") > 0, "the task that is set aside")
+    app.control.revoke("revoked")
+
+
+def write_tasks(site: Site) -> Celery:
     app = create_task_app(site)
     add, receive = app.tasks["add"], consume(site, app, "celery")
     add.apply_async((1, 2), task_id="finished")
@@ -256,3 +265,4 @@ def write_celery(site: Site) -> None:
     add.apply_async((LARGE, ""), task_id="split", queue="later")
     (add.s(1, 1).set(queue="later") | add.s(10).set(task_id="chain")).delay()
     wait_for(lambda: site.db.count(prefix="celery/bodies/") == 5, "the acknowledgments")
+    return app

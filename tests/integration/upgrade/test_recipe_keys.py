@@ -23,7 +23,7 @@ from kvorum._toolkit.task_queue import sweeper
 from kvorum.client.blocking import leader_job
 from kvorum.common import stored_formats as formats
 from kvorum.common.stored_formats import StoredFormat
-from kvorum.integrations.celery import Entries, store_format
+from kvorum.integrations.celery import Entries, TaskQueue, store_format
 from kvorum.integrations.celery.beat import calendars
 from kvorum.recipes import Counter, Queue, RateLimiter
 from kvorum.recipes.blocking import rate_limiter
@@ -200,7 +200,8 @@ def test_celery_finishes_all_tasks(
 ) -> None:
     monkeypatch.setattr(sweeper, "GRACE_SECONDS", 0)
     expected, app = load(name), writers.create_task_app(site)
-    receive = writers.consume(site, app, "celery", "later")
+    assert TaskQueue(app, "deadly").requeue("aside") == ("aside" in expected)
+    receive = writers.consume(site, app, "celery", "later", "deadly")
     results = {id: app.AsyncResult(id) for id in expected}
     while not all(result.ready() for result in results.values()):
         writers.run_task(app, receive())
