@@ -1,7 +1,7 @@
 """What a worker needs from Celery and billiard beyond their documented interfaces, and why.
 
 ``tests/integration/integrations/test_celery_internals.py`` fails if a version has changed one of
-these. Four more are used elsewhere, because they are not calls:
+these. Five more are used elsewhere, because they are not calls:
 
 - `late_acks` reads the order of a task's attributes. Nothing else tells ``acks_late=False`` from
   the default that Celery has copied before it imported Kvorum.
@@ -9,6 +9,7 @@ these. Four more are used elsewhere, because they are not calls:
   rebuilds its ``__trace__``. A spawned process gets no signal before Celery builds that.
 - `Dispatcher` replaces the pool's ``apply_async``. Celery derives its own class from a custom
   request class, and overrides the methods that start and finish a task.
+- `Claims` wraps the consumer's ``update_strategies``. No signal tells of a task added later.
 - `time_limits` replaces the prefork pool's ``on_soft_timeout`` and ``on_hard_timeout``, because a
   request is only notified of a limit and cannot postpone it.
 """
@@ -19,6 +20,7 @@ from collections.abc import Callable
 from typing import Any
 
 from billiard import common
+from celery import _state
 from celery.worker.request import Request
 
 
@@ -46,6 +48,13 @@ def is_killed_greenlet(result: Any) -> bool:
 def get_context(request: Any) -> Any:
     """Return what the backend needs to fail a task's chord, chain and errbacks."""
     return request._context
+
+
+def find_task(name: str) -> Any:
+    """Return a task in a process of the pool, or None. ``current_app`` would change whenever a task
+    creates an application."""
+    app: Any = _state.default_app
+    return app.tasks.get(name)
 
 
 def is_process_terminating() -> bool:

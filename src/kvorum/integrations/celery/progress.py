@@ -10,12 +10,11 @@ from collections.abc import Callable
 from contextvars import ContextVar
 from dataclasses import dataclass
 from functools import wraps
-from typing import Any, Final, TypeVar
+from inspect import iscoroutinefunction
+from typing import Any, Final
 
 from celery import states
 from celery.app.trace import task_has_custom
-
-T = TypeVar("T")
 
 _FINAL_CALLS: Final = ("retry", "replace")
 """A task calls these itself, but they end it."""
@@ -61,18 +60,32 @@ def track_progress(task: Any) -> bool:
     return True
 
 
-def _track(task: Any, name: str, method: Callable[..., T]) -> Callable[..., T]:
-    @wraps(method)
-    def tracked(*args: Any, **kwargs: Any) -> T:
-        progress, request = _current.get(), task.request
-        if request.called_directly or request.is_eager or not (progress or name == "run"):
+def _track(task: Any, name: str, method: Callable[..., Any]) -> Callable[..., Any]:
+    def tracked(*args: Any, **kwargs: Any) -> Any:
+        with _Call(task.request, name):
             return method(*args, **kwargs)
-        progress = progress or start_progress()  # with another broker, nothing has started it
-        progress.state = _HOOKS.get(name, progress.state)
-        was_in_own_code, progress.is_in_own_code = progress.is_in_own_code, name == "run"
-        try:
-            return method(*args, **kwargs)
-        finally:
-            progress.is_in_own_code = bool(was_in_own_code)
 
-    return tracked
+    async def tracked_coroutine(*args: Any, **kwargs: Any) -> Any:
+        with _Call(task.request, name):
+            return await method(*args, **kwargs)
+
+    # A task's own `__call__` may ask the same question, to decide whether it needs an event loop.
+    return wraps(method)(tracked_coroutine if iscoroutinefunction(method) else tracked)
+
+
+class _Call:
+    """Updates the progress before and after a call of one of a task's methods."""
+
+    def __init__(self, request: Any, name: str) -> None:
+        self._name, progress = name, _current.get()
+        if request.called_directly or request.is_eager or not (progress or name == "run"):
+            progress = Progress()  # which nobody reads
+        self._progress = progress or start_progress()  # with another broker, nothing has started it
+        self._was_in_own_code = bool(self._progress.is_in_own_code)
+
+    def __enter__(self) -> None:
+        self._progress.state = _HOOKS.get(self._name, self._progress.state)
+        self._progress.is_in_own_code = self._name == "run"
+
+    def __exit__(self, *_: object) -> None:
+        self._progress.is_in_own_code = self._was_in_own_code

@@ -19,7 +19,7 @@ from contextlib import contextmanager
 from typing import Any, NamedTuple
 
 from billiard.einfo import ExceptionInfo
-from celery import current_app, states
+from celery import states
 from celery.app import trace as celery_trace
 from celery.exceptions import (
     Reject,
@@ -34,7 +34,11 @@ from celery.worker import state
 from kvorum._toolkit.task_queue.holdings import Outcome
 from kvorum.integrations.celery.broker.receiver import Delivery
 from kvorum.integrations.celery.broker.request import Request, get_error
-from kvorum.integrations.celery.internals import is_killed_greenlet, is_process_terminating
+from kvorum.integrations.celery.internals import (
+    find_task,
+    is_killed_greenlet,
+    is_process_terminating,
+)
 from kvorum.integrations.celery.progress import Progress, start_progress, track_progress
 from kvorum.integrations.celery.store import log
 from kvorum.integrations.celery.time_limits import reset_table
@@ -229,7 +233,7 @@ def run_in_child(table: str, trace: Any, name: str, id: str, fields: Any, *args:
     reset_table(table)
     progress = start_progress()
     try:
-        if track_progress(task := current_app.tasks[name]):
+        if (task := find_task(name)) is not None and track_progress(task):
             hostname = fields["hostname"]
             task.__trace__ = celery_trace.build_tracer(name, task, hostname=hostname, app=task.app)
         return trace(name, id, fields, *args)

@@ -38,6 +38,7 @@ class Claims(bootsteps.StartStopStep):  # type: ignore[misc]
         super().__init__(consumer, **options)
         self._receiver: Receiver | None = None
         self._dispatcher = Dispatcher(consumer)
+        consumer.update_strategies = partial(_adopt_tasks, consumer.app, consumer.update_strategies)
         consumer.on_unknown_task = partial(_postpone_unknown_task, consumer.on_unknown_task)
 
     def start(self, consumer: Any) -> None:
@@ -45,10 +46,6 @@ class Claims(bootsteps.StartStopStep):  # type: ignore[misc]
         if not isinstance(channel, Channel):  # the application has since changed its broker
             return
         if self._receiver is None:
-            for task in consumer.app.tasks.values():
-                use_request_class(task)
-                track_progress(task)
-            consumer.update_strategies()
             on_lost = partial(_cancel_lost_tasks, consumer)
             self._receiver = Receiver(channel.connection, on_lost, _describe_worker(consumer))
             self._dispatcher.start(self._receiver)
@@ -59,6 +56,14 @@ class Claims(bootsteps.StartStopStep):  # type: ignore[misc]
         receiver, self._receiver = self._receiver, None
         if receiver is not None:
             receiver.close()
+
+
+def _adopt_tasks(app: Any, update_strategies: Callable[[], None]) -> None:
+    """Celery also calls this for tasks that were added later, as by ``pool_restart``."""
+    for task in app.tasks.values():
+        use_request_class(task)
+        track_progress(task)
+    update_strategies()
 
 
 def _describe_worker(consumer: Any) -> Description:
