@@ -13,7 +13,7 @@ from kombu.utils.imports import symbol_by_name
 
 from kvorum._toolkit.task_queue.holdings import Outcome
 from kvorum.integrations.celery.accepted_work import get_running_task
-from kvorum.integrations.celery.broker.channel import get_delivery
+from kvorum.integrations.celery.broker.channel import Channel, get_delivery
 from kvorum.integrations.celery.internals import ChordSafeRequest, get_context
 
 
@@ -23,6 +23,12 @@ class Request(ChordSafeRequest):
     """Whether the worker has stopped it so that it can run again, as in a cold shutdown."""
     is_terminated = False
     """Whether somebody has revoked it with ``terminate``."""
+
+    def revoked(self) -> bool:
+        """A task can wait in the worker for longer than Celery remembers a revocation."""
+        if isinstance(channel := getattr(self.message, "channel", None), Channel):
+            channel.note_revocation(self.message)
+        return bool(super().revoked())
 
     def reject(self, requeue: bool = False) -> None:
         self.is_requeued |= requeue and not self.acknowledged

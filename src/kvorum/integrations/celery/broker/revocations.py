@@ -7,16 +7,14 @@ revocations, and adds a task's ID to that set just before Celery looks there.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
 from contextlib import ExitStack, suppress
-from functools import cache, partial
+from functools import partial
 from math import inf
 from time import monotonic
 from typing import Any, Final, NoReturn
 
 from celery import bootsteps
 from celery.worker import state
-from celery.worker.request import Request
 
 from kvorum._toolkit.layouts.task_queues import REVOKED
 from kvorum._toolkit.task_queue.revocations import delete_ended, get_window_end
@@ -33,22 +31,7 @@ _MAX_AGE_SECONDS: Final = 10.0
 
 
 def install_revocations(worker: Any) -> None:
-    _check_before_start()
     worker.app.steps["consumer"].add(Revocations)
-
-
-@cache
-def _check_before_start() -> None:
-    """A task can wait in the worker for longer than Celery remembers a revocation."""
-    revoked: Callable[[Any], bool] = Request.revoked
-
-    def look_up_first(request: Any) -> bool:
-        channel = getattr(request.message, "channel", None)
-        if isinstance(channel, Channel):
-            channel.note_revocation(request.message)
-        return revoked(request)
-
-    Request.revoked = look_up_first
 
 
 class Revocations(bootsteps.StartStopStep):  # type: ignore[misc]
