@@ -3,6 +3,7 @@
 An ordinary task goes straight to the pool. A suspect one waits until a slot is free and its start
 is recorded, and later tasks wait behind it. A death counts for all suspects that were running, so
 a task runs alone for its last attempts. One that only had a deadly neighbor then finishes.
+It may be waiting for a subtask, so if it takes long, it is only kept apart from other suspects.
 """
 
 from __future__ import annotations
@@ -29,7 +30,8 @@ _DEFAULT_MAX_CRASHES: Final = 10
 _ATTEMPTS_ALONE: Final = 2
 """More than one, so that a single unrelated crash does not condemn a neighbor."""
 _PATIENCE_SECONDS: Final = 30
-"""How long a task first waits to be alone. The running tasks may depend on those behind it."""
+"""How long a task first waits to be alone, and how long it then holds up all others. The running
+tasks may depend on those that wait."""
 
 
 def get_max_crashes(app: Any) -> int:
@@ -63,6 +65,8 @@ class Dispatcher:
         self._in_pool: set[Job] = set()
         """The jobs that the pool is going to end."""
         self._alone: Job | None = None
+        self._is_line_held = False
+        """Whether even ordinary tasks wait for that job."""
         self._line: deque[_Waiter] = deque()
         self._advancing = Lock()
         self._patience = _PATIENCE_SECONDS
@@ -81,6 +85,7 @@ class Dispatcher:
         self._line.clear()
         if self._alone not in self._in_pool:
             self._alone = None
+        self._is_line_held = False  # Celery may have dropped the timer
         kept = {job.delivery for job in self._in_pool.copy()}
         for delivery in self._receiver.deliveries - kept:
             delivery.settle(Outcome.NOT_STARTED)
@@ -146,10 +151,12 @@ class Dispatcher:
         if not self._advancing.acquire(blocking=False):
             return
         try:
-            while self._line and not (self._alone or is_worker_stopping()):
+            while self._line and not (self._is_line_held or is_worker_stopping()):
                 job = (first := self._line[0]).job
                 if job.readmit() and (deaths := job.delivery.message.deaths) >= self._max_crashes:
                     _set_aside(job, deaths)
+                if self._alone and job.delivery.message.ticket.is_suspect and not job.has_ended:
+                    job.end(Outcome.INTERRUPTED)  # here, it would block the tasks behind it
                 if job.has_ended:
                     self._line.popleft()
                     self._release_slot()
@@ -167,7 +174,8 @@ class Dispatcher:
             return True
         is_alone = message.deaths >= self._max_crashes - _ATTEMPTS_ALONE
         if waiter.is_recorded and is_alone:
-            self._alone, self._patience = waiter.job, _PATIENCE_SECONDS
+            self._alone, self._is_line_held, self._patience = waiter.job, True, _PATIENCE_SECONDS
+            self._consumer.timer.call_after(_PATIENCE_SECONDS, self._release_line, (waiter.job,))
         elif is_alone and self._in_pool:
             call_after = self._consumer.timer.call_after
             waiter.timer = waiter.timer or call_after(self._patience, self._give_up, (waiter,))
@@ -186,8 +194,13 @@ class Dispatcher:
 
     def _end_isolation(self, job: Job) -> None:
         if self._alone is job:
-            self._alone = None
+            self._alone, self._is_line_held = None, False
         self._advance()
+
+    def _release_line(self, job: Job) -> None:
+        if self._alone is job:
+            self._is_line_held = False
+            self._advance()
 
     def _give_up(self, waiter: _Waiter) -> None:
         """The next wait is longer, so that a worker with long tasks gets there in the end."""
