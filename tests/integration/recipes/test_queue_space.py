@@ -64,7 +64,8 @@ def test_full_queue_is_drained_without_a_compaction(db: Client) -> None:
 def test_many_full_queues_are_drained_between_compactions(
     db: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(room, "_SECONDS_PER_QUOTA", 0)
+    # Much faster than usual, but the reported size must still include a job before the next one.
+    monkeypatch.setattr(room, "_SECONDS_PER_QUOTA", 0.5 * QUOTA / JOB_BYTES)
     queues = [Queue(db, str(number)) for number in range(4)]
     left = sum(map(fill, queues))
     with queues[0].take():
