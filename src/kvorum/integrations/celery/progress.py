@@ -54,10 +54,19 @@ def track_progress(task: Any) -> bool:
         return False
     task.kvorum_is_tracked = True
     if not task_has_custom(task, "on_success"):  # or Celery would skip it
-        type(task).on_success = type(task).on_success
+        _declare_success_hook(type(task))
     for name in ("run", *_FINAL_CALLS, *_HOOKS):
         setattr(task, name, _track(task, name, getattr(task, name)))
     return True
+
+
+def _declare_success_hook(cls: Any) -> None:
+    """A copy of the inherited hook would hide that of a mixin in a subclass."""
+
+    def on_success(task: Any, *args: Any, **kwargs: Any) -> Any:
+        return super(cls, task).on_success(*args, **kwargs)
+
+    cls.on_success = on_success
 
 
 def _track(task: Any, name: str, method: Callable[..., Any]) -> Callable[..., Any]:
