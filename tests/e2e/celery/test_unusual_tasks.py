@@ -33,6 +33,9 @@ def test_extended_tasks_run(make_site: SiteFactory) -> None:
     results.append(site.send("double", 2).get(HANG_SECONDS, propagate=False))
     assert results == [1, 4, "other", 6]
     assert len(site.read_journal("accepted")) == 4
+    site.send("mixed")
+    site.wait_until_drained()
+    assert site.read_journal("succeeded") == [["tasks.mixed"]]
 
 
 @pytest.mark.long
@@ -48,10 +51,18 @@ def test_task_that_is_added_later_ends(make_site: SiteFactory) -> None:
 @pytest.mark.long
 @pytest.mark.parametrize("pool", ["prefork", "threads"])
 def test_task_that_runs_alone_can_wait_for_a_subtask(make_site: SiteFactory, pool: str) -> None:
-    site = make_site(kvorum_max_crashes=1)
+    site = make_site(kvorum_max_crashes=2)
     site.machine.env["TEST_NO_DELAYS"] = "1"
     start_worker(site, f"--pool={pool}")
     results = [site.send("wait_for_subtask", f"parent {n}") for n in range(2)]
     assert [result.get(HANG_SECONDS) for result in results] == [2, 2]
     site.wait_until_drained()
     assert not site.db.count(prefix="starts/")
+
+
+@pytest.mark.long
+def test_long_last_attempt_is_safe_from_a_new_deadly_task(make_site: SiteFactory) -> None:
+    site = make_site(kvorum_max_crashes=1)
+    site.machine.env["TEST_NO_DELAYS"] = "1"
+    start_worker(site, "--pool=threads")
+    assert site.send("outlast_patience", "innocent").get(HANG_SECONDS) == "innocent"

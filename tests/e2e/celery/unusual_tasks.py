@@ -2,11 +2,12 @@
 
 import asyncio
 import inspect
+import time
 
 from celery import Celery, Task
 from celery.exceptions import Reject
 from celery.worker.request import Request
-from tasks import app, record, work
+from tasks import app, kill, record, work
 
 from kvorum.integrations.celery.broker import dispatcher
 
@@ -51,11 +52,43 @@ def create_app():
     return Celery("other").main
 
 
-@app.task(name="tasks.wait_for_subtask")
-def wait_for_subtask(name):
-    """It is a suspect in its third attempt."""
+class Plain(Task):
+    name = "tasks.plain"
+
+    def run(self):
+        pass
+
+
+class RecordingMixin(Task):
+    def on_success(self, *_):
+        record("succeeded", self.name)
+
+
+class Mixed(Plain, RecordingMixin):
+    name = "tasks.mixed"
+
+
+app.register_task(Plain())
+app.register_task(Mixed())
+
+
+def become_suspect(name):
+    """Only return in the third attempt."""
     record("attempt", name)
     with open("journal") as journal:
         if journal.read().count(name) < 3:
             raise Reject(requeue=True)
+
+
+@app.task(name="tasks.wait_for_subtask")
+def wait_for_subtask(name):
+    become_suspect(name)
     return work.delay(1, "subtask").get(disable_sync_subtasks=False)
+
+
+@app.task(name="tasks.outlast_patience")
+def outlast_patience(name):
+    become_suspect(name)
+    kill.delay("deadly", "self")
+    time.sleep(3 * dispatcher._PATIENCE_SECONDS)
+    return name

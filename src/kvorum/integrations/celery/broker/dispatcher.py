@@ -4,6 +4,7 @@ An ordinary task goes straight to the pool. A suspect one waits until a slot is 
 is recorded, and later tasks wait behind it. A death counts for all suspects that were running, so
 a task runs alone for its last attempts. One that only had a deadly neighbor then finishes.
 It may be waiting for a subtask, so if it takes long, it is only kept apart from other suspects.
+The last attempt gets far more time, because any new task may be deadly.
 """
 
 from __future__ import annotations
@@ -32,6 +33,8 @@ _ATTEMPTS_ALONE: Final = 2
 _PATIENCE_SECONDS: Final = 30
 """How long a task first waits to be alone, and how long it then holds up all others. The running
 tasks may depend on those that wait."""
+_LAST_ATTEMPT_SECONDS: Final = 3600
+"""How long a task holds up all others if its next death would set it aside."""
 
 
 def get_max_crashes(app: Any) -> int:
@@ -175,7 +178,9 @@ class Dispatcher:
         is_alone = message.deaths >= self._max_crashes - _ATTEMPTS_ALONE
         if waiter.is_recorded and is_alone:
             self._alone, self._is_line_held, self._patience = waiter.job, True, _PATIENCE_SECONDS
-            self._consumer.timer.call_after(_PATIENCE_SECONDS, self._release_line, (waiter.job,))
+            is_last = message.deaths == self._max_crashes - 1
+            seconds = _LAST_ATTEMPT_SECONDS if is_last else _PATIENCE_SECONDS
+            self._consumer.timer.call_after(seconds, self._release_line, (waiter.job,))
         elif is_alone and self._in_pool:
             call_after = self._consumer.timer.call_after
             waiter.timer = waiter.timer or call_after(self._patience, self._give_up, (waiter,))
