@@ -32,7 +32,7 @@ class QueueFinder:
         self._revision = 0
         """The changes up to this one have been read, except for the keys from `_position` on."""
         self._position: bytes | None = b""
-        self.is_searching = True
+        self.is_searching = False
         """Whether it has run out of time."""
         self.has_finished = False
         """Whether it has ever read all keys."""

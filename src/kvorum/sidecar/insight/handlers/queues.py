@@ -34,9 +34,8 @@ MAX_QUEUE_ROWS: Final = 10_000
 """More than for other responses, because the metrics need all queues at once."""
 RECENT_COUNT_SECONDS: Final = 30.0
 """How long a diagnosis can use a count while the next one is late."""
-SHORT_WAIT_SECONDS: Final = 0.3
-LONG_WAIT_SECONDS: Final = 1.5
-"""How long a diagnosis waits for a count. It waits longer if it has no recent one."""
+COUNT_WAIT_SECONDS: Final = 1.5
+"""For how long after its start diagnoses wait for a count."""
 SEARCH_PAUSE_SECONDS: Final = 0.5
 """Between two parts of a search for which no request is waiting."""
 
@@ -62,11 +61,10 @@ class QueuesHandler(InsightHandler):
         self._unserved = UnservedQueues(insight.authors)
         self._tasks = BackgroundTasks(on_failure=keep_running)
         self._check_task: asyncio.Task[None] | None = None
+        self._check_deadline = 0.0
         self._checked = _Count([], 0)
         """The last count for a diagnosis."""
         self._checked_at = -inf
-        self._is_large = False
-        """Whether the first search was too long for one diagnosis."""
 
     @cached_property
     def _finder(self) -> QueueFinder:
@@ -103,15 +101,14 @@ class QueuesHandler(InsightHandler):
 
     async def check(self, readable: ReadableKeys) -> pb.QueuesResponse:
         """Return the queues that need attention and the workers that are gone, for a diagnosis."""
-        loop, is_searching = self.context.loop, not self._finder.has_finished and self._is_large
+        now = self.context.loop.time()
         if self._check_task is None or self._check_task.done():
             self._check_task = self._tasks.spawn(self._count_for_diagnosis())
-        is_recent = loop.time() - self._checked_at < RECENT_COUNT_SECONDS
-        timeout = SHORT_WAIT_SECONDS if is_recent or is_searching else LONG_WAIT_SECONDS
-        await asyncio.wait((self._check_task,), timeout=timeout)
+            self._check_deadline = now + COUNT_WAIT_SECONDS
+        await asyncio.wait((self._check_task,), timeout=max(self._check_deadline - now, 0))
         surveys = self._checked.select(readable)
-        if loop.time() - self._checked_at > RECENT_COUNT_SECONDS + timeout:
-            return pb.QueuesResponse(searching=bool(surveys) or self._is_large)
+        if now - self._checked_at > RECENT_COUNT_SECONDS:
+            return pb.QueuesResponse(searching=bool(surveys) or self._finder.is_searching)
         queues = (report.queue for one in surveys for report in one.queues)
         return pb.QueuesResponse(
             queues=[queue for queue in queues if queue.set_aside or queue.unserved_age][:MAX_ROWS],
@@ -124,7 +121,6 @@ class QueuesHandler(InsightHandler):
             while not self._finder.has_finished:
                 await run_in_time_slices(self._finder.update(await self.context.files.refresh()))
                 if self._finder.is_searching:
-                    self._is_large = True
                     await asyncio.sleep(SEARCH_PAUSE_SECONDS)
             self._checked = await self._count.get()
             self._checked_at = self.context.loop.time()
