@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable
-from contextlib import suppress
 from dataclasses import replace
 from time import time
 from typing import Final, NamedTuple
@@ -24,21 +23,17 @@ from kvorum._toolkit.listing.pages import (
 )
 from kvorum._toolkit.listing.reads import plan_reading
 from kvorum._toolkit.listing.tasks import get_consumer, list_tasks
-from kvorum._toolkit.once import Fence, HistoryLost, Once
+from kvorum._toolkit.once import Fence, Once
+from kvorum._toolkit.removal import plan_removal
 from kvorum._toolkit.task_queue.tickets import Ticket
-from kvorum.client import Delete, Entry, Error, Get, InvalidRequest, OutcomeUnknown, TxnGuard
-from kvorum.client.errors import RESTORED_MESSAGE, convert_error
+from kvorum.client import Delete, Entry, Error, Get, InvalidRequest, TxnGuard
 from kvorum.client.format_marker import FORMAT_KEY
-from kvorum.client.namespace import key_to_bytes
 from kvorum.client.operations import transactions
 from kvorum.client.operations.kv import SessionWithOptions
 from kvorum.client.plan import Plan
-from kvorum.client.rpc_methods import RETRYABLE_TXN, RpcMethod
+from kvorum.client.rpc_methods import RpcMethod
 from kvorum.client.txn_ops import Key, Scan
 from kvorum.client.validation import check_nonempty_str
-from kvorum.common.key_ranges import get_prefix_range_end
-from kvorum.pb import etcdserverpb as pb
-from kvorum.pb.mvccpb import Event
 
 _RESULTS: Final = "results/"
 """Where Celery's result backend has the states of tasks, if it uses the same store."""
@@ -89,7 +84,10 @@ class QueueOperations(ABC):
                 continue
             if holder in state.found:
                 raise HeldByWorker(refusal)
-            if (yield from self._remove(view, entry, deletes, state.revision)):
+            when = [self._format.missing]
+            if (
+                yield from plan_removal(view, [entry], state.revision, deletes, when, self._prefix)
+            ):
                 return True
         return False
 
@@ -116,46 +114,6 @@ class QueueOperations(ABC):
                 return found
             # Pages grow, unless large messages cut them short.
             start, limit = page.next, min(max(2 * len(page.items), PAGE_ITEMS), MAX_PAGE_ITEMS)
-
-    def _remove(
-        self, view: SessionWithOptions, entry: Entry, deletes: list[Delete], read_at: int
-    ) -> Plan[bool]:
-        """Return False if a worker was faster. This needs no put, unlike `Once`, so that it works
-        in a full store. A late request has no effect, because the entry has changed by then."""
-        ops, when = (Delete(entry.key), *deletes), (entry, self._format.missing)
-        # If the server hangs, half of the time is left for another one.
-        sender = view.replace(timeout=view.get_request_timeout() / 2)
-        with suppress(OutcomeUnknown):
-            return bool((yield from transactions.commit(sender, ops, when, ())))
-        try:
-            reread = Scan(entry.key, end=f"{entry.key}\0")
-            result = yield from transactions.commit(view, ops, when, reread, method=RETRYABLE_TXN)
-            if result or result.found:
-                return bool(result)
-            if result.revision <= read_at:
-                raise HistoryLost(RESTORED_MESSAGE)
-            return (yield from self._was_removed(view, entry.key, read_at))
-        except Error as error:
-            raise convert_error(error, OutcomeUnknown) from None
-
-    def _was_removed(self, view: SessionWithOptions, key: str, read_at: int) -> Plan[bool]:
-        """Return whether a key's next change has only deleted keys. A worker's also writes one."""
-        first = pb.WatchCreateRequest(key=view.namespace.to_server_key(key))
-        revision = (yield from _read_next_change(view, first, read_at))[0].kv.mod_revision
-        prefix = view.namespace.prefix + key_to_bytes(self._prefix)
-        everything = pb.WatchCreateRequest(key=prefix, range_end=get_prefix_range_end(prefix))
-        events = yield from _read_next_change(view, everything, revision - 1)
-        return all(event.type == Event.DELETE for event in events)
-
-
-def _read_next_change(
-    view: SessionWithOptions, request: pb.WatchCreateRequest, after: int
-) -> Plan[list[Event]]:
-    request.start_revision = after + 1
-    events = (yield from view.session.read_history(request, view.get_request_timeout())).events
-    if not events:
-        raise HistoryLost("cannot find out whether it was deleted: the history was compacted")
-    return [one for one in events if one.kv.mod_revision == events[0].kv.mod_revision]
 
 
 class JobOperations(QueueOperations):
