@@ -9,6 +9,7 @@ from contextlib import ExitStack, closing, suppress
 from datetime import UTC, date, datetime
 from queue import SimpleQueue
 from threading import Event
+from types import SimpleNamespace
 from typing import Any, NamedTuple
 
 import pydantic
@@ -24,6 +25,8 @@ from kvorum._toolkit import large_values
 from kvorum._toolkit.task_queue.holdings import Outcome
 from kvorum.integrations.apscheduler import KvorumJobStore
 from kvorum.integrations.celery import Entries, Scheduler, configure
+from kvorum.integrations.celery.beat.database_runs import DatabaseRuns
+from kvorum.integrations.celery.beat.recorder import Recorder
 from kvorum.integrations.celery.broker.channel import get_delivery
 from kvorum.integrations.celery.store import get_shared_client
 from kvorum.integrations.django.cache import KvorumCache
@@ -203,6 +206,24 @@ def write_beat(site: Site) -> None:
     wait_for(lambda: site.db.count(prefix="celery/beat/more_runs/") > 0, "the other record")
 
 
+def open_database_runs(site: Site) -> DatabaseRuns:
+    db = site.db.namespace("celery/beat/")
+    lock = site.stack.enter_context(site.db.lock("leader", ttl=TTL))
+    return DatabaseRuns(db, Recorder(db, lock, on_conflict=print), "sample")
+
+
+def make_database_entry(last_run_at: datetime, runs: int) -> Any:
+    """Return what Kvorum uses of an entry of django-celery-beat."""
+    row = SimpleNamespace(
+        pk=7, enabled=True, one_off=False, last_run_at=last_run_at, total_run_count=runs
+    )
+    return SimpleNamespace(name="report", model=row, last_run_at=last_run_at)
+
+
+def write_database_beat(site: Site) -> None:
+    open_database_runs(site).record(make_database_entry(datetime(2027, 1, 1, tzinfo=UTC), 3))
+
+
 def create_task_app(site: Site) -> Celery:
     app = Celery("sample", set_as_current=False)
     configure(app, site.url)
@@ -241,6 +262,12 @@ def write_celery(site: Site) -> None:
     app = write_tasks(site)
     receive = consume(site, app, "deadly")
     app.tasks["add"].apply_async((7, 8), task_id="aside", queue="deadly")
+    for _ in range(2):
+        get_delivery(receive()).settle(Outcome.INTERRUPTED)
+    suspect = get_delivery(receive())
+    suspect._receiver.record_start(suspect, then=lambda: None)
+    wait_for(lambda: site.db.count(prefix="celery/starts/") > 0, "the record of its start")
+    suspect.settle(Outcome.DIED)
     get_delivery(receive()).settle(Outcome.SET_ASIDE)
     wait_for(lambda: site.db.count(prefix="celery/aside/") > 0, "the task that is set aside")
     app.control.revoke("revoked")

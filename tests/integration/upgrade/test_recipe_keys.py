@@ -194,6 +194,15 @@ def test_beat_sends_entries_with_options_that_were_once_ignored(site: Site, load
     wait_for(lambda: any(entry.name == "stored" for entry in sent), "the run")
 
 
+@each_sample(formats.DATABASE_BEAT)
+def test_row_catches_up_with_its_recorded_run(site: Site, load: Any, name: str) -> None:
+    expected, runs = load(name), writers.open_database_runs(site)
+    entry = writers.make_database_entry(datetime(2020, 1, 1, tzinfo=UTC), 0)
+    with patch.object(runs, "save"):
+        assert runs.catch_up(entry)
+    assert [entry.last_run_at.isoformat(), entry.total_run_count] == expected
+
+
 @each_sample(formats.CELERY)
 def test_celery_finishes_all_tasks(
     site: Site, load: Any, name: str, monkeypatch: pytest.MonkeyPatch
@@ -230,7 +239,7 @@ def test_cache_has_all_entries(site: Site, load: Any, name: str) -> None:
 
 KEY_FORMATS = [
     *(formats.QUEUE, formats.RATE_LIMITER, formats.COUNTER, formats.EVERY, formats.TYPED_VALUES),
-    *(formats.APSCHEDULER, formats.BEAT, formats.CELERY),
+    *(formats.APSCHEDULER, formats.BEAT, formats.DATABASE_BEAT, formats.CELERY),
     *(formats.LARGE_VALUES, formats.DJANGO_CACHE),
 ]
 
