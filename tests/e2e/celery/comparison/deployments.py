@@ -13,6 +13,7 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from itertools import count
 from pathlib import Path
+from select import select
 from typing import Any, Final, NamedTuple
 
 from celery import Celery
@@ -68,30 +69,65 @@ class Outcome(NamedTuple):
         return ", ".join(f"{name}: {value}" for name, value in fields if value and value != Fate())
 
 
+class Workers:
+    """One worker after the other, from `worker_server`."""
+
+    def __init__(self, machine: Machine, pool: str, log: Path) -> None:
+        pool = "prefork" if pool in PROCESS_POOLS else pool
+        command = f"worker_server.py -A compared_tasks worker -P {pool} -c 3 -l INFO".split()
+        command += "--without-mingle", "--without-gossip", "--without-heartbeat"
+        with log.open("a") as file:
+            self._server: Any = machine.start(*command, stderr=file, start_new_session=True)
+        self._numbers = count()
+        self.pid = 0
+
+    def restart(self) -> None:
+        self.kill()
+        print(f"worker{next(self._numbers)}", file=self._server.stdin, flush=True)
+        self.pid = int(self._read_line())
+
+    def has_exited(self) -> bool:
+        return bool(select([self._server.stdout], [], [], 0)[0])
+
+    def kill(self) -> None:
+        if pid := self.pid:
+            for kill in (os.kill, os.killpg):  # it may not have its own group yet
+                with suppress(ProcessLookupError):
+                    kill(pid, signal.SIGKILL)
+            self.pid = 0
+            self._read_line()
+
+    def _read_line(self) -> bytes:
+        """Without a buffer, which would hide the next line from `has_exited`."""
+        return bytes(self._server.stdout.buffer.raw.readline())
+
+
 class Deployment:
     """A producer, and a worker that starts again when it exits, as under systemd."""
 
     def __init__(self, machine: Machine, app: Celery, pool: str, db: Client | None) -> None:
-        self._machine, self._app, self._pool, self._db = machine, app, pool, db
+        self._app, self._pool, self._db = app, pool, db
         self._numbers = count()
         self._exits = 0
         self._log = machine.directory / "workers.log"
         self._events: list[list[Any]] = []
-        self._worker: subprocess.Popen[str] | None = None
-        shutil.copy(Path(__file__).with_name("compared_tasks.py"), machine.directory)
+        for name in ("compared_tasks.py", "worker_server.py"):
+            shutil.copy(Path(__file__).with_name(name), machine.directory)
         (machine.directory / "done").mkdir()
         (machine.directory / "ticks").touch()
         self._journal = (machine.directory / "journal").open("a+")
+        self._partial_line = ""
+        self._workers = Workers(machine, pool, self._log)
 
     def close(self) -> None:
-        self._kill_worker()
+        self._workers.kill()
         self._journal.close()
 
     def run(self, cases: list[Case]) -> dict[Case, Outcome]:
         harmless = [case for case in cases if not case.disturbs_others]
         batches = [harmless[at : at + _BATCH_SIZE] for at in range(0, len(harmless), _BATCH_SIZE)]
         batches += [[case] for case in cases if case.disturbs_others]
-        self._start_worker()
+        self._workers.restart()
         return {case: outcome for batch in batches for case, outcome in self._run_batch(batch)}
 
     def _run_batch(self, cases: list[Case]) -> list[tuple[Case, Outcome]]:
@@ -164,15 +200,15 @@ class Deployment:
 
     def _measure_progress(self) -> int:
         """Return a number that grows with each event of a case. Also restarts the worker."""
-        assert self._worker is not None
-        has_exited = self._worker.poll() is not None
-        self._events += map(json.loads, self._journal.readlines())
+        has_exited = self._workers.has_exited()
+        *lines, self._partial_line = (self._partial_line + self._journal.read()).split("\n")
+        self._events += map(json.loads, lines)
         if has_exited:
-            assert ["ready", self._worker.pid] in self._events, f"see {self._log}"
+            assert ["ready", self._workers.pid] in self._events, f"see {self._log}"
             self._exits += 1
             if self._exits > _BATCH_SIZE:
                 raise WaitTimeoutError("each worker exits")
-            self._start_worker()
+            self._workers.restart()
         return self._exits + sum(event[0] not in {"held", "marked"} for event in self._events)
 
     def _read_leftovers(self) -> list[str]:
@@ -188,27 +224,11 @@ class Deployment:
 
     def _start_afresh(self) -> None:
         """Keep a case that is stuck from failing the later ones."""
-        self._kill_worker()
+        self._workers.kill()
         if self._db is not None:
             for prefix in _TASK_PREFIXES:
                 self._db.delete(prefix=f"celery/{prefix}")
-        self._start_worker()
-
-    def _start_worker(self) -> None:
-        self._kill_worker()
-        name = f"worker{next(self._numbers)}"
-        pool = "prefork" if self._pool in PROCESS_POOLS else self._pool
-        command = f"-m celery -A compared_tasks worker -P {pool} -c 3 -l INFO -n {name}".split()
-        command += "--without-mingle", "--without-gossip", "--without-heartbeat"
-        with self._log.open("a") as log:
-            options = {"stdout": log, "stderr": log, "start_new_session": True}
-            self._worker = self._machine.start(*command, **options)
-
-    def _kill_worker(self) -> None:
-        if self._worker is not None:
-            with suppress(ProcessLookupError):
-                os.killpg(self._worker.pid, signal.SIGKILL)
-            self._worker.wait()
+        self._workers.restart()
 
 
 @contextmanager
