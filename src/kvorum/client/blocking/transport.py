@@ -209,6 +209,9 @@ class Transport:
         """The thread that runs everything that is held or mirrored."""
         if self._pid != os.getpid():
             self._reset_after_fork()
+        # Without the lock, because Celery's signal handlers can interrupt a call and make another.
+        if (background := self._background) is not None and not self._closed:
+            return background
         with self._background_lock:
             if self._closed:
                 raise RuntimeError("the client is closed")
