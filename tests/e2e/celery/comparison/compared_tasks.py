@@ -236,7 +236,8 @@ def wait_for_end(task_id):
 def keep_order(task_id, retries):
     """Decide the races between the tasks of a case."""
     case, _, role = task_id.rpartition(".")
-    if case.startswith("chord_part.") and role == "task":
+    # The wait would count toward a time limit.
+    if case.startswith("chord_part.") and role == "task" and "_limit" not in case:
         wait_for_end(f"{case}.before")  # so that this part sends the callback
     if retries or (case.startswith("chain_start.") and role == "next"):
         # The run that has sent this task may still store a state for it.

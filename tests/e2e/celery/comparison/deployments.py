@@ -163,7 +163,7 @@ class Deployment:
         quiet_markers, changed_at = 0, time.monotonic()
         while quiet_markers < _QUIET_MARKERS:
             progress = self._measure_progress()
-            is_idle = self._pass_marker() and not self._is_stopping(cases)
+            is_idle = not self._is_stopping(cases) and self._pass_marker()
             if self._measure_progress() != progress:
                 quiet_markers, changed_at = 0, time.monotonic()
             elif is_idle and not self._read_leftovers():
@@ -175,7 +175,8 @@ class Deployment:
             time.sleep(_BUSY_SECONDS)
 
     def _is_stopping(self, cases: list[Case]) -> bool:
-        """A worker that was told to stop may still run a few markers."""
+        """Celery shuts down within its signal handler, which can interrupt it while it sends a
+        marker to the pool. The worker may then hang, or lose an acknowledgment."""
         return not self._exits and any(case.ending.endswith("_shutdown") for case in cases)
 
     def _pass_marker(self) -> bool:
