@@ -11,7 +11,7 @@ from typing import Any, Final, NamedTuple
 import billiard
 import celery
 
-from tests.e2e.celery.comparison.cases import EXITS, PROCESS_POOLS, Case
+from tests.e2e.celery.comparison.cases import EXITS, PROCESS_POOLS, ROLES, Case
 from tests.e2e.celery.comparison.deployments import Fate, Outcome
 
 Outcomes = Mapping[Case, Outcome]
@@ -48,6 +48,8 @@ def _start_again(case: Case, on_redis: Outcomes) -> Outcome:
     """What the first run has already sent is sent again. If the whole worker dies, the other tasks
     that it has not acknowledged yet also start again."""
     plain = _get_plain_outcome(case, on_redis)
+    if case.step == "ack":  # which Redis never reaches, because it acknowledges early
+        plain = plain._replace(worker_exits=1)
     has_sent = case.step not in _EARLY_STEPS
 
     def repeat(fate: Fate, more: int) -> Any:
@@ -90,6 +92,14 @@ def _keep_outcome(case: Case, on_redis: Outcomes) -> Outcome:
     return plain._replace(worker_exits=Between(0, plain.worker_exits))
 
 
+def _run_once(case: Case, on_redis: Outcomes) -> Outcome:
+    outcome = on_redis[case]
+    fates = {role: getattr(outcome, role) for role in ROLES}
+    return outcome._replace(
+        **{role: fate._replace(runs=min(fate.runs, 1)) for role, fate in fates.items()}
+    )
+
+
 def _loses_process(case: Case) -> bool:
     is_lost = case.pool in PROCESS_POOLS and case.has_action("exit sigkill sigterm")
     return is_lost and case.settings not in {"early_acks", "no_requeue"}
@@ -111,7 +121,9 @@ def _exits_early(case: Case) -> bool:
 
 
 def _is_requeued_at_limit(case: Case) -> bool:
-    pools = {*PROCESS_POOLS, "gevent"} if celery.VERSION >= (5, 7) else PROCESS_POOLS
+    # With gevent, a second fault ends Celery's handler before it has asked.
+    is_asked = celery.VERSION >= (5, 7) and "+" not in case.ending
+    pools = {*PROCESS_POOLS, "gevent"} if is_asked else PROCESS_POOLS
     is_enforced = case.pool in pools and case.has_action("hard_limit hard_limit_hang")
     return is_enforced or case.has_action("TimeLimitExceeded")
 
@@ -133,6 +145,8 @@ class Difference(NamedTuple):
     reason: str
     applies_to: Callable[[Case], bool]
     expect: Callable[[Case, Outcomes], Outcome]
+    is_race: bool = False
+    """Whether Redis only differs sometimes."""
 
 
 DIFFERENCES: Final = (
@@ -202,6 +216,13 @@ DIFFERENCES: Final = (
         lambda case: case.pool in {*PROCESS_POOLS, "solo"} and _escapes_from_late_hook(case),
         _keep_outcome,
     ),
+    Difference(
+        "A task runs once although its worker stops. With Redis, the prefork pool can exit before "
+        "it has sent an acknowledgment, and the task then runs again.",
+        lambda case: case.pool in PROCESS_POOLS and case.has_action("warm_shutdown MemoryError"),
+        _run_once,
+        is_race=True,
+    ),
 )
 """The first entry that applies to a case counts."""
 
@@ -227,4 +248,4 @@ def list_outdated_reasons(on_kvorum: Outcomes, on_redis: Outcomes) -> list[str]:
     """Return the entries that apply to some of these cases, although none of those differs."""
     applied = {find_difference(case) for case in on_kvorum}
     needed = {find_difference(case) for case in on_kvorum if on_kvorum[case] != on_redis[case]}
-    return sorted(one.reason for one in applied - needed if one)
+    return sorted(one.reason for one in applied - needed if one and not one.is_race)
