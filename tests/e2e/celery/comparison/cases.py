@@ -118,8 +118,8 @@ class Case(NamedTuple):
             return False  # a race with the acknowledgment, for which Celery does not wait
         if self.actions >= {"retry", "sigkill"} and self.settings in {"early_acks", "no_requeue"}:
             return False  # a race between the retry and the WorkerLostError
-        if self.pool == "gevent" and self.has_action("cold_shutdown") and celery.VERSION < (5, 7):
-            return False  # the worker does not exit, whatever its broker
+        if self.has_action("cold_shutdown") and celery.VERSION < (5, 7):
+            return self.pool in PROCESS_POOLS  # otherwise, the worker does not exit on Redis
         if "store" in self.ending and self.settings == "ignore_result":
             return False
         return all(self.pool in _POOLS_BY_ACTION.get(action, POOLS) for action in self.actions)

@@ -208,7 +208,7 @@ DIFFERENCES: Final = (
         lambda case: (
             celery.VERSION < (5, 7) and case.place == "chord_part" and _is_reported_twice(case)
         ),
-        lambda case, on_redis: on_redis[case]._replace(errback=Fate(1, "SUCCESS", [])),
+        _run_once,
     ),
     Difference(
         "An error that escapes from a hook does not change the outcome that is already stored. On "
