@@ -119,7 +119,8 @@ class Case(NamedTuple):
         if self.actions >= {"retry", "sigkill"} and self.settings in {"early_acks", "no_requeue"}:
             return False  # a race between the retry and the WorkerLostError
         if self.has_action("cold_shutdown") and celery.VERSION < (5, 7):
-            return self.pool in PROCESS_POOLS  # otherwise, the worker does not exit on Redis
+            # Other pools do not exit on Redis. A state is stored even if results are ignored.
+            return self.pool in PROCESS_POOLS and self.settings != "ignore_result"
         if "store" in self.ending and self.settings == "ignore_result":
             return False
         return all(self.pool in _POOLS_BY_ACTION.get(action, POOLS) for action in self.actions)

@@ -34,6 +34,7 @@ _QUIET_MARKERS: Final = 3
 """The first finds the worker idle. The others follow whatever its last task has sent."""
 _POLL_SECONDS: Final = 0.05
 _BUSY_SECONDS: Final = 0.4
+_ACK_SECONDS: Final = 1.0
 _TASK_PREFIXES: Final = (
     task_queues.BODIES,
     task_queues.QUEUES,
@@ -166,13 +167,22 @@ class Deployment:
             is_idle = not self._is_stopping(cases) and self._pass_marker()
             if self._measure_progress() != progress:
                 quiet_markers, changed_at = 0, time.monotonic()
-            elif is_idle and not self._read_leftovers():
+            elif is_idle and self._becomes_empty():
                 quiet_markers += 1
                 continue
             elif time.monotonic() - changed_at > HANG_SECONDS:
                 raise WaitTimeoutError("it stays in the store" if is_idle else "it never ends")
             quiet_markers = 0
             time.sleep(_BUSY_SECONDS)
+
+    def _becomes_empty(self) -> bool:
+        """The last marker may not have been acknowledged yet."""
+        deadline = time.monotonic() + _ACK_SECONDS
+        while self._read_leftovers():
+            if time.monotonic() > deadline:
+                return False
+            time.sleep(_POLL_SECONDS * 4)
+        return True
 
     def _is_stopping(self, cases: list[Case]) -> bool:
         """Celery shuts down within its signal handler, which can interrupt it while it sends a

@@ -56,7 +56,7 @@ def _start_again(case: Case, on_redis: Outcomes) -> Outcome:
         return fate._replace(runs=Between(1, 1 + more)) if fate.runs and more else fate
 
     runs: Any = plain.task.runs + (case.ending != "body-retry+send-sigkill")
-    if plain.worker_exits and runs > 2:
+    if plain.worker_exits and (runs > 2 or case.place == "chord_callback"):
         runs = Between(runs, runs + 1)
     elif case.settings == "deduplicate" and has_sent:
         runs = Between(runs - 1, runs)
@@ -69,7 +69,13 @@ def _start_again(case: Case, on_redis: Outcomes) -> Outcome:
 
 
 def _fail_and_start_again(case: Case, on_redis: Outcomes) -> Outcome:
-    return on_redis[case]._replace(task=_get_plain_outcome(case, on_redis).task._replace(runs=2))
+    task = _get_plain_outcome(case, on_redis).task._replace(runs=2)
+    return _run_once(case, on_redis)._replace(task=task)
+
+
+def _send_callback_again(case: Case, on_redis: Outcomes) -> Outcome:
+    plain = _get_plain_outcome(case, on_redis)
+    return plain._replace(next=plain.next._replace(runs=1 + (case.step == "sent")))
 
 
 def _fail_with(error: str) -> Callable[[Case, Outcomes], Outcome]:
@@ -171,6 +177,16 @@ DIFFERENCES: Final = (
         "died before it sent the callback. Redis then loses the callback.",
         lambda case: _loses_process(case) and case.place == "chord_part",
         _start_again,
+    ),
+    Difference(
+        "If the last part of a chord dies around the sending of the callback, and is not repeated, "
+        "the worker sends it. Before Celery 5.7, Redis loses a callback that was not sent yet.",
+        lambda case: (
+            celery.VERSION < (5, 7)
+            and case.place == "chord_part"
+            and case.ending in {"send-sigkill", "sent-sigkill"}
+        ),
+        _send_callback_again,
     ),
     Difference(
         "Reject(requeue=True) puts a task back. Redis has already acknowledged it, and loses it.",
