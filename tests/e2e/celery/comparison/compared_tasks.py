@@ -25,6 +25,9 @@ from greenlet import getcurrent
 
 app = Celery("compared")
 if (url := os.environ["TEST_STORE"]).startswith("redis:"):
+    # Otherwise, a spawned process would import it within the time limit of its first task.
+    import celery.backends.redis  # noqa: F401
+
     app.conf.update(broker_url=url, result_backend=url)
 else:
     from kvorum.integrations.celery import configure
