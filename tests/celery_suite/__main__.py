@@ -55,6 +55,8 @@ def prepare_tests(sources: Path, directory: Path) -> None:
         text = re.sub(guard, r'\1(("redis", "kvorum")):', path.read_text())
         # Chords of a thousand tasks keep their minute, which they need on a busy machine.
         text = re.sub(r"TIMEOUT(\) == (1000|499500)\n)", r"60\1", text)
+        # One test gives 42 errbacks only a second in all, which a slow machine misses on Redis too.
+        text = text.replace("TIMEOUT if i == 0 else 0,", "TIMEOUT if i == 0 else 0.5,")
         path.write_text(text.replace("TIMEOUT = 60", "TIMEOUT = 20"))
     # The tests block in Redis for longer than the default timeout of redis-py 8.
     path = directory / "t" / "integration" / "tasks.py"
@@ -77,8 +79,9 @@ def run_tests(sources: Path, arguments: list[str], store: str) -> dict[str, bool
         stack.callback(redis.terminate)
         url, report = f"redis://127.0.0.1:{port}", OUTPUT_DIR / f"{store}.xml"
         env = os.environ | {"REDIS_HOST": "127.0.0.1", "REDIS_PORT": str(port)}
-        command = [sys.executable, "-m", "pytest", "-v", f"--junitxml={report}", "--timeout=90"]
+        command = [sys.executable, "-m", "pytest", "-v", f"--junitxml={report}"]
         command += [
+            "--timeout=240",  # one test waits for three minutes in all
             "-o",
             "python_classes=test_*",
             "-p",
