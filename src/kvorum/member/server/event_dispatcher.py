@@ -79,6 +79,8 @@ class EventDispatcher:
     def __post_init__(self) -> None:
         self.feed = AppliedFeed(self.report_error)
         self.leader_listeners: list[Callable[[], None]] = []
+        self.on_key_read: Callable[[bytes], None] | None = None
+        """Called with each single key whose current value a client reads."""
         self._last_leader = NONE
         self._leaderless_since = self.clock()
         # The last applied entry and the configuration that the current commit writes to disk.

@@ -26,7 +26,7 @@ from kvorum.member.server.kv.range_requests import (
     read_range,
 )
 from kvorum.member.server.kv.request_parser import parse_large_txn
-from kvorum.member.server.kv.request_types import KvRequest
+from kvorum.member.server.kv.request_types import KvRequest, RangeOp
 from kvorum.member.server.kv.short_lists import is_short_list, try_short_list
 from kvorum.member.server.kv.txn import execute_read_txn
 from kvorum.member.server.kv.txn_compares import MeteredReader, has_stored_input
@@ -70,6 +70,7 @@ class KVService:
 
     def __init__(self, server: Server) -> None:
         self._server = server
+        self._events = server.events
         self._store = server.state.store
         self._header = server.state.header
         self._quota = server.state.quota
@@ -115,6 +116,9 @@ class KVService:
                 self._guard_read("range", request, call, partial(_read_range_at_revision, request)),
                 on_done=partial(self._observer.on_range_done, request, call, started_at, waited),
             )
+        on_key_read = self._events.on_key_read
+        if on_key_read is not None and request.revision <= 0 and is_simple_get(request):
+            on_key_read(request.key)
 
     def _try_at_once(self, request: pb.RangeRequest, call: Caller) -> bytes:
         """Return the response for a single key or a short list. Return b"" to leave it to the
@@ -271,6 +275,11 @@ class KVService:
             lambda snapshot: execute_read_txn(store, snapshot, request, max_bytes),
         )
         self._chunked_reads.submit_read(call, make_steps, on_done=on_done)
+        on_key_read = self._events.on_key_read
+        if on_key_read is not None:
+            for step in request.steps:
+                if isinstance(step, RangeOp) and step.is_simple_get and step.revision <= 0:
+                    on_key_read(step.key)
 
     def _start_large_txn(self, call: ServerCall, message: bytes) -> None:
         steps = self._serve_large_txn(call, message)

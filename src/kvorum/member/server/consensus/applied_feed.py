@@ -107,6 +107,10 @@ class AppliedFeed:
         assert not set(subscribers) & set(self._subscribers), "a batch would be reported twice"
         self._subscribers = [*self._subscribers, *subscribers]
 
+    def subscribe_first(self, subscriber: AppliedBatchSubscriber) -> None:
+        """Call this one before any client can learn of a batch."""
+        self._subscribers = [subscriber, *self._subscribers]
+
     def unsubscribe(self, subscriber: AppliedBatchSubscriber) -> None:
         # Again a new list: otherwise `publish` would skip the subscriber after this one.
         self._subscribers = [other for other in self._subscribers if other is not subscriber]
