@@ -132,6 +132,10 @@ class SleepStep(NamedTuple):
     seconds: float
 
 
+PAUSE: Final = SleepStep(0)
+"""Only lets other tasks or greenlets run."""
+
+
 class DetachedStep(NamedTuple):
     """Start a plan that other calls need too, and wait for it for at most this many seconds. It
     continues if the call times out or is cancelled."""

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, Generic, Literal, TypeAlias
 if TYPE_CHECKING:
     from typing_extensions import TypeVar
 
+    from kvorum.client.shared_records import Record
     from kvorum.pb.mvccpb import KeyValue
 
     V = TypeVar("V", default=bytes)
@@ -91,6 +92,15 @@ def decode_entries(pairs: Iterable[KeyValue], prefix_length: int, model: Any) ->
         entry.__class__ = Entry
         entries.append(entry)
     return entries
+
+
+def decode_record(key: str, record: Record, model: Any) -> Entry[Any] | None:
+    """Like `decode_entries`, for a record from shared memory."""
+    entry: Any = _UnfrozenEntry()
+    entry.raw, entry.create_revision, entry.mod_revision, entry.version, entry.lease = record
+    entry.key, entry.model = key, model
+    entry.__class__ = Entry
+    return entry if entry.version else None
 
 
 @dataclass(frozen=True, slots=True)

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import os
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from contextvars import ContextVar
 from time import monotonic
@@ -14,6 +15,7 @@ from kvorum.client.lease import Lease, make_lease_id
 from kvorum.client.login import Authenticator, Token
 from kvorum.client.plan import (
     KEEP_STREAM_OPEN,
+    PAUSE,
     Companion,
     Endpoint,
     Plan,
@@ -33,12 +35,15 @@ if TYPE_CHECKING:
     from google.protobuf.message import Message
 
     from kvorum.client.lease_holder import LeaseHolder
+    from kvorum.client.shared_records import Record, SharedRecords
     from kvorum.http2.client.calls import StreamCall
     from kvorum.net.urls import URL
 
 M = TypeVar("M")
 
 _MAX_ENDPOINTS: Final = 64
+_MAX_UNPAUSED_SECONDS: Final = 0.001
+"""Without pauses, a loop of reads from memory would starve the renewal of its own lock."""
 SUPPRESS_TRACING: Final = ContextVar("SUPPRESS_TRACING", default=False)
 """Whether calls create no tracing spans. Those of background tasks would never end."""
 
@@ -84,8 +89,16 @@ class SharedConnectionState:
         """If the servers belong to this application: a fork calls this to use and follow them."""
         self.get_wait_reason: Callable[[], str] | None = None
         """While this is set, the servers are unknown, so calls wait for `connect`."""
+        self._shared_records: SharedRecords | None = None
+        self._may_share = bool(settings.run_dir)
+        self._pause_at = 0.0
+        """When a read without a request must next let other tasks run, on the monotonic clock."""
         self._members_discovered = False
         self._holder = _find_lease_holder(settings)
+
+    def forget_shared_records(self) -> None:
+        """Free the memory, until the next read."""
+        self._shared_records, self._may_share = None, bool(self.settings.run_dir)
 
     def __reduce__(self) -> NoReturn:
         raise TypeError(
@@ -120,6 +133,20 @@ class SharedConnectionState:
         self.fatal_reason = reason
         for callback in self.on_fatal.copy():
             callback(reason)
+
+    def read_shared(self, keys: Sequence[bytes]) -> Plan[tuple[int, int, list[Record]] | None]:
+        """Return the result of `SharedRecords.read`, or None if the keys need a request."""
+        if not self._may_share or self.fatal_reason:
+            return None
+        if (records := self._shared_records) is None:
+            records = self._shared_records = _open_shared_records(self.settings)
+            if records is None:
+                self._may_share = False
+                return None
+        if monotonic() > self._pause_at:
+            yield PAUSE
+            self._pause_at = monotonic() + _MAX_UNPAUSED_SECONDS
+        return records.read(keys, self.timeline)
 
     # --- a call ---------------------------------------------------------------------------------
 
@@ -287,6 +314,7 @@ class SharedConnectionState:
         self.set_endpoints(list(settings.urls))
         self.auth = Authenticator(settings)
         self._holder = _find_lease_holder(settings)
+        self.forget_shared_records()
         self.get_wait_reason = None
 
     def set_endpoints(self, urls: list[URL]) -> None:
@@ -398,6 +426,15 @@ def _find_lease_holder(settings: ClientSettings) -> LeaseHolder | None:
     from kvorum.client.lease_holder import get_lease_holder
 
     return get_lease_holder(settings.run_dir)
+
+
+def _open_shared_records(settings: ClientSettings) -> SharedRecords | None:
+    if sys.platform == "linux":
+        with suppress(ImportError):  # it needs one of the server's packages
+            from kvorum.client.shared_records import SharedRecords
+
+            return SharedRecords(os.path.abspath(settings.urls[0].socket_path))
+    return None
 
 
 def _trace(plan: Plan[M], path: str) -> Plan[M]:

@@ -3,7 +3,8 @@
 `directory` has its files and settings, and `member` adds what only makes sense on one machine.
 `lease_monitor` ends the leases of dead processes, and lets time pass while the store is stopped or
 asleep, as `lease_deadlines` decides and `deadline_file` remembers. `disk_space` keeps the files
-small although the member may only ever run for a second.
+small although the member may only ever run for a second. `record_publisher` lets the
+applications read without a request.
 
 The member tries the lock of each process that holds leases five times per second, and before it
 serves. A missing lock file proves nothing. A dead holder is fenced before its leases are revoked:

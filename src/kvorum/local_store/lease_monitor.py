@@ -44,10 +44,12 @@ lg = get_logger()
 
 
 class LeaseMonitor:
-    """Create this once the member leads, and before it serves."""
+    """Create this once the member leads, and before it serves. ``on_deadline`` gets each `boottime`
+    until which no lease is overdue."""
 
-    def __init__(self, server: Server, run_dir: str) -> None:
+    def __init__(self, server: Server, run_dir: str, on_deadline: Callable[[float], None]) -> None:
         self._server = server
+        self._on_deadline = on_deadline
         self._lessor = server.state.lessor
         self._proposer = server.consensus.proposer
         self._holders_dir = os.path.join(run_dir, HOLDERS_DIR)
@@ -97,6 +99,10 @@ class LeaseMonitor:
 
     # Checks
 
+    def _set_deadline(self, deadline: float) -> None:
+        self._check_by = deadline
+        self._on_deadline(deadline)
+
     async def _run(self) -> NoReturn:
         try:
             while True:
@@ -134,7 +140,7 @@ class LeaseMonitor:
             self._save_all()
         await self._end_dead_holders()
         await self._revoke(self._deadlines.pop_ended(now))
-        self._check_by = min(now.boot + _MAX_CHECK_AGE_SECONDS, self._deadlines.get_earliest())
+        self._set_deadline(min(now.boot + _MAX_CHECK_AGE_SECONDS, self._deadlines.get_earliest()))
         if (
             self._file.has_failed
             or self._file.lines > self._lessor.count_leases() + _MIN_STALE_LINES
@@ -148,7 +154,7 @@ class LeaseMonitor:
         for lease in leases:
             self._lessor.begin_revoke(lease)
             self._deadlines.set(lease, 0.0, now, is_renewed=False)
-            self._check_by = 0.0
+            self._set_deadline(0.0)
         for start in range(0, len(leases), EXPIRY_BATCH_SIZE):
             await asyncio.gather(*map(self._revoke_one, leases[start : start + EXPIRY_BATCH_SIZE]))
 
@@ -196,7 +202,7 @@ class LeaseMonitor:
         """Record a grant or a renewal."""
         is_renewed = lease.renewed or self._has_holder(lease)
         deadline = self._deadlines.set(lease.id, lease.ttl, read_clocks(), is_renewed=is_renewed)
-        self._check_by = min(self._check_by, self._deadlines.get_earliest())
+        self._set_deadline(min(self._check_by, self._deadlines.get_earliest()))
         self._file.append(deadline)
 
     def _save_all(self) -> None:

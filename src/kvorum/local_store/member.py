@@ -18,6 +18,7 @@ from kvorum.http2.server import GrpcMethod, ServerCall
 from kvorum.local_store import disk_space
 from kvorum.local_store.directory import StoreDirectory
 from kvorum.local_store.lease_monitor import LeaseMonitor
+from kvorum.local_store.record_publisher import RecordPublisher
 from kvorum.member.api.rpc.interceptors import DATA_METHOD_PREFIXES
 
 _EXTRA_COMMIT_INTERVALS: Final = 9
@@ -61,9 +62,11 @@ class LocalMember(Member):
     async def _prepare_to_serve(self, methods: dict[str, GrpcMethod]) -> None:
         directory = self._directory
         directory.publish()
-        leases = LeaseMonitor(self.server, directory.run_dir)
+        records = RecordPublisher(self.server)
+        leases = LeaseMonitor(self.server, directory.run_dir, records.vouch_until)
         await leases.start()
         await disk_space.start(self.server, directory.run_dir)
+        records.start()
         self.server.state.backend.delay_small_commits(_EXTRA_COMMIT_INTERVALS)
         for path, method in methods.items():
             if path in _REFUSED_METHODS:

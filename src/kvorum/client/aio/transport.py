@@ -93,6 +93,8 @@ class Transport:
         take effect. Renewals have their own connection, so that they never wait for other calls."""
         if self._loop is not asyncio.get_running_loop():
             self._bind_loop()
+        if self._closed:
+            raise RuntimeError("the client is closed")
         try:
             step = next(plan)
             while True:
@@ -288,6 +290,7 @@ class Transport:
                 await asyncio.wait(self._pending_txns, timeout=_TXN_DRAIN_TIMEOUT_SECONDS)
         finally:
             self._closed = True
+            self.session.forget_shared_records()
             self._loop = None
             channels, self._channels = self._channels, {}
             for task in self._detached:

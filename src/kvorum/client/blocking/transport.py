@@ -17,6 +17,7 @@ from kvorum.client.blocking.connection import Connection
 from kvorum.client.blocking.stream_primitives import StreamingCall
 from kvorum.client.plan import (
     KEEP_STREAM_OPEN,
+    PAUSE,
     DeadlineExceeded,
     DetachedStep,
     Plan,
@@ -36,6 +37,8 @@ T = TypeVar("T")
 
 _MAX_IDLE_CONNECTIONS: Final = 32
 """Idle connections to one server that are kept for later calls."""
+_SHORTEST_SLEEP_SECONDS: Final = 1e-9
+"""With 0, gevent would not look at its sockets and timers."""
 
 _transports: Final[WeakSet[Transport]] = WeakSet()
 
@@ -69,6 +72,8 @@ class Transport:
     def run(self, plan: Plan[T]) -> T:
         """Return the plan's result. If this is interrupted, requests that were already sent may
         still take effect."""
+        if self._closed:
+            raise RuntimeError("the client is closed")
         try:
             step = next(plan)
             while True:
@@ -91,7 +96,10 @@ class Transport:
     def _wait(self, step: SleepStep | DetachedStep) -> None:
         if self._closed:
             raise RuntimeError("the client is closed")
-        if isinstance(step, SleepStep):
+        if step is PAUSE:
+            if "gevent.monkey" in sys.modules:
+                time.sleep(_SHORTEST_SLEEP_SECONDS)
+        elif isinstance(step, SleepStep):
             time.sleep(step.seconds)
         elif step.may_overrun:
             background = self.background
@@ -231,6 +239,7 @@ class Transport:
 
     def _release_and_disconnect(self) -> None:
         self._closed = True
+        self.session.forget_shared_records()
         if self._pid != os.getpid():
             return
         with self._background_lock:

@@ -23,7 +23,7 @@ from kvorum.client.operations.shared_leases import (
     resolve_lease_id,
 )
 from kvorum.client.plan import Companion, Plan
-from kvorum.client.results import Entry, StrOrBytes, decode_entries
+from kvorum.client.results import Entry, StrOrBytes, decode_entries, decode_record
 from kvorum.client.rpc_methods import PUT, RANGE, RETRYABLE_PUT, RpcMethod
 from kvorum.client.session import SharedConnectionState
 from kvorum.client.validation import check_int, check_seconds
@@ -34,6 +34,7 @@ if TYPE_CHECKING:
     from google.protobuf.message import Message
 
     from kvorum.client.lease import Lease
+    from kvorum.client.shared_records import Record
 
 M = TypeVar("M")
 
@@ -152,6 +153,10 @@ class SessionWithOptions:
     def to_entries(self, pairs: Iterable[mvccpb.KeyValue]) -> list[Entry[Any]]:
         return decode_entries(pairs, len(self.namespace.prefix), self.model)
 
+    def to_shared_entry(self, raw_key: bytes, record: Record) -> Entry[Any] | None:
+        """Return None for the record of a key that does not exist."""
+        return decode_record(self.namespace.to_client_key(raw_key), record, self.model)
+
     def make_unstored_entry(self, key: StrOrBytes, value: object) -> Entry[Any]:
         """Return an entry that is not in the store."""
         return Entry(
@@ -186,9 +191,12 @@ class SessionWithOptions:
 def get(
     view: SessionWithOptions, key: StrOrBytes, default: object, revision: int | None
 ) -> Plan[Entry[Any] | None]:
-    request = pb.RangeRequest(key=view.namespace.to_server_key(key))
+    raw_key = view.namespace.to_server_key(key)
     # Created even if it is not needed, so that an invalid default always raises an error.
     default_entry = None if default is None else view.make_unstored_entry(key, default)
+    if revision is None and (shared := (yield from view.session.read_shared((raw_key,)))):
+        return view.to_shared_entry(raw_key, shared[2][0]) or default_entry
+    request = pb.RangeRequest(key=raw_key)
     if revision is not None:
         request.revision = check_int("revision", revision)
     if request.revision or view.serializable:

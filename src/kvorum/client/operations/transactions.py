@@ -56,6 +56,8 @@ def commit(
     *,
     method: RpcMethod[pb.TxnResponse] = TXN,
 ) -> Plan[CommitResult[Any]]:
+    if when == otherwise == () and (result := (yield from _read_shared(view, ops))):
+        return result
     request, failure_ops = pb.TxnRequest(), _to_sequence(otherwise)
     for guard in _to_sequence(when):
         _add_compare(view, request, guard)
@@ -79,6 +81,23 @@ def commit(
         note_reported_loss(*(op.lease for op in all_ops if isinstance(op, Put)))
         raise
     return _build_commit_result(view, txn_response, ops if txn_response.succeeded else failure_ops)
+
+
+def _read_shared(
+    view: SessionWithOptions, ops: tuple[TxnOp[Any], ...]
+) -> Plan[CommitResult[Any] | None]:
+    """Return None unless the operations only read single keys, and need no request."""
+    keys = []
+    for op in ops:
+        if type(op) is not Get or op.key is None:
+            return None
+        keys.append(view.namespace.to_server_key(op.key))
+    if not (keys and (shared := (yield from view.session.read_shared(keys)))):
+        return None
+    _, revision, records = shared
+    entries = list(map(view.to_shared_entry, keys, records))
+    found = {entry.key: entry for entry in entries if entry}
+    return CommitResult(True, revision, found, 0, tuple(int(bool(one)) for one in entries))
 
 
 def _to_sequence(items: Any) -> Sequence[Any]:

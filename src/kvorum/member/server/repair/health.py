@@ -96,6 +96,8 @@ class DataHealth:
     def __init__(self, manifest: DataDirManifest) -> None:
         self.rejection_error: type[errors.EtcdError] | None = None
         self.listeners: list[Callable[[], None]] = []
+        self.on_unhealthy: Callable[[], None] | None = None
+        """Called first in each transition to another state than `HealthState.HEALTHY`."""
         self.manifest = manifest
         try:
             self.state = HealthState(manifest.data.fault)
@@ -117,6 +119,8 @@ class DataHealth:
         sources, state = TRANSITIONS[event]
         if self.state not in sources:
             return
+        if state is not HealthState.HEALTHY and self.on_unhealthy is not None:
+            self.on_unhealthy()
         if not {self.state, state} <= _INTACT:
             self.manifest.update(fault=state)
         self.state = state

@@ -1,0 +1,84 @@
+"""The layout of the memory in which the member of ``embed.local`` publishes records, so that the
+processes on its machine can read them without a request. Only the member writes it.
+
+It has a few words, a hash table, and a ring of records. A *position* counts all bytes that were
+ever added to the ring, so it is never used twice. A slot of the table has the hash of a key and the
+position of its record, which is *published* while that position is not below the floor.
+
+At any moment, all published records are those of the current revision. The member keeps that true
+in three phases: it withdraws the changed keys, sets the revision, and publishes the new records.
+"""
+
+from __future__ import annotations
+
+import struct
+from _thread import allocate_lock
+from contextlib import suppress
+from mmap import mmap
+from typing import Final
+
+_VERSION: Final = 1
+"""Of this layout. Processes with another one send requests."""
+FLOOR, REVISION, CLUSTER_ID, VALID_UNTIL = range(4)
+"""The words. The last is in seconds of `boottime`."""
+SLOT_MASK: Final = (1 << 18) - 1
+SLOTS_PER_KEY: Final = 8
+"""A key can be in the slot of its hash, or in one of the next."""
+RING_BYTES: Final = 64 << 20
+MAX_RECORD_BYTES: Final = 2 << 20
+"""A record never wraps around, so this much space follows the ring."""
+CHECKSUM: Final = struct.Struct("<I")
+FIELDS: Final = struct.Struct("<QIIqqqq")
+"""The position, the sizes of the key and the value, the revisions of creation and modification, the
+version and the lease. A record is a CRC-32C, these fields, the key and the value. For a key that
+does not exist, the version is 0."""
+
+_SLOTS: Final = SLOT_MASK + 1 + SLOTS_PER_KEY
+_POSITIONS_START: Final = 64
+_HASHES_START: Final = _POSITIONS_START + 8 * _SLOTS
+RING_START: Final = _HASHES_START + 4 * _SLOTS
+MEMORY_BYTES: Final = RING_START + RING_BYTES + MAX_RECORD_BYTES
+
+
+class RecordMemory:
+    """Words and slots are aligned, so each is read and written at once."""
+
+    def __init__(self, memory: mmap) -> None:
+        view = memoryview(memory)
+        self.memory = memory
+        self.words = view[:_POSITIONS_START].cast("Q")
+        self.times = view[:_POSITIONS_START].cast("d")
+        self.positions = view[_POSITIONS_START:_HASHES_START].cast("Q")
+        self.hashes = view[_HASHES_START:RING_START].cast("I")
+
+    def find_slot(self, key_hash: int) -> int:
+        """Return the slot with this hash, or -1."""
+        hashes, first = self.hashes, key_hash & SLOT_MASK
+        if hashes[first] == key_hash:
+            return first
+        for slot in range(first + 1, first + SLOTS_PER_KEY):
+            if hashes[slot] == key_hash:
+                return slot
+        return -1
+
+
+def order_accesses() -> None:
+    """Keep the processor from swapping earlier and later accesses to memory, as ARM may. Python has
+    no barrier, but a release that is followed by an acquisition works as one."""
+    lock = allocate_lock()
+    lock.acquire()
+    lock.release()
+    lock.acquire()
+
+
+def get_memory_socket(client_socket: str) -> str:
+    """Return the path at which the member hands out the memory."""
+    return f"{client_socket.removesuffix('.sock')}.mem"
+
+
+def make_greeting() -> bytes:
+    """Return what both sides must agree on. A container can have its own offsets for clocks."""
+    offsets = b""
+    with suppress(FileNotFoundError), open("/proc/self/timens_offsets", "rb") as file:
+        offsets = file.read()
+    return b"%d %b" % (_VERSION, offsets)
