@@ -9,10 +9,12 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from contextlib import suppress
+from typing import Final
 
 from kvorum._toolkit.layouts.cache import ENTRIES, GENERATION, STORED_CACHE, delete_dependents
-from kvorum.client import Condition, Delete, Entry, LeaseLost, Put
+from kvorum.client import Client, Condition, Delete, Entry, LeaseLost, Put
 from kvorum.client.format_marker import FORMAT_KEY, LaterFormat
+from kvorum.client.internal import get_view, read_shared
 from kvorum.client.operations import transactions
 from kvorum.client.operations.kv import SessionWithOptions
 from kvorum.client.operations.shared_leases import derive_lease_id, grant_unless_exists
@@ -20,6 +22,27 @@ from kvorum.client.plan import Plan
 from kvorum.client.rpc_methods import IDEMPOTENT_TXN, LEASE_REVOKE, RETRYABLE_TXN
 from kvorum.common.reserved_names import UNTIL_RESTORE_TTL
 from kvorum.pb import etcdserverpb as pb
+
+_MARKERS: Final = GENERATION.encode(), FORMAT_KEY.encode()
+
+
+def read_without_request(db: Client, keys: Iterable[str]) -> list[tuple[bytes, int]] | None:
+    """Return the value and the version of each key from shared memory, where 0 means that it does
+    not exist. Return None if `Generation.read` has to decide."""
+    view = get_view(db)
+    if not view.session.may_share:
+        return None
+    prefix = view.namespace.prefix
+    server_keys = [prefix + key.encode() for key in keys]
+    server_keys += prefix + _MARKERS[0], prefix + _MARKERS[1]
+    if (shared := read_shared(db, server_keys)) is None:
+        return None
+    cluster_id, _, (*records, generation, later_format) = shared
+    if later_format[3]:
+        return None
+    if generation[0] != b"%x" % cluster_id:
+        return [(b"", 0)] * len(records)
+    return [(record[0], record[3]) for record in records]
 
 
 class Generation:
@@ -47,7 +70,8 @@ class Generation:
         request, because `commit` does not return the cluster's ID."""
         request = pb.TxnRequest()
         request.compare.add(key=view.namespace.to_server_key(FORMAT_KEY), version=0)
-        for key in (GENERATION, *keys):
+        # The marker is also read, so that a local store publishes its absence.
+        for key in (GENERATION, FORMAT_KEY, *keys):
             request.success.add().request_range.key = view.namespace.to_server_key(key)
         response = yield from view.call(IDEMPOTENT_TXN, request)
         if not response.succeeded:

@@ -5,7 +5,7 @@ Applications must not use this module, because it can change in any release.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from kvorum.client.operations.kv import SessionWithOptions
@@ -22,6 +22,7 @@ if TYPE_CHECKING:
     from kvorum.client.blocking.transport import Transport
     from kvorum.client.plan import Plan
     from kvorum.client.rpc_methods import RpcMethod
+    from kvorum.client.shared_records import SharedRead
 
 C = TypeVar("C", bound="Client[Any] | AsyncClient[Any]")
 M = TypeVar("M")
@@ -43,6 +44,14 @@ def run_plan(db: Client[Any], plan: Plan[M]) -> M:
 async def run_plan_async(db: AsyncClient[Any], plan: Plan[M]) -> M:
     """Like `run_plan`."""
     return await db._transport.run(plan)
+
+
+def read_shared(db: Client[Any], keys: Sequence[bytes]) -> SharedRead | None:
+    """Return the records of the server's keys, or None if they need a request."""
+    transport = db._transport
+    if transport.can_read_at_once():
+        return transport.session.read_shared(keys)
+    return transport.run(transport.session.plan_shared_read(keys))
 
 
 def get_view(db: Client[Any] | AsyncClient[Any]) -> SessionWithOptions:

@@ -35,7 +35,7 @@ if TYPE_CHECKING:
     from google.protobuf.message import Message
 
     from kvorum.client.lease_holder import LeaseHolder
-    from kvorum.client.shared_records import Record, SharedRecords
+    from kvorum.client.shared_records import SharedRead, SharedRecords
     from kvorum.http2.client.calls import StreamCall
     from kvorum.net.urls import URL
 
@@ -90,15 +90,16 @@ class SharedConnectionState:
         self.get_wait_reason: Callable[[], str] | None = None
         """While this is set, the servers are unknown, so calls wait for `connect`."""
         self._shared_records: SharedRecords | None = None
-        self._may_share = bool(settings.run_dir)
-        self._pause_at = 0.0
+        self.may_share = bool(settings.run_dir)
+        """Whether keys may be in shared memory, because the server is a store on this machine."""
+        self.pause_at = 0.0
         """When a read without a request must next let other tasks run, on the monotonic clock."""
         self._members_discovered = False
         self._holder = _find_lease_holder(settings)
 
     def forget_shared_records(self) -> None:
         """Free the memory, until the next read."""
-        self._shared_records, self._may_share = None, bool(self.settings.run_dir)
+        self._shared_records = None
 
     def __reduce__(self) -> NoReturn:
         raise TypeError(
@@ -134,19 +135,32 @@ class SharedConnectionState:
         for callback in self.on_fatal.copy():
             callback(reason)
 
-    def read_shared(self, keys: Sequence[bytes]) -> Plan[tuple[int, int, list[Record]] | None]:
-        """Return the result of `SharedRecords.read`, or None if the keys need a request."""
-        if not self._may_share or self.fatal_reason:
+    def read_shared(self, keys: Sequence[bytes]) -> SharedRead | None:
+        """Return None if the keys need a request. Unless the transport `can_read_at_once`, use
+        `plan_shared_read`."""
+        records = self._shared_records or self._open_shared_records()
+        return None if records is None or self.fatal_reason else records.read(keys, self.timeline)
+
+    def plan_shared_read(self, keys: Sequence[bytes]) -> Plan[SharedRead | None]:
+        if not self.may_share:
             return None
-        if (records := self._shared_records) is None:
-            records = self._shared_records = _open_shared_records(self.settings)
-            if records is None:
-                self._may_share = False
-                return None
-        if monotonic() > self._pause_at:
+        if monotonic() > self.pause_at:
             yield PAUSE
-            self._pause_at = monotonic() + _MAX_UNPAUSED_SECONDS
-        return records.read(keys, self.timeline)
+            self.pause_at = monotonic() + _MAX_UNPAUSED_SECONDS
+        return self.read_shared(keys)
+
+    def _open_shared_records(self) -> SharedRecords | None:
+        if not self.may_share:
+            return None
+        if sys.platform == "linux":
+            with suppress(ImportError):  # it needs one of the server's packages
+                from kvorum.client.shared_records import SharedRecords
+
+                path = os.path.abspath(self.settings.urls[0].socket_path)
+                records = self._shared_records = SharedRecords(path)
+                return records
+        self.may_share = False
+        return None
 
     # --- a call ---------------------------------------------------------------------------------
 
@@ -315,6 +329,7 @@ class SharedConnectionState:
         self.auth = Authenticator(settings)
         self._holder = _find_lease_holder(settings)
         self.forget_shared_records()
+        self.may_share = bool(settings.run_dir)
         self.get_wait_reason = None
 
     def set_endpoints(self, urls: list[URL]) -> None:
@@ -426,15 +441,6 @@ def _find_lease_holder(settings: ClientSettings) -> LeaseHolder | None:
     from kvorum.client.lease_holder import get_lease_holder
 
     return get_lease_holder(settings.run_dir)
-
-
-def _open_shared_records(settings: ClientSettings) -> SharedRecords | None:
-    if sys.platform == "linux":
-        with suppress(ImportError):  # it needs one of the server's packages
-            from kvorum.client.shared_records import SharedRecords
-
-            return SharedRecords(os.path.abspath(settings.urls[0].socket_path))
-    return None
 
 
 def _trace(plan: Plan[M], path: str) -> Plan[M]:

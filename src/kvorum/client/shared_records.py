@@ -29,6 +29,7 @@ from kvorum.common.record_memory import (
     FIELDS,
     FLOOR,
     MEMORY_BYTES,
+    REORDERS_ACCESSES,
     REVISION,
     RING_BYTES,
     RING_START,
@@ -42,6 +43,8 @@ from kvorum.net.unix_sockets import shorten_socket_path
 
 Record: TypeAlias = tuple[bytes, int, int, int, int]
 """The fields of an `Entry` from ``raw`` to ``lease``. The version is 0 if there is no such key."""
+SharedRead: TypeAlias = tuple[int, int, list[Record]]
+"""The cluster's ID, its current revision, and the record of each key at that revision."""
 
 _RETRY_SECONDS: Final = 1.0
 _MAX_GREETING_BYTES: Final = 256
@@ -69,7 +72,7 @@ class _Mapping(RecordMemory):
         self.pipe = -1
         super().__init__(mmap.mmap(memory_fd, MEMORY_BYTES, prot=mmap.PROT_READ))
         self.memory.madvise(mmap.MADV_DONTDUMP)
-        self.pid, self.pipe = os.getpid(), os.dup(pipe)
+        self.pipe = os.dup(pipe)
         self.has_ended = _make_poll(self.pipe)
         self.recorded_revision = 0
         """The newest one that the client's timeline has got from here."""
@@ -98,11 +101,8 @@ class SharedRecords:
         self._retry_at = 0.0
         _readers.add(self)
 
-    def read(
-        self, keys: Sequence[bytes], timeline: Timeline
-    ) -> tuple[int, int, list[Record]] | None:
-        """Return the cluster's ID, its current revision, and the record of each key at that
-        revision. Return None unless all of them are published."""
+    def read(self, keys: Sequence[bytes], timeline: Timeline) -> SharedRead | None:
+        """Return None unless all of the keys are published."""
         mapping = self._mapping or self._open()
         if mapping is None:
             return None
@@ -138,7 +138,8 @@ class SharedRecords:
         if not self._is_alive(mapping) or boottime() >= mapping.times[VALID_UNTIL]:
             return 0
         revision = mapping.words[REVISION]
-        order_accesses()
+        if REORDERS_ACCESSES:
+            order_accesses()
         floor, positions = mapping.words[FLOOR], mapping.positions
         for slot, position in slots:
             if positions[slot] != position or position < floor:
@@ -155,10 +156,9 @@ class SharedRecords:
             has_ended = mapping.has_ended()
         except RuntimeError:  # another thread is in this call
             has_ended = _make_poll(mapping.pipe)()
-        if has_ended or mapping.pid != os.getpid():  # C code can fork without the hook
+        if has_ended:
             self.forget()
-            return False
-        return True
+        return not has_ended
 
     def forget(self) -> None:
         """Free the memory. The next read asks for it again."""
@@ -203,7 +203,8 @@ def _receive(request: _Request) -> _Mapping:
 
 
 def _forget_after_fork() -> None:
-    """Do this at once, because a daemon closes all descriptors, and then reuses their numbers."""
+    """Do this at once, because a daemon closes all descriptors, and then reuses their numbers.
+    After a fork in C code, which skips this, the inherited memory and pipe keep working."""
     for reader in list(_readers):
         reader.forget()
 

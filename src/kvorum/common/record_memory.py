@@ -11,6 +11,7 @@ in three phases: it withdraws the changed keys, sets the revision, and publishes
 
 from __future__ import annotations
 
+import os
 import struct
 from _thread import allocate_lock
 from contextlib import suppress
@@ -32,6 +33,9 @@ FIELDS: Final = struct.Struct("<QIIqqqq")
 """The position, the sizes of the key and the value, the revisions of creation and modification, the
 version and the lease. A record is a CRC-32C, these fields, the key and the value. For a key that
 does not exist, the version is 0."""
+
+REORDERS_ACCESSES: Final = os.uname().machine != "x86_64"
+"""Whether the processor may swap two loads, or two stores."""
 
 _SLOTS: Final = SLOT_MASK + 1 + SLOTS_PER_KEY
 _POSITIONS_START: Final = 64

@@ -88,6 +88,11 @@ class Transport:
         self._channels: dict[tuple[URL, int], Channel] = {}
         self._closed = False
 
+    def can_read_at_once(self) -> bool:
+        """Whether the caller may use shared memory without `run`, which lets other tasks run."""
+        session = self.session
+        return session.may_share and monotonic() <= session.pause_at and not self._closed
+
     async def run(self, plan: Plan[T], *, is_renewal: bool = False) -> T:
         """Return the plan's result. If this is cancelled, requests that were already sent may still
         take effect. Renewals have their own connection, so that they never wait for other calls."""

@@ -272,6 +272,10 @@ class Client(Form, Generic[V]):
         """Return the key's entry, as it is now or as it was at `revision`. If the key does not
         exist, return None, or an entry with the `default` value. Raises Compacted if the server no
         longer has that revision."""
+        if revision is None and self._transport.can_read_at_once():
+            entry: Any = kv.get_at_once(self._view, key, default)
+            if entry is not MISSING:
+                return entry  # type: ignore[no-any-return]
         return self._transport.run(kv.get(self._view, key, default, revision))
 
     def put(

@@ -69,6 +69,12 @@ class Transport:
         self._pid = os.getpid()
         _transports.add(self)
 
+    def can_read_at_once(self) -> bool:
+        """Whether the caller may use shared memory without `run`, which lets greenlets run."""
+        session = self.session
+        is_due = "gevent.monkey" in sys.modules and monotonic() > session.pause_at
+        return session.may_share and not (is_due or self._closed)
+
     def run(self, plan: Plan[T]) -> T:
         """Return the plan's result. If this is interrupted, requests that were already sent may
         still take effect."""

@@ -16,7 +16,7 @@ from kvorum.client.errors import (
     Restored,
     Unavailable,
 )
-from kvorum.client.namespace import KeyNamespace, RequestRange, key_to_bytes, key_to_str
+from kvorum.client.namespace import MISSING, KeyNamespace, RequestRange, key_to_bytes, key_to_str
 from kvorum.client.operations.shared_leases import (
     SharedLeasePool,
     note_reported_loss,
@@ -188,13 +188,22 @@ class SessionWithOptions:
 # --- one key ------------------------------------------------------------------------------------
 
 
+def get_at_once(view: SessionWithOptions, key: StrOrBytes, default: object) -> Any:
+    """Do the same as `get` in half the time if the key is in shared memory. Else return MISSING."""
+    raw_key = view.namespace.to_server_key(key)
+    if (shared := view.session.read_shared((raw_key,))) is None:
+        return MISSING
+    default_entry = None if default is None else view.make_unstored_entry(key, default)
+    return view.to_shared_entry(raw_key, shared[2][0]) or default_entry
+
+
 def get(
     view: SessionWithOptions, key: StrOrBytes, default: object, revision: int | None
 ) -> Plan[Entry[Any] | None]:
     raw_key = view.namespace.to_server_key(key)
     # Created even if it is not needed, so that an invalid default always raises an error.
     default_entry = None if default is None else view.make_unstored_entry(key, default)
-    if revision is None and (shared := (yield from view.session.read_shared((raw_key,)))):
+    if revision is None and (shared := (yield from view.session.plan_shared_read((raw_key,)))):
         return view.to_shared_entry(raw_key, shared[2][0]) or default_entry
     request = pb.RangeRequest(key=raw_key)
     if revision is not None:

@@ -92,7 +92,7 @@ def _read_shared(
         if type(op) is not Get or op.key is None:
             return None
         keys.append(view.namespace.to_server_key(op.key))
-    if not (keys and (shared := (yield from view.session.read_shared(keys)))):
+    if not (keys and (shared := (yield from view.session.plan_shared_read(keys)))):
         return None
     _, revision, records = shared
     entries = list(map(view.to_shared_entry, keys, records))

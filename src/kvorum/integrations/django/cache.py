@@ -19,7 +19,7 @@ from time import monotonic
 from typing import Any, Final
 
 from asgiref.sync import sync_to_async
-from django.core.cache.backends.base import DEFAULT_TIMEOUT, BaseCache
+from django.core.cache.backends.base import DEFAULT_TIMEOUT, MEMCACHE_MAX_KEY_LENGTH, BaseCache
 from django.core.exceptions import ImproperlyConfigured
 
 from kvorum._toolkit.layouts.cache import make_scope
@@ -108,6 +108,11 @@ class KvorumCache(BaseCache):
     def _get_deadline(self, timeout: Any) -> float:
         deadline = self.get_backend_timeout(timeout)
         return inf if deadline is None else float(deadline)
+
+    def validate_key(self, key: Any) -> None:
+        """Django's check takes a fifth of a read, so most keys get a quicker one."""
+        if len(key) > MEMCACHE_MAX_KEY_LENGTH or " " in key or not key.isprintable():
+            super().validate_key(key)
 
     def get(self, key: Any, default: Any = None, version: int | None = None) -> Any:
         """Return the key's value, or `default` if it is missing or has expired."""

@@ -65,6 +65,16 @@ class Record(NamedTuple):
         return encode_value(decode_value(self.body) + self.step * (version - self.since))
 
 
+def get_current_body(raw: bytes, version: int) -> bytes | None:
+    """Return the body of a stored record, or None if it has expired. Most need no `Record`."""
+    if len(raw) >= _HEADER.size:
+        format_version, deadline, _, step, _ = _HEADER.unpack_from(raw)
+        if format_version == _VERSION and not step:
+            return None if has_passed(deadline) else raw[_HEADER.size :]
+    record = Record.parse(raw)
+    return None if has_passed(record.deadline) else record.get_body(version)
+
+
 def encode_value(value: object) -> bytes:
     return pickle.dumps(value, _PICKLE_PROTOCOL)
 

@@ -14,7 +14,7 @@ from weakref import WeakKeyDictionary
 
 from kvorum._toolkit import large_values, space
 from kvorum._toolkit.blocking.call_context import RecipeCallContext
-from kvorum._toolkit.cache_generation import Generation
+from kvorum._toolkit.cache_generation import Generation, read_without_request
 from kvorum._toolkit.cache_space import Budget, choose_atomic_level, update_sample
 from kvorum._toolkit.deletion import plan_deletion
 from kvorum._toolkit.layouts import cache as layout
@@ -97,9 +97,20 @@ class CacheStore:
     # Reading
 
     def get_many(self, names: Iterable[str]) -> dict[str, bytes]:
-        names_by_key = {self._make_key(name): name for name in names}
+        names_by_key = {layout.make_key(self._scope, name): name for name in names}
+        if (records := read_without_request(self._db, names_by_key)) is None:
+            return self._request_many(names_by_key)
         values = {}
-        for keys in (batches := Batches(names_by_key, other_ops=1)):
+        for name, (raw, version) in zip(names_by_key.values(), records, strict=True):
+            if version and (body := entries.get_current_body(raw, version)):
+                if large_values.is_head(body):
+                    return self._request_many(names_by_key)
+                values[name] = body
+        return values
+
+    def _request_many(self, names_by_key: Mapping[str, str]) -> dict[str, bytes]:
+        values = {}
+        for keys in (batches := Batches(names_by_key, other_ops=2)):
             with batches.shrink_if_refused(keys):
                 for key, entry in run(self._db, self._generation.read, keys).items():
                     if (current := Current.parse(entry)) and (value := self._load(current)):
@@ -107,7 +118,11 @@ class CacheStore:
         return values
 
     def contains(self, name: str) -> bool:
-        return Current.parse(self._read(self._db, self._make_key(name))) is not None
+        key = self._make_key(name)
+        if (records := read_without_request(self._db, [key])) is None:
+            return Current.parse(self._read(self._db, key)) is not None
+        raw, version = records[0]
+        return bool(version and entries.get_current_body(raw, version))
 
     def _read(self, db: Client, key: str) -> Entry | None:
         """The entry may have expired."""
