@@ -2,7 +2,8 @@
 with Django's database backend on SQLite.
 
 SQLite has its default settings. Each figure is the median of 500 calls from one thread, in a cache
-of 1,000 entries with 1 KB each.
+of 1,000 entries with 1 KB each. On ``embed.local``, ``get`` is an entry's first read, which needs a
+request, while ``get_many`` repeats its keys, and needs none. `bench.shared_reads` has both kinds.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ _VALUE: Final = "x" * 1000
 _CALLS: Final = 500
 
 
-def _get_cache_settings(store: str, directory: Path) -> dict[str, Any]:
+def get_cache_settings(store: str, directory: Path) -> dict[str, Any]:
     if store == LOCAL:
         backend = "kvorum.integrations.django.cache.KvorumCache"
         return {"BACKEND": backend, "LOCATION": directory / "data"}
@@ -57,7 +58,7 @@ def _measure(store: str, directory: Path) -> dict[str, float]:
 
     database = {"ENGINE": "django.db.backends.sqlite3", "NAME": directory / "data" / "cache.db"}
     settings.configure(
-        CACHES={"default": _get_cache_settings(store, directory)}, DATABASES={"default": database}
+        CACHES={"default": get_cache_settings(store, directory)}, DATABASES={"default": database}
     )
     django.setup()
     call_command("createcachetable")

@@ -5,7 +5,8 @@ In each round, every store gets a new directory, and all of them sync every writ
 - script: a Python process that opens an existing store, takes a lock, writes and exits. Redis is
   already running. For the plain member, which has ``--ui=off``, the time until it is ready.
 - get, put, lock: the median of 1,000 calls from one thread. A lock is taken and released. SQLite's
-  is an ``flock``, as in the package filelock.
+  is an ``flock``, as in the package filelock. The get of ``embed.local`` needs no request, because
+  it reads from shared memory.
 - job: the CPU time of an empty job in all processes, for `Queue` and for RQ without forks: in a
   backlog with 1 or 16 workers, and one at a time with 1 or 32 idle workers.
 - memory, disk: the PSS of the server's processes, and the allocated size of its files, after those
