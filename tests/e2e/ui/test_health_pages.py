@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from playwright.sync_api import Route, expect
 
+from kvorum import embed
 from kvorum.testing import Cluster, Member
 from tests.e2e.ui.fake_responses import (
     HEALTHY_TIME,
@@ -17,6 +19,7 @@ from tests.e2e.ui.fake_responses import (
     make_traffic_response,
 )
 from tests.e2e.ui.gateway_client import PASSWORD, enable_auth
+from tests.e2e.ui.test_ui_command import run_ui
 
 if TYPE_CHECKING:
     from tests.e2e.ui.browser import DashboardTab
@@ -108,6 +111,19 @@ def test_traffic_from_before_the_start_is_not_called_idle(
 ) -> None:
     page = open_tab(fresh_member.url).open("#/traffic?until=1000000000000")
     expect(page.get_by_text("No data for this time.").first).to_be_visible()
+
+
+def test_traffic_says_that_it_misses_the_shared_reads_of_a_local_store(
+    open_tab: TabFactory, tmp_path: Path
+) -> None:
+    notice = "does not see reads from shared memory"
+    page = open_mocked(open_tab, "#/traffic").page
+    expect(page.get_by_text("Slowest requests").first).to_be_visible()
+    expect(page.get_by_text(notice)).to_have_count(0)
+    with embed.local(tmp_path / "data"), run_ui(KVORUM_DIR=str(tmp_path / "data")) as link:
+        page = open_tab(link).open("#/traffic")
+        expect(page.get_by_text(notice)).to_be_visible()
+        page.goto("about:blank")  # or it would report that it has lost the proxy
 
 
 def test_what_only_root_may_see_is_not_called_empty(

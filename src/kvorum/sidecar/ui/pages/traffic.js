@@ -3,6 +3,7 @@
 import { useQuery } from "../queries.js";
 import { Chart } from "../chart.js";
 import { getLoadSeverity, useFindings } from "../findings.js";
+import { isLocalStore } from "../gateway.js";
 import { ChoiceLinks, Prefix, Section, html } from "../components.js";
 import { DataState } from "../data_state.js";
 import { buildUrlWithParams, navigate, route } from "../route.js";
@@ -50,6 +51,7 @@ export function Page() {
       <${TimeRangePicker} parameter="range" defaultRange="1h" names=${["15m", "1h", "6h"]} />
     </div>
     <${InvalidTimeNotice} />
+    ${isLocalStore && html`<p class="refused">This page does not see reads from shared memory, because they need no request.</p>`}
     <${DataState} state=${state}>
       <${TrafficGaps} response=${state.response} />
       <div class="two">
