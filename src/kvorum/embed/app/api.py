@@ -125,6 +125,10 @@ def local(
     Keys with ``ttl=`` also expire while the store is stopped. History is kept for an hour, and Git
     ignores the directory. The store refuses further members and logins.
 
+    On Linux 5.1 or later, ``get`` reads recently used keys from shared memory, and is still
+    linearizable. Such a read creates no tracing span, and is not in the metrics. Ranges and reads
+    of old revisions send a request. The memory grows from about 3 MiB to 69 MiB, once per store.
+
     What happens in rarer cases:
 
     - If a process dies, none of its requests takes effect after its locks, leadership and claims
