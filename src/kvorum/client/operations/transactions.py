@@ -9,6 +9,7 @@ from typing import Any, Final, Protocol, TypeAlias
 from kvorum.client.backoff import make_conflict_backoff
 from kvorum.client.errors import LeaseLost, WaitTimeout
 from kvorum.client.lease import Lock
+from kvorum.client.operations.batches import MAX_TXN_OPS
 from kvorum.client.operations.kv import (
     TTL_AND_LEASE_MESSAGE,
     SessionWithOptions,
@@ -56,10 +57,12 @@ def commit(
     *,
     method: RpcMethod[pb.TxnResponse] = TXN,
 ) -> Plan[CommitResult[Any]]:
-    if when == otherwise == () and (result := (yield from _read_shared(view, ops))):
+    guards, failure_ops = _to_sequence(when), _to_sequence(otherwise)
+    may_skip_request = view.session.may_share and not (guards or failure_ops)
+    if may_skip_request and (result := (yield from _read_shared(view, ops))):
         return result
-    request, failure_ops = pb.TxnRequest(), _to_sequence(otherwise)
-    for guard in _to_sequence(when):
+    request = pb.TxnRequest()
+    for guard in guards:
         _add_compare(view, request, guard)
     for op in ops:
         _fill_request_op(view, request.success.add(), op)
@@ -91,8 +94,10 @@ def _read_shared(
     for op in ops:
         if type(op) is not Get or op.key is None:
             return None
-        keys.append(view.namespace.to_server_key(op.key))
-    if not (keys and (shared := (yield from view.session.plan_shared_read(keys)))):
+        keys.append(view.namespace.resolve_range(op.key, op.prefix, op.start, op.end)[0])
+    if not 0 < len(keys) <= MAX_TXN_OPS:  # the server decides whether it accepts more
+        return None
+    if (shared := (yield from view.session.plan_shared_read(keys))) is None:
         return None
     _, revision, records = shared
     entries = list(map(view.to_shared_entry, keys, records))
