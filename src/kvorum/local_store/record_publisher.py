@@ -44,9 +44,10 @@ from kvorum.net.unix_sockets import shorten_socket_path
 from kvorum.pb.mvccpb import KeyValue
 
 _MAX_WRITTEN_RECORDS: Final = 8
-_MAX_WRITTEN_BYTES: Final = 16 << 10
+_MAX_SMALL_BYTES: Final = 16 << 10
 """Only so many records of a batch, each up to this size, are published before the responses. More
 would slow down writes. The others follow when they are read."""
+_MAX_LARGE_KEYS: Final = 4 * RING_BYTES // _MAX_SMALL_BYTES
 _MAX_READ_BYTES: Final = 4 << 20
 """How much reads publish in one iteration of the loop."""
 _GROWTH_BYTES: Final = 256 << 10
@@ -138,6 +139,8 @@ class RecordPublisher:
         """What a reader gets. Empty until the memory exists, and after the end."""
         self._valid_until = 0.0
         self._read_keys: set[bytes] = set()
+        self._large_keys: set[int] = set()
+        """The hashes of keys with large records that were read."""
         self._cleanup = ExitStack()
 
     def start(self) -> None:
@@ -215,7 +218,7 @@ class RecordPublisher:
             if self._server.health.state is HealthState.HEALTHY:
                 newest = {key: record for _, key, record, _ in changes[-_MAX_WRITTEN_RECORDS:]}
                 for record in newest.values():
-                    if len(record) <= _MAX_WRITTEN_BYTES:
+                    if len(record) <= _MAX_SMALL_BYTES:
                         writer.publish(KeyValue.FromString(record))
 
     def reload_state(self) -> None:
@@ -238,7 +241,17 @@ class RecordPublisher:
             for key in keys:
                 if size < _MAX_READ_BYTES and not self._writer.is_published(key):
                     record = self._store.get(key)
-                    self._writer.publish(
-                        KeyValue.FromString(record) if record else KeyValue(key=key)
-                    )
                     size += len(record or key)
+                    if record is None:
+                        self._writer.publish(KeyValue(key=key))
+                    elif len(record) <= _MAX_SMALL_BYTES or self._is_read_again(key):
+                        self._writer.publish(KeyValue.FromString(record))
+
+    def _is_read_again(self, key: bytes) -> bool:
+        """Copying a large record delays the next request, and many are only read once."""
+        if hash(key) in self._large_keys:
+            return True
+        if len(self._large_keys) >= _MAX_LARGE_KEYS:
+            self._large_keys.clear()
+        self._large_keys.add(hash(key))
+        return False
