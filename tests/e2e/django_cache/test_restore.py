@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import shutil
 from pathlib import Path
 
@@ -68,6 +69,28 @@ def test_snapshot_restore_with_the_same_cluster_id(
         check_starts_empty(cache)
     with Client(member.endpoint, user="root", password="secret", timeout=HANG_SECONDS) as db:
         assert db.get("leased").text == "kept"
+
+
+def test_documented_restore_of_a_snapshot(
+    members: MemberFactory, kvorum: Path, make_cache: CacheFactory, tmp_path: Path
+) -> None:
+    """etcdutl would need a new token each time, which no command for copying can have."""
+    page = (Path(__file__).parents[3] / "docs/operations/backups.md").read_text()
+    (tool,) = set(re.findall(r"^ +(\w+) snapshot restore", page, re.MULTILINE))
+    assert tool == "kvorumutl"
+    member, snapshot = members(kvorum).start(), tmp_path / "backup.db"
+    cache = make_cache(make_url(member.endpoint))
+    cache.set_many(ENTRIES, 14 * 86_400)
+    get_client(cache).cluster.snapshot(snapshot)
+    cache.delete_many(ENTRIES)
+    member.kill()
+    shutil.rmtree(member.data_dir)
+    run(
+        f"{tool} snapshot restore {snapshot} --data-dir {member.data_dir} --name m"
+        f" --initial-cluster m={member.peer_url} --initial-advertise-peer-urls {member.peer_url}"
+    )
+    member.start()
+    check_starts_empty(cache)
 
 
 @pytest.mark.parametrize("source", ["snapshot", "archive"])
