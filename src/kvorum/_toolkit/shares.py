@@ -47,10 +47,6 @@ class Share:
         self._is_counted = False
         return True
 
-    def forget(self) -> None:
-        """Look again before the next write, because much was deleted."""
-        self._stale_at = -inf
-
     def _refresh(self, view: SessionWithOptions, size: int, *, must_count: bool) -> Plan[None]:
         started_at, usage = monotonic(), (yield from plan_usage(view))
         self._limit = self._fraction * usage.quota

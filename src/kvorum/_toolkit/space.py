@@ -71,10 +71,10 @@ class Level(float, Enum):
     """The share of the quota at which a kind of writer stops. The rest is for locks,
     acknowledgments and deletions."""
 
-    CACHE = 0.75
+    CACHE_LARGE = 0.73
     """Above the 70% at which the autopilot frees history, or a cache could stay off for an hour."""
-    CACHE_COUNTERS = 0.78
-    """The cache's small, atomic writes, on which rate limits depend."""
+    CACHE_SMALL = 0.78
+    """The cache's small entries, on which rate limits depend."""
     NEW_WORK = 0.8
     """Messages from outside a task."""
     CLAIMS = 0.85

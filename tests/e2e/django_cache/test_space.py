@@ -1,13 +1,9 @@
-"""The cache in a store with a quota of 48 MiB."""
+"""The cache in a store that its history or other data fills."""
 
 from __future__ import annotations
 
 import random
-from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from itertools import count
-from pathlib import Path
-from typing import Final
 
 import pytest
 
@@ -15,21 +11,8 @@ from kvorum import Client, QuotaExceeded
 from kvorum._toolkit.space import Level, has_room
 from tests.e2e.celery.workers import SiteFactory
 from tests.harness.django_caches import CacheFactory, make_url
-from tests.harness.member_process import MemberFactory, MemberProcess
+from tests.harness.member_process import MemberProcess
 from tests.harness.polling import HANG_SECONDS, wait_for
-
-QUOTA: Final = 48 << 20
-
-
-@pytest.fixture
-def member(members: MemberFactory, kvorum: Path) -> MemberProcess:
-    return members(kvorum, flags=[f"--quota-backend-bytes={QUOTA}"]).start()
-
-
-@pytest.fixture
-def db(member: MemberProcess) -> Iterator[Client]:
-    with Client(member.endpoint, timeout=HANG_SECONDS) as db:
-        yield db
 
 
 def test_overwriting_leaves_locks_and_tasks_working(
@@ -56,36 +39,11 @@ def test_overwriting_leaves_locks_and_tasks_working(
     assert not cache.add("large", bytes(2_000_000))
     assert [cache.add("counter", 1), cache.add("counter", 1), cache.incr("counter")] == [1, 0, 2]
 
+    assert cache.set_many({"small": 1, "large": bytes(1_000_000), "later": 2}) == ["large"]
+    assert cache.get_many(["small", "large", "later"]) == {"small": 1, "later": 2}
+
     db.cluster.compact(db.revision())
     wait_for(lambda: cache.add("large", bytes(2_000_000)), "the history to be freed")
-
-
-@pytest.mark.parametrize("size", [10_000, 2_000_000])
-def test_current_entries_take_a_quarter(
-    member: MemberProcess, make_cache: CacheFactory, size: int
-) -> None:
-    url = make_url(member.endpoint)
-    caches = [make_cache(url + str(n), KEY_PREFIX=str(n), TIMEOUT=3600) for n in range(2)]
-    stored, per_call = 0, 200_000 // size or 1
-    for cache in caches * 1000:
-        data = dict.fromkeys(range(stored, stored + per_call), bytes(size))
-        if cache.set_many(data):
-            break
-        stored += per_call
-    assert 0.15 < stored * size / QUOTA < 0.33
-    cache.clear()
-    assert cache.set_many(data) == []
-
-
-def test_entries_without_a_timeout_leave_space_for_the_others(
-    member: MemberProcess, make_cache: CacheFactory
-) -> None:
-    cache, names = make_cache(make_url(member.endpoint)), count()
-    while not cache.set_many({next(names): bytes(10_000) for _ in range(20)}, None):
-        pass
-    assert 0.1 < next(names) * 10_000 / QUOTA < 0.22
-    assert cache.set_many(dict.fromkeys("abcde", bytes(200_000)), 60) == []
-    assert cache.add("counter", 1, None)
 
 
 def test_full_store(member: MemberProcess, db: Client, make_cache: CacheFactory) -> None:

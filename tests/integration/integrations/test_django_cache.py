@@ -25,6 +25,7 @@ from kvorum.client.plan import RpcAttemptStep
 from kvorum.client.rpc_methods import LEASE_REVOKE, LEASES
 from kvorum.common.errors import Code
 from kvorum.http2.core.grpc_headers import RpcError
+from kvorum.integrations.django import cache_store
 from kvorum.integrations.django.cache import KvorumCache
 from kvorum.integrations.django.cache_entries import choose_lease_ttl
 from kvorum.pb import etcdserverpb as pb
@@ -363,7 +364,15 @@ def test_stored_format(cache: KvorumCache) -> None:
     ("location", "params", "message"),
     [
         ("data", {"OPTIONS": {"MAX_ENTRIES": 5}}, "remove MAX_ENTRIES"),
-        (["a:1", "b:1"], {}, "LOCATION"),
+        ("data", {"OPTIONS": {"db": 1}}, "remove db.*KEY_PREFIX"),
+        ("data", {"OPTIONS": {"serializer": "json"}}, "remove serializer.*pickled"),
+        ("data", {"OPTIONS": {"PASSWORD": "secret"}}, "^(?!.*secret).*remove PASSWORD.*LOCATION"),
+        ("data", {"OPTIONS": {"CONNECTION_POOL_KWARGS": {"ssl_ca_certs": "a"}}}, "kvorums://"),
+        ("data", {"OPTIONS": {"CLIENT_CLASS": "django_redis.client.ShardClient"}}, "CLIENT_CLASS"),
+        (["one", "other"], {}, "LOCATION"),
+        ([], {}, "LOCATION"),
+        (["kvorum://a.invalid/1/", "kvorum://b.invalid/2/"], {}, "one cluster"),
+        (["redis://:secret@a.invalid", "redis://b.invalid"], {}, "^(?!.*secret).*Redis"),
         ("kvorum://./data", {}, "LOCATION"),
         ("kvorum://cache.invalid:1/?timeuot=1", {}, "timeuot"),
         ("redis://:secret@cache.invalid/0", {}, "LOCATION(?!.*secret)"),
@@ -374,6 +383,45 @@ def test_settings_of_other_backends_are_refused(
 ) -> None:
     with pytest.raises(ImproperlyConfigured, match=message):
         KvorumCache(location, params)
+
+
+@pytest.mark.parametrize("separator", [None, ",", ";"])
+def test_settings_of_redis_are_accepted(
+    shared_server_kvorum: MemberProcess, make_cache: CacheFactory, separator: str | None
+) -> None:
+    url = make_url(shared_server_kvorum.endpoint)
+    urls = [url, url.replace("127.0.0.1", "localhost")]
+    options = {
+        "pool_class": "redis.BlockingConnectionPool",
+        "socket_timeout": 1,
+        "CLIENT_CLASS": "django_redis.client.DefaultClient",
+        "CONNECTION_POOL_KWARGS": {"max_connections": 100, "retry_on_timeout": True},
+        "SOCKET_CONNECT_TIMEOUT": 5,
+        "PASSWORD": None,
+    }
+    make_cache(separator.join(urls) if separator else urls, OPTIONS=options).set("key", 1)
+    assert make_cache([url]).get("key") == 1
+
+
+def test_clear_takes_turns_and_reports_a_partial_failure(
+    cache: KvorumCache, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(cache_store, "_CLEAR_SLICE_ENTRIES", 20)
+    cache.set_many(dict.fromkeys(range(200), 0) | {"large": LARGE}, None)
+    db, delete, calls = get_client(cache), cache_store.CacheStore._delete, []
+
+    def fail_later(*args: Any, **kwargs: Any) -> Any:
+        calls.append(args)
+        if len(calls) == 4:
+            raise Unavailable("no server responds")
+        return delete(*args, **kwargs)
+
+    monkeypatch.setattr(cache_store.CacheStore, "_delete", fail_later)
+    with pytest.raises(OutcomeUnknown):
+        cache.clear()
+    assert 100 < db.count(prefix="entries/") < 200
+    cache.clear()
+    assert [entry.key for entry in db.range()] == ["generation"]
 
 
 def test_lease_outlives_its_entry_by_little(monkeypatch: pytest.MonkeyPatch) -> None:

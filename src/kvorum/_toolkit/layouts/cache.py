@@ -4,7 +4,7 @@
   they can have any length, and often contain secrets such as session IDs.
 - ``entries`` and ``entries-receipt``: the fence and the receipt of `once`. They are next to the
   entries, so that only the history of those is searched after a lost response.
-- ``sizes/SCOPE/HASH``: the weight of an entry that is in the sample of `cache_space`.
+- ``sizes/SCOPE/HASH``: the class and weight of an entry in the sample of `cache_space`.
 - ``parts/…`` and ``uploads/…``: see `large_values`.
 - ``generation``: see `cache_generation`.
 - ``format``: see `kvorum.client.format_marker`.
@@ -13,6 +13,7 @@
 from __future__ import annotations
 
 from hashlib import blake2b
+from itertools import pairwise
 from typing import Final
 
 from kvorum._toolkit.large_values import get_parts_prefix
@@ -41,6 +42,21 @@ def make_key(scope: str, name: str) -> str:
 
 def get_size_key(key: str) -> str:
     return key.replace("entries", "sizes", 1)
+
+
+def get_entry_key(size_key: str) -> str:
+    return size_key.replace("sizes", "entries", 1)
+
+
+def get_end(prefix: str) -> str:
+    """Return the end of the range of keys with a prefix that ends with a slash."""
+    return prefix.removesuffix("/") + "0"
+
+
+def split_scope(scope: str, count: int) -> list[tuple[str, str]]:
+    """Return ranges that cover a scope, and have about the same number of entries."""
+    inner = (f"{scope}{number * 16**8 // count:08x}" for number in range(1, count))
+    return list(pairwise([scope, *inner, get_end(scope)]))
 
 
 def delete_dependents(start: str, end: str) -> tuple[Delete, Delete]:

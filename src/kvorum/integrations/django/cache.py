@@ -26,9 +26,19 @@ from kvorum._toolkit.layouts.cache import make_scope
 from kvorum.client import OutcomeUnknown, Unavailable
 from kvorum.integrations import stores
 from kvorum.integrations.django.cache_entries import decode_value, encode_value
+from kvorum.integrations.django.cache_options import (
+    IGNORE_EXCEPTIONS,
+    check_options,
+    ignores_outages,
+    join_locations,
+)
+from kvorum.integrations.django.cache_outages import OutageFilter
 from kvorum.integrations.django.cache_store import CacheStore
 
 _PREFIX: Final = "django/cache/"
+_PAGE_KEYS: Final = ("views.decorators.cache.", "template.cache.")
+"""Django stores a tiny entry for each cached URL. If those counted as small, any visitor could use
+up the space that is reserved for rate limits."""
 
 _failed_at: Final[dict[stores.ResolvedStore, float]] = {}
 """When an async call last found each store unreachable, on the monotonic clock."""
@@ -37,11 +47,13 @@ _failed_at: Final[dict[stores.ResolvedStore, float]] = {}
 @cache
 def _resolve(location: stores.Store) -> stores.ResolvedStore:
     """Django creates a backend for each thread, perhaps after the directory has changed."""
-    if isinstance(location, str) and location.strip().startswith(("redis:", "rediss:")):
-        raise ValueError("it still names a Redis server")
     store = stores.resolve_store(location)
     stores.check_name(store)
     return store
+
+
+def _is_page(key: object) -> bool:
+    return isinstance(key, str) and key.startswith(_PAGE_KEYS)
 
 
 def _make_async(name: str) -> Callable[..., Coroutine[Any, Any, Any]]:
@@ -60,26 +72,27 @@ def _make_async(name: str) -> Callable[..., Coroutine[Any, Any, Any]]:
 class KvorumCache(BaseCache):
     """A cache whose `add` and `incr` are atomic across processes and machines.
 
-    ``LOCATION`` is the name of a store, as in Celery's ``broker_url``, and there are no
-    ``OPTIONS``. If the store is unreachable, the methods raise Unavailable or OutcomeUnknown after
-    five seconds. To change that, add ``?timeout=1`` to a cluster's URL. A value of more than 32 MiB
+    ``LOCATION`` is the name of a store, as in Celery's ``broker_url``, or a list of a cluster's
+    members. If the store is unreachable, the methods raise Unavailable or OutcomeUnknown after five
+    seconds. To change that, add ``?timeout=1`` to a cluster's URL. A value of more than 32 MiB
     raises InvalidRequest.
+
+    ``OPTIONS`` for Redis's pools and sockets are ignored. With django-redis's
+    ``IGNORE_EXCEPTIONS``, a read in an outage is a miss after half a second at most, and a write
+    logs its error after the usual timeout. Other options raise ImproperlyConfigured.
 
     A call takes effect once, even if a response is lost. Only after OutcomeUnknown can it still do
     so later. Timeouts are as exact as the machines' clocks. `clear` deletes only the entries with
     the same ``KEY_PREFIX``.
 
-    The cache never evicts an entry. To leave space for locks and tasks, it drops new ones instead,
-    so a rate limit that counts with `get` and `set` no longer holds:
+    Entries may take 23% of the store's quota, and beyond that, each write evicts the oldest writes.
+    Small entries (up to 1,800 bytes) and large ones, which include all cached pages and fragments,
+    are each sure of half of that. While the whole store with its history is 73% full, large writes
+    are dropped, and from 78% small ones too.
 
-    - When entries take about a quarter of the quota, or 75% of it is in use including history,
-      `set` deletes the key and logs a warning, and `add` returns False for values over 1 KB. This
-      ends when entries expire, or when the autopilot compacts history that is five minutes old.
-    - When entries take about 30%, or 78% is in use, `add` returns False for any value, so
-      django-ratelimit refuses new visitors. At 78%, `incr` raises QuotaExceeded, and `touch`
-      deletes the key.
-    - When entries with ``timeout=None`` take about a sixth, `set` drops further ones. From a fifth
-      on, so does `add` for small values. This ends when you delete some.
+    Any entry can be evicted, with any ``KEY_PREFIX`` or timeout, so use `Client.lock` for locks.
+    A dropped `set` or `touch` deletes the key, `add` returns False, and `incr` raises
+    QuotaExceeded. That ends when the autopilot compacts history that is five minutes old.
 
     After a restore or a recovery, the cache starts empty, so invalidated entries stay invalid. Call
     `clear` yourself only if you copy files back, or use etcdutl with the old cluster token.
@@ -87,18 +100,18 @@ class KvorumCache(BaseCache):
 
     def __init__(self, location: Any, params: dict[str, Any]) -> None:
         super().__init__(params)
-        if options := params.get("OPTIONS"):
-            raise ImproperlyConfigured(
-                f"KvorumCache has no OPTIONS: remove {', '.join(options)}. The store's quota limits"
-                " its size, and settings such as the timeout are part of the URL in LOCATION"
-            )
+        options = params.get("OPTIONS") or {}
+        check_options(options)
         try:
-            self._location = _resolve(location)
+            self._location = _resolve(join_locations(location))
         except (TypeError, ValueError) as error:
             raise ImproperlyConfigured(
                 f"the LOCATION of KvorumCache must be a directory or a kvorum:// URL: {error}"
             ) from None
         self._scope = make_scope(str(self.key_prefix))
+        if ignores_outages(options):
+            strict = {**params, "OPTIONS": {IGNORE_EXCEPTIONS: False}}
+            OutageFilter(self._location, lambda store: type(self)(store, strict)).install(self)
 
     @property
     def _store(self) -> CacheStore:
@@ -106,6 +119,8 @@ class KvorumCache(BaseCache):
         return CacheStore(stores.connect_shared(self._location, _PREFIX), self._scope)
 
     def _get_deadline(self, timeout: Any) -> float:
+        if timeout is not DEFAULT_TIMEOUT and timeout is not None:
+            timeout = float(timeout)  # Redis's backend also accepts text and a Decimal
         deadline = self.get_backend_timeout(timeout)
         return inf if deadline is None else float(deadline)
 
@@ -135,23 +150,25 @@ class KvorumCache(BaseCache):
     ) -> None:
         """Store a value for `timeout` seconds. If space is short, delete the key instead."""
         name = self.make_and_validate_key(key, version)
-        self._store.set_many({name: encode_value(value)}, self._get_deadline(timeout))
+        pages = (name,) if _is_page(key) else ()
+        self._store.set_many({name: encode_value(value)}, self._get_deadline(timeout), pages)
 
     def set_many(
         self, data: Mapping[Any, Any], timeout: Any = DEFAULT_TIMEOUT, version: int | None = None
     ) -> list[Any]:
         """Like `set`, and return the keys for which there was no space."""
-        names = {key: self.make_and_validate_key(key, version) for key in data}
-        values = {names[key]: encode_value(value) for key, value in data.items()}
-        dropped = self._store.set_many(values, self._get_deadline(timeout))
+        names = {key: self.make_and_validate_key(key, version) for key in data or ()}
+        values = {name: encode_value(data[key]) for key, name in names.items()}
+        pages = {name for key, name in names.items() if _is_page(key)}
+        dropped = self._store.set_many(values, self._get_deadline(timeout), pages)
         return [key for key, name in names.items() if name in dropped]
 
     def add(
         self, key: Any, value: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None
     ) -> bool:
         """Store a value unless the key exists or space is short. Return whether it was stored."""
-        name = self.make_and_validate_key(key, version)
-        return self._store.add(name, encode_value(value), self._get_deadline(timeout))
+        name, deadline = self.make_and_validate_key(key, version), self._get_deadline(timeout)
+        return self._store.add(name, encode_value(value), deadline, is_page=_is_page(key))
 
     def incr(self, key: Any, delta: Any = 1, version: int | None = None) -> Any:
         """Add `delta` exactly once, keep the key's timeout, and return the new value.
@@ -159,7 +176,7 @@ class KvorumCache(BaseCache):
         Raises ValueError if the key does not exist, and QuotaExceeded if the store is nearly full.
         """
         name = self.make_and_validate_key(key, version)
-        total = self._store.incr(name, delta)
+        total = self._store.incr(name, int(delta) if isinstance(delta, str | bytes) else delta)
         if total is None:
             raise ValueError(f"Key '{key}' not found")
         return decode_value(total)
@@ -177,11 +194,11 @@ class KvorumCache(BaseCache):
 
     def delete_many(self, keys: Iterable[Any], version: int | None = None) -> None:
         """Delete the keys."""
-        self._store.delete_many([self.make_and_validate_key(key, version) for key in keys])
+        self._store.delete_many([self.make_and_validate_key(key, version) for key in keys or ()])
 
     def clear(self) -> None:
         """Delete all entries with this cache's ``KEY_PREFIX``, except perhaps those that are added
-        during the call."""
+        during the call. Other calls continue meanwhile, and may see that only some are deleted."""
         self._store.clear()
 
     def _run_queued(

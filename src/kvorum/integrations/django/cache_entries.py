@@ -9,6 +9,8 @@ from math import ceil
 from secrets import token_bytes
 from typing import Any, Final, NamedTuple
 
+from kvorum._toolkit import large_values
+from kvorum._toolkit.cache_space import Footprint
 from kvorum._toolkit.lowlevel import LaterFormat
 from kvorum.client import InvalidValue
 from kvorum.common.stored_formats import DJANGO_CACHE
@@ -20,6 +22,8 @@ _HEADER: Final = struct.Struct(f">Bd{_WRITE_ID_BYTES}sqq")
 _PICKLE_PROTOCOL: Final = 5
 """Fixed, so that processes with different versions of Python can share a cache."""
 _MAX_STEP: Final = (1 << 63) - 1
+PAGE: Final = -1
+"""As ``since``, marks an entry that counts as large whatever its size."""
 _MIN_LEASE_SECONDS: Final = 4
 _MAX_LEASE_SECONDS: Final = 1 << 31
 """An entry that lives for longer than these 68 years gets no lease."""
@@ -37,6 +41,7 @@ class Record(NamedTuple):
     """Unless this is 0, the entry is a counter, and each write of its key after the version
     ``since`` adds this much. Such writes keep the record, so they do not conflict."""
     since: int
+    """Without a step, this is either `PAGE` or means nothing."""
     body: bytes
     """The pickled value, or the head of a large one."""
 
@@ -53,6 +58,10 @@ class Record(NamedTuple):
             raise InvalidValue("a cache entry has an unknown format: call cache.clear()")
         _, deadline, write_id, step, since = _HEADER.unpack_from(raw)
         return cls(deadline, write_id, step, since, raw[_HEADER.size :])
+
+    @property
+    def footprint(self) -> Footprint:
+        return Footprint.of(large_values.get_size(self.body), is_page=self.since == PAGE)
 
     def encode(self) -> bytes:
         header = _HEADER.pack(_VERSION, self.deadline, self.write_id, self.step, self.since)
@@ -73,6 +82,14 @@ def get_current_body(raw: bytes, version: int) -> bytes | None:
             return None if has_passed(deadline) else raw[_HEADER.size :]
     record = Record.parse(raw)
     return None if has_passed(record.deadline) else record.get_body(version)
+
+
+def describe(raw: bytes) -> Footprint | None:
+    """Return None for a stored entry that this release cannot read."""
+    try:
+        return Record.parse(raw).footprint
+    except (LaterFormat, InvalidValue):
+        return None
 
 
 def encode_value(value: object) -> bytes:

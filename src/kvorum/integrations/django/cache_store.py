@@ -6,7 +6,7 @@ first one that fails ends the call, so no call waits through an outage for longe
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from typing import Any, Final, NamedTuple
@@ -14,33 +14,52 @@ from weakref import WeakKeyDictionary
 
 from kvorum._toolkit import large_values, space
 from kvorum._toolkit.blocking.call_context import RecipeCallContext
+from kvorum._toolkit.cache_budget import Budget
 from kvorum._toolkit.cache_generation import Generation, read_without_request
-from kvorum._toolkit.cache_space import Budget, choose_atomic_level, update_sample
+from kvorum._toolkit.cache_space import Footprint, Kind, update_sample
 from kvorum._toolkit.deletion import plan_deletion
 from kvorum._toolkit.layouts import cache as layout
-from kvorum._toolkit.lowlevel import FORMAT_KEY, Batches, Touch, get_view, refuse_if_later, run
+from kvorum._toolkit.lowlevel import (
+    FORMAT_KEY,
+    Batches,
+    Touch,
+    convert_error,
+    get_view,
+    refuse_if_later,
+    run,
+)
 from kvorum._toolkit.once import Fence, Once
-from kvorum._toolkit.space import OVERHEAD_BYTES, Level
+from kvorum._toolkit.space import OVERHEAD_BYTES
 from kvorum.client import (
     Client,
     CommitResult,
     Delete,
     Entry,
+    Error,
     Get,
     Key,
+    OutcomeUnknown,
     Put,
     QuotaExceeded,
     TxnGuard,
     TxnOp,
 )
 from kvorum.integrations.django import cache_entries as entries
-from kvorum.integrations.django.cache_entries import Record, choose_lease_ttl, has_passed, is_step
+from kvorum.integrations.django.cache_entries import (
+    PAGE,
+    Record,
+    choose_lease_ttl,
+    has_passed,
+    is_step,
+)
 
 _FENCE: Final = Fence(layout.FENCE)
 _OPS_PER_ENTRY: Final = 3
 """For the entry, its size and its parts."""
 _MAX_SET_ATTEMPTS: Final = 3
 """A write is only repeated after a restore, or if another one has deleted its uploaded parts."""
+_CLEAR_SLICE_ENTRIES: Final = 2000
+"""No other write is applied during a transaction, so `clear` deletes this many at a time."""
 
 _shared: Final[WeakKeyDictionary[Client, tuple[Generation, Budget]]] = WeakKeyDictionary()
 
@@ -65,7 +84,8 @@ class Current(NamedTuple):
         return is_step(delta) and delta == self.record.step != 0
 
     def make_successor(self, deadline: float, body: bytes, step: int) -> Record:
-        return Record.create(deadline, body, step, self.entry.version + 1)
+        is_page = self.record.since == PAGE and not step
+        return Record.create(deadline, body, step, PAGE if is_page else self.entry.version + 1)
 
     def make_guard(self, step: int) -> TxnGuard:
         """Return the condition for a write that leaves a record with this step. If the step stays
@@ -135,8 +155,11 @@ class CacheStore:
 
     # Unconditional writes
 
-    def set_many(self, values: Mapping[str, bytes], deadline: float) -> set[str]:
-        """Return the names that were deleted instead, because there was no space."""
+    def set_many(
+        self, values: Mapping[str, bytes], deadline: float, pages: Container[str] = ()
+    ) -> set[str]:
+        """Return the names that were deleted instead, because there was no space. The names in
+        ``pages`` count as large entries."""
         if has_passed(deadline):
             self.delete_many(values)
             return set()
@@ -149,24 +172,25 @@ class CacheStore:
         batches = Batches(values, ops_per_item=_OPS_PER_ENTRY, size_of=lambda one: len(values[one]))
         for names in batches:
             with batches.shrink_if_refused(names):
-                if not self._set({self._make_key(one): values[one] for one in names}, deadline):
-                    self.delete_many(names)
-                    dropped.update(names)
+                records = {one: _create(values[one], deadline, one in pages) for one in names}
+                if not self._set({self._make_key(name): one for name, one in records.items()}):
+                    large = [one for one in names if records[one].footprint.kind is Kind.LARGE]
+                    self.delete_many(large or names)
+                    dropped.update(large or names)
+                    batches.put_back([one for one in names if one not in dropped])
         return dropped
 
-    def _set(self, values: Mapping[str, bytes], deadline: float) -> bool:
-        large = [key for key, value in values.items() if large_values.is_large(value)]
+    def _set(self, records: Mapping[str, Record]) -> bool:
+        large = [key for key, record in records.items() if large_values.is_large(record.body)]
         old_heads = self._read_heads(large) if large else set()
         for _ in range(_MAX_SET_ATTEMPTS):
             try:
-                writes = [
-                    self._prepare_new(key, value, deadline, Level.CACHE)
-                    for key, value in values.items()
-                ]
-                if self._commit(self._db, writes):
+                writes = [self._prepare_new(key, record) for key, record in records.items()]
+                if result := self._commit(self._db, writes):
+                    self._make_room(records.values(), result.revision)
                     return True
             except QuotaExceeded:
-                self._budget.report_drop()
+                self._make_room(records.values(), None)
                 break
             if self._read_heads(large) - old_heads:  # this also notices a restore
                 # Another large value has deleted the parts, and counts as the later write. If each
@@ -179,17 +203,21 @@ class CacheStore:
         found = run(self._db, self._generation.read, keys).values()
         return set(filter(large_values.is_head, (Record.parse(one.raw).body for one in found)))
 
-    def _prepare_new(self, key: str, value: bytes, deadline: float, level: Level) -> Write:
+    def _prepare_new(self, key: str, record: Record) -> Write:
         run(self._db, self._generation.ensure_current)
-        run(self._db, self._budget.admit, len(value), level, choose_lease_ttl(deadline))
-        return self._prepare(key, Record.create(deadline, value), level)
+        return self._prepare(key, record)
 
-    def _prepare(self, key: str, record: Record, level: Level, *guards: TxnGuard) -> Write:
+    def _make_room(self, records: Iterable[Record], revision: int | None) -> None:
+        """Evict after new entries were written at a revision, or were dropped."""
+        footprints = [record.footprint for record in records]
+        run(self._db, self._budget.settle, footprints, revision, entries.describe)
+
+    def _prepare(self, key: str, record: Record, *guards: TxnGuard) -> Write:
         """Upload the parts of a large value. Raises QuotaExceeded."""
-        value, ttl = record.body, choose_lease_ttl(record.deadline)
-        staged = large_values.stage(self._db, key, value, ttl=ttl, level=level)
+        value, footprint, ttl = record.body, record.footprint, choose_lease_ttl(record.deadline)
+        staged = large_values.stage(self._db, key, value, ttl=ttl, level=footprint.kind.level)
         record = record._replace(body=get_view(self._db).encode_value(staged.put.value))
-        ops = *staged.cleanup, *staged.keep, run(self._db, update_sample, key, len(value), ttl)
+        ops = *staged.cleanup, *staged.keep, run(self._db, update_sample, key, footprint, ttl)
         return Write(Put(key, record.encode(), ttl=ttl), ops, (*guards, *staged.conditions), value)
 
     def _commit(
@@ -220,7 +248,14 @@ class CacheStore:
                 self._delete(batch)
 
     def clear(self) -> None:
-        self._delete([Delete(prefix=self._scope)], fence=_FENCE)
+        count = 1 + self._db.count(prefix=self._scope) // _CLEAR_SLICE_ENTRIES
+        for number, (start, end) in enumerate(layout.split_scope(self._scope, count)):
+            try:
+                self._delete([Delete(start=start, end=end)], fence=_FENCE)
+            except Error as error:
+                if not number:
+                    raise
+                raise convert_error(error, OutcomeUnknown) from None  # a part is deleted
         self._budget.forget()
 
     def _delete(
@@ -232,9 +267,9 @@ class CacheStore:
 
     # Writes that depend on the entry
 
-    def add(self, name: str, value: bytes, deadline: float) -> bool:
+    def add(self, name: str, value: bytes, deadline: float, *, is_page: bool = False) -> bool:
         large_values.check_size(len(value))
-        key, level = self._make_key(name), choose_atomic_level(len(value))
+        key, record = self._make_key(name), _create(value, deadline, is_page)
         context, has_conflicted = self._start_call(), False
         while Current.parse(entry := self._read(self._db, key)) is None:
             if has_passed(deadline):
@@ -242,11 +277,12 @@ class CacheStore:
             if has_conflicted:
                 context.back_off()
             try:
-                write = self._prepare_new(key, value, deadline, level)
-                if self._commit(self._db, [write], entry or Key(key).missing):
+                write = self._prepare_new(key, record)
+                if result := self._commit(self._db, [write], entry or Key(key).missing):
+                    self._make_room([record], result.revision)
                     return True
             except QuotaExceeded:
-                self._budget.report_drop()
+                self._make_room([record], None)
                 break
             has_conflicted = True
         return False
@@ -266,7 +302,8 @@ class CacheStore:
 
     def _prepare_step(self, counter: Current) -> Write:
         entry, record = counter
-        self._require_room(len(entry.raw) + OVERHEAD_BYTES)  # for the receipt
+        with_receipt = len(entry.raw) + OVERHEAD_BYTES
+        self._require_room(Footprint(Kind.SMALL, with_receipt))
         step = Touch(entry.key, ttl=choose_lease_ttl(record.deadline))
         return Write(step, (Get(entry.key),), (counter.make_guard(record.step),))
 
@@ -281,8 +318,7 @@ class CacheStore:
         if is_step(number) and is_step(delta):
             step = record.step if record.step and entry.version > record.since else delta
         record = current.make_successor(record.deadline, entries.encode_value(number), step)
-        level = choose_atomic_level(len(record.body))
-        write = self._prepare(entry.key, record, level, current.make_guard(step))
+        write = self._prepare(entry.key, record, current.make_guard(step))
         return write._replace(other_ops=(*write.other_ops, Get(entry.key))) if step else write
 
     def touch(self, name: str, deadline: float) -> bool:
@@ -300,9 +336,9 @@ class CacheStore:
         """The store writes the whole value again, so this can raise QuotaExceeded."""
         key, body = current.entry.key, current.body
         record = current.make_successor(deadline, body, current.record.step)
-        size, ttl = large_values.get_size(body), choose_lease_ttl(deadline)
-        self._require_room(size)
-        ops = *large_values.keep_parts(body, ttl), run(self._db, update_sample, key, size, ttl)
+        footprint, ttl = record.footprint, choose_lease_ttl(deadline)
+        self._require_room(footprint)
+        ops = *large_values.keep_parts(body, ttl), run(self._db, update_sample, key, footprint, ttl)
         return Write(Put(key, record.encode(), ttl=ttl), ops, (current.make_guard(record.step),))
 
     def _update(self, key: str, prepare: Callable[[Current], Write | None]) -> bytes | None:
@@ -323,13 +359,17 @@ class CacheStore:
                 context.back_off()
         return None
 
-    def _require_room(self, size: int) -> None:
-        level = choose_atomic_level(size)
+    def _require_room(self, footprint: Footprint) -> None:
+        level, size = footprint.kind.level, footprint.size
         if not space.has_room(self._db, level, size + OVERHEAD_BYTES):
             raise space.make_full_error(level, size)
 
     def _start_call(self) -> RecipeCallContext:
         return RecipeCallContext.without_waiting(self._db, "an entry of the cache", None)
+
+
+def _create(value: bytes, deadline: float, is_page: bool) -> Record:
+    return Record.create(deadline, value, since=PAGE if is_page else 0)
 
 
 def _get_total(counter: Entry) -> bytes:

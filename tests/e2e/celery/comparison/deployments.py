@@ -243,7 +243,7 @@ class Deployment:
 
 
 @contextmanager
-def _run_redis(directory: Path) -> Iterator[str]:
+def run_redis(directory: Path) -> Iterator[str]:
     port = free_port()
     command = ["redis-server", "--bind", "127.0.0.1", "--port", str(port), "--save", ""]
     with subprocess.Popen(command, cwd=directory, stdout=subprocess.DEVNULL) as server:
@@ -272,7 +272,7 @@ def run_cases(broker: str, cases: list[Case], directory: Path) -> dict[Case, Out
         stack.callback(machine.kill_all)
         app = Celery("compared", set_as_current=False)
         if broker == "redis":
-            url = stack.enter_context(_run_redis(directory))
+            url = stack.enter_context(run_redis(directory))
             app.conf.update(broker_url=url, result_backend=url)
             # A subscription would be ended by the garbage collector, when Redis is long gone.
             app.backend.result_consumer.consume_from = lambda _: None
