@@ -7,6 +7,7 @@ which tells it when this member has ended, so the member keeps nothing for a rea
 from __future__ import annotations
 
 import asyncio
+import errno
 import fcntl
 import mmap
 import os
@@ -17,6 +18,7 @@ from typing import Final, NoReturn
 from google_crc32c import extend as extend_crc32c
 from google_crc32c import value as crc32c
 
+from kvorum.common.disk_errors import SHORTAGE_ERRNOS
 from kvorum.common.log import get_logger
 from kvorum.common.record_memory import (
     CHECKSUM,
@@ -184,11 +186,20 @@ class RecordPublisher:
             except OSError:  # too many open files
                 await asyncio.sleep(_RETRY_SECONDS)
                 continue
-            with connection:
-                if not self._descriptors:
-                    self._create_memory()
-                with suppress(OSError):  # the process asks again
-                    socket.send_fds(connection, [greeting], self._descriptors)
+            with connection:  # without an answer, the process asks again
+                if self._descriptors or self._try_to_create_memory():
+                    with suppress(OSError):
+                        socket.send_fds(connection, [greeting], self._descriptors)
+
+    def _try_to_create_memory(self) -> bool:
+        """Return False during a shortage. Raises OSError if the system has no such memory."""
+        try:
+            self._create_memory()
+        except OSError as error:
+            if error.errno not in (*SHORTAGE_ERRNOS, errno.ENOSPC):
+                raise
+            self._cleanup.close()
+        return bool(self._descriptors)
 
     def _create_memory(self) -> None:
         server, cleanup = self._server, self._cleanup
