@@ -122,6 +122,12 @@ class Run:
         getattr(self, step)()
         self._wait_for_progress()
 
+    def repeat_and_check(self, step):
+        deadline = time.monotonic() + HANG_SECONDS
+        while time.monotonic() < deadline:
+            self.take(step)
+            self.check()
+
     # Steps
 
     def work(self):
@@ -245,8 +251,6 @@ def test_reads_are_linearizable(machine, pytestconfig):
 )
 def test_planted_bug_is_found(machine, bug, step, message):
     machine.env["TEST_MEMORY_BUG"] = bug
-    run, deadline = Run(machine), time.monotonic() + HANG_SECONDS
+    run = Run(machine)
     with run.open_round(), pytest.raises(AssertionError, match=message):
-        while time.monotonic() < deadline:
-            run.take(step)
-            run.check()
+        run.repeat_and_check(step)

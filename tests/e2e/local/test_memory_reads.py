@@ -141,57 +141,63 @@ print(os.waitpid(child, 0)[1], from_memory(db.get, "forked").text)
     assert run(code) == "0 child"
 
 
-def test_async_reads_let_other_tasks_run(run):
-    """A request would also let them run, so only turns between two requests count."""
+def test_async_reads_let_other_tasks_run_and_renew_their_lock(run):
+    """A request would also let them run, so only turns without one count."""
     code = """
 import asyncio
 from kvorum import Get, embed
 
+async def has_turn(read):
+    while True:
+        with record_requests() as requests:
+            turn = asyncio.create_task(asyncio.sleep(0))
+            for _ in range(3):
+                time.sleep(0.002)
+                await read()
+        if not requests:
+            return turn.done()
+
 async def main():
     async with embed.local_async("data", timeout=60) as db:
-        for read in (lambda: db.get("a"), lambda: db.commit(Get("a"), Get("b"))):
-            while True:
-                with record_requests() as requests:
-                    await read()
-                    turn, pause_by = asyncio.create_task(asyncio.sleep(0)), time.monotonic() + 0.1
-                    for _ in range(10):
-                        while time.monotonic() < pause_by and not turn.done():
-                            await read()
-                        time.sleep(0.002)
-                        await read()
-                if not requests:
-                    break
-            print(turn.done())
+        print(await has_turn(lambda: db.get("a")))
+        print(await has_turn(lambda: db.commit(Get("a"), Get("b"))))
+        async with db.lock("async", ttl=9) as lock:
+            expires_at = lock._expires_at
+            while lock.held and lock._expires_at == expires_at:
+                await db.get("a")
+            print(lock.held)
 
 asyncio.run(main())
 """
-    assert run(code).split() == ["True", "True"]
+    assert run(code).split() == ["True"] * 3
 
 
-def test_gevent_reads_let_other_greenlets_use_their_timers_and_sockets(run):
+def test_gevent_reads_let_other_greenlets_run_and_renew_their_lock(run):
     pytest.importorskip("gevent")
     code = f"""{OPEN}
-import gevent, socket
+import gevent
 from kvorum import Get
 
-def use_timer_and_socket():
-    left, right = socket.socketpair()
-    with left, right:
-        gevent.spawn_later(0.001, left.send, b"x")
-        right.recv(1)
-
-for read in (lambda: db.get("a"), lambda: db.commit(Get("a"), Get("b"))):
+def has_turn(read):
     while True:
-        from_memory(read)
         with record_requests() as requests:
-            turn, deadline = gevent.spawn(use_timer_and_socket), time.monotonic() + 20
-            while not turn.ready() and time.monotonic() < deadline:
+            turn = gevent.spawn_later(0.001, lambda: None)
+            for _ in range(5):
+                until = time.monotonic() + 0.002
+                while time.monotonic() < until:
+                    pass
                 read()
-        if not requests or time.monotonic() >= deadline:
-            break
-    print(turn.successful() and not requests)
+        if not requests:
+            return turn.ready()
+
+print(has_turn(lambda: db.get("a")), has_turn(lambda: db.commit(Get("a"), Get("b"))))
+with db.lock("gevent", ttl=9) as lock:
+    expires_at = lock._expires_at
+    while lock.held and lock._expires_at == expires_at:
+        db.get("a")
+    print(lock.held)
 """
-    assert run(code, before=GEVENT_PATCH_LINE).split() == ["True", "True"]
+    assert run(code, before=GEVENT_PATCH_LINE).split() == ["True"] * 3
 
 
 def test_container_that_shares_only_the_volume_reads_from_memory(own_machine):

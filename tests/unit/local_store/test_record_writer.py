@@ -6,6 +6,7 @@ import mmap
 import os
 import socket
 import sys
+import time
 
 import pytest
 from google_crc32c import value as crc32c
@@ -178,6 +179,36 @@ def test_slot_that_is_ahead_of_its_record_is_not_served(memory):
     memory.put(b"key", b"old")
     memory.writer.positions[memory.writer.find_slot(crc32c(b"key"))] += layout.RING_BYTES
     assert memory.get(b"key") is None
+
+
+def test_transaction_between_two_keys_is_not_seen_in_part(memory):
+    class InterruptedKeys(list):
+        def __iter__(self):
+            yield self[0]
+            for key in self[:]:
+                memory.writer.withdraw(key)
+            memory.writer.set_revision(6)
+            for key in self[:]:
+                memory.put(key, b"new")
+            yield self[1]
+
+    memory.put(b"a", b"old")
+    memory.put(b"b", b"old")
+    result = memory.reader.read(InterruptedKeys([b"a", b"b"]), memory.timeline)
+    assert result is None or [record[0] for record in result[2]] == [b"new", b"new"]
+
+
+def test_new_deadline_does_not_cover_a_record_from_before_it(memory, monkeypatch):
+    def expire_and_extend(_):
+        memory.writer.withdraw(b"key")
+        memory.writer.times[layout.VALID_UNTIL] = math.inf
+        return 1.0
+
+    memory.put(b"key", b"expired")
+    memory.writer.times[layout.VALID_UNTIL] = 0.0
+    with monkeypatch.context() as patch:
+        patch.setattr(time, "clock_gettime", expire_and_extend)
+        assert memory.get(b"key") is None
 
 
 def test_reader_cannot_write_or_resize(memory):

@@ -49,7 +49,8 @@ def load_journals(paths):
     """Return the records by their kind. A last line may be incomplete."""
     records = defaultdict(list)
     for path in paths:
-        for kind, *fields in json.loads(f"[{','.join(path.read_text().split(chr(10))[:-1])}]"):
+        lines = path.read_text().split("\n")[:-1]
+        for kind, *fields in json.loads(f"[{','.join(lines)}]"):
             records[kind].append(fields)
     return records
 
