@@ -79,9 +79,10 @@ async def test_writes_are_published_before_their_response(tmp_path):
         await store.db.put("key", "small")
         assert store.peek("key") == b"small"
         await store.db.put("key", large := bytes(100_000))
-        assert store.peek("key") is None
-        await store.db.get("key")
-        await store.settle()
+        for _ in range(2):  # a large record follows when it is read again
+            assert store.peek("key") is None
+            await store.db.get("key")
+            await store.settle()
         assert store.peek("key") == large
         await store.db.delete("key")
         assert store.peek("key") == MISSING
@@ -101,7 +102,8 @@ async def test_large_transaction_leaves_no_old_record(tmp_path):
 async def test_only_reads_of_the_current_revision_publish(tmp_path):
     async with run_store(tmp_path) as store:
         revision = await store.db.put("key", "old")
-        await store.db.put("key", new := bytes(100_000))
+        await store.db.put("key", new := b"new")
+        store.server.events.feed.reload_subscribers()  # withdraws everything
         for key in ("key", "other"):
             await store.db.get(key, revision=revision)
         await store.settle()
