@@ -48,7 +48,7 @@ def plant_in_member(name):
     def publish_what_was_read(self, key):
         record = self._store.get(key)
         pair = KeyValue.FromString(record) if record else KeyValue(key=key)
-        self._server.loop.call_later(0.02, self._writer.publish, pair)
+        self._server.loop.call_later(0.1, self._writer.publish, pair)
 
     match name:
         case "the response comes first":

@@ -95,20 +95,19 @@ def fill_bulk(lease=None):
         commit(*(Put(key, "", lease=lease) for key in BULK[start : start + 110]))
 
 
-def write_once():
-    kind = rng.random()
-    if kind < 0.4:
+def write_once(kind):
+    if kind < 16:
         commit(make_put(rng.choice(PLAIN)))
-    elif kind < 0.75:
+    elif kind < 30:
         commit(*map(make_put, rng.sample(PLAIN, rng.randint(2, 4))))
-    elif kind < 0.85:
+    elif kind < 34:
         commit(*map(Delete, rng.sample(PLAIN, rng.randint(1, 2))))
-    elif kind < 0.9:  # more changes than the member publishes
+    elif kind < 36:  # more changes than the member publishes
         commit(*map(make_put, PLAIN), *(Put(f"other/{number}", "") for number in range(9)))
-    elif kind < 0.98:
+    elif kind < 39:
         with db.lease(ttl=600) as lease:
             commit(Put("leased", "", lease=lease))
-            if kind > 0.975:
+            if kind == 38:
                 fill_bulk(lease)
         revision = db.revision()
         note("learned", boottime(), revision)
@@ -118,9 +117,11 @@ def write_once():
 
 
 def write():
+    """Each kind has its turn, so that no test waits long for a rare one."""
     while True:
-        with suppress(Error):  # the member has ended during the write
-            write_once()
+        for kind in rng.sample(range(40), 40):
+            with suppress(Error):  # the member has ended during the write
+                write_once(kind)
 
 
 role, path, seed = sys.argv[1:]
