@@ -122,11 +122,12 @@ class Run:
         getattr(self, step)()
         self._wait_for_progress()
 
-    def repeat_and_check(self, step):
+    def repeat_and_check(self, steps):
         deadline = time.monotonic() + HANG_SECONDS
         while time.monotonic() < deadline:
-            self.take(step)
-            self.check()
+            for step in steps:
+                self.take(step)
+                self.check()
 
     # Steps
 
@@ -239,18 +240,18 @@ def test_reads_are_linearizable(machine, pytestconfig):
 
 @pytest.mark.long
 @pytest.mark.parametrize(
-    ("bug", "step", "message"),
+    ("bug", "steps", "message"),
     [
         ("the response comes first", "work", "old or wrong"),
         ("bulk deletes are ignored", "work", "old or wrong|not one revision"),
         ("a read publishes an old record", "work", "old or wrong|not one revision"),
         ("keys are not checked again", "work", "not one revision"),
-        ("an ended member is trusted", "kill_member", "old or wrong"),
+        ("an ended member is trusted", "kill_member kill_reader", "old or wrong"),
         ("there is no deadline", "sleep_with_frozen_member", "an expired key"),
     ],
 )
-def test_planted_bug_is_found(machine, bug, step, message):
+def test_planted_bug_is_found(machine, bug, steps, message):
     machine.env["TEST_MEMORY_BUG"] = bug
     run = Run(machine)
     with run.open_round(), pytest.raises(AssertionError, match=message):
-        run.repeat_and_check(step)
+        run.repeat_and_check(steps.split())

@@ -12,6 +12,7 @@ runpy.run_path(os.path.join(os.path.dirname(__file__), "..", "site", "sitecustom
 
 
 def plant_in_reader(name):
+    from kvorum.client.session import SharedConnectionState
     from kvorum.client.shared_records import SharedRecords
 
     read = SharedRecords.read
@@ -29,6 +30,8 @@ def plant_in_reader(name):
     match name:
         case "an ended member is trusted":
             SharedRecords._is_alive = lambda *_: True
+            # Otherwise, only the moment before a successor's first report would show it.
+            SharedConnectionState.forget_shared_records = lambda _: None
         case "keys are not checked again":
             SharedRecords.read = read_one_by_one
 
