@@ -35,6 +35,8 @@ ROUND_SECONDS = 30
 """Then the journals are checked and deleted, and the store is restored."""
 LIFETIME_SECONDS = 2.1
 """The lease of a key with ``ttl=1`` has two seconds."""
+OLD = "old or wrong|not one revision|from the future"
+"""An old absence looks like a later one."""
 
 
 class Worker(NamedTuple):
@@ -242,11 +244,11 @@ def test_reads_are_linearizable(machine, pytestconfig):
 @pytest.mark.parametrize(
     ("bug", "steps", "message"),
     [
-        ("the response comes first", "work", "old or wrong"),
-        ("bulk deletes are ignored", "work", "old or wrong|not one revision"),
-        ("a read publishes an old record", "work", "old or wrong|not one revision"),
+        ("the response comes first", "work", OLD),
+        ("bulk deletes are ignored", "work", OLD),
+        ("a read publishes an old record", "work", OLD),
         ("keys are not checked again", "work", "not one revision"),
-        ("an ended member is trusted", "kill_member kill_reader", "old or wrong"),
+        ("an ended member is trusted", "kill_member kill_reader", OLD),
         ("there is no deadline", "sleep_with_frozen_member", "an expired key"),
     ],
 )
