@@ -36,8 +36,8 @@ def test_client_imports_no_library_of_the_server() -> None:
             graph.remove_import(importer=module, imported=imported)
     for package in ("kvorum.client", "kvorum.recipes", "kvorum.integrations"):
         imported = graph.find_upstream_modules(package, as_package=True)
-        # The client needs this one only for unusual certificates.
-        assert imported.intersection(SERVER_LIBRARIES) <= {"cryptography"}, package
+        # These are only for unusual certificates, and for shared memory, which is optional.
+        assert imported.intersection(SERVER_LIBRARIES) <= {"cryptography", "google_crc32c"}, package
 
 
 def test_check_covers_every_library_of_the_server() -> None:

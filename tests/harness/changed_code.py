@@ -18,6 +18,8 @@ FEATURE_TESTS: Final = {
     "src/kvorum/cli/up/": "e2e/up/",
     "src/kvorum/client/": "e2e/client_chaos/ interop/test_client interop/test_write_retries.py",
     "src/kvorum/daemon/": "e2e/deploy/test_systemd.py e2e/platforms/",
+    "src/kvorum/client/shared_records.py": "e2e/local/",
+    "src/kvorum/common/record_memory.py": "e2e/local/",
     "src/kvorum/embed/": "e2e/join/ e2e/local/",
     "src/kvorum/http2/": "interop/heavy_clients/ interop/test_http2 selftests/fuzz/",
     "src/kvorum/integrations/": "e2e/celery/ e2e/django_cache/",

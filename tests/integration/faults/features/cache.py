@@ -171,6 +171,7 @@ METHODS = (
 
 class Cache(Feature):
     model = CacheModel()
+    exempt = {"validate_key": "sends no request"}
     role = ("django/cache/",)
     permanent_keys = ("django/cache/entries", "django/cache/entries-receipt")
     scenarios = (

@@ -267,7 +267,7 @@ class Queues(Feature):
         ),
         Bug(
             "a job that a worker has done counts as deleted",
-            "kvorum._toolkit.listing.operations",
+            "kvorum._toolkit.removal",
             "all(event.type == Event.DELETE for event in events)",
             "True",
             found_by="/delete/blocking//.*rival.*",

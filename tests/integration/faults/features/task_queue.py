@@ -327,9 +327,9 @@ class Tasks(Broker):
         ),
         Bug(
             "a purge does not count what a lost request has deleted",
-            "kvorum._toolkit.task_queue.purge",
-            " or _was_purged(db, entries[0], read_at)",
-            "",
+            "kvorum._toolkit.removal",
+            "(yield from _was_removed(view, key, read_at, prefix))",
+            "False",
             found_by="/purge///response-lost",
         ),
     )

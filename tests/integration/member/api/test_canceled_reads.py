@@ -85,6 +85,7 @@ class FakeReadQueuingMember:
             maintenance=SimpleNamespace(
                 slow_requests=SimpleNamespace(threshold=inf), no_space=None
             ),
+            events=SimpleNamespace(on_key_read=None),
             config=make_config(),
             scheduler=scheduler,
         )
