@@ -49,7 +49,9 @@ _MAX_WRITTEN_RECORDS: Final = 8
 _MAX_SMALL_BYTES: Final = 16 << 10
 """Only so many records of a batch, each up to this size, are published before the responses. More
 would slow down writes. The others follow when they are read."""
-_MAX_LARGE_KEYS: Final = 4 * RING_BYTES // _MAX_SMALL_BYTES
+_MAX_LARGE_RECORDS: Final = 4 * RING_BYTES // _MAX_SMALL_BYTES
+_REVISIONS_BYTES: Final = 32
+"""Without its key, so much of the start of a record includes its revisions."""
 _MAX_READ_BYTES: Final = 4 << 20
 """How much reads publish in one iteration of the loop."""
 _GROWTH_BYTES: Final = 256 << 10
@@ -141,8 +143,8 @@ class RecordPublisher:
         """What a reader gets. Empty until the memory exists, and after the end."""
         self._valid_until = 0.0
         self._read_keys: set[bytes] = set()
-        self._large_keys: set[int] = set()
-        """The hashes of keys with large records that were read."""
+        self._large_records: set[int] = set()
+        """A hash of each large record that was read."""
         self._cleanup = ExitStack()
 
     def start(self) -> None:
@@ -255,14 +257,15 @@ class RecordPublisher:
                     size += len(record or key)
                     if record is None:
                         self._writer.publish(KeyValue(key=key))
-                    elif len(record) <= _MAX_SMALL_BYTES or self._is_read_again(key):
+                    elif len(record) <= _MAX_SMALL_BYTES or self._is_read_again(key, record):
                         self._writer.publish(KeyValue.FromString(record))
 
-    def _is_read_again(self, key: bytes) -> bool:
+    def _is_read_again(self, key: bytes, record: bytes) -> bool:
         """Copying a large record delays the next request, and many are only read once."""
-        if hash(key) in self._large_keys:
+        identity = hash(record[: len(key) + _REVISIONS_BYTES])
+        if identity in self._large_records:
             return True
-        if len(self._large_keys) >= _MAX_LARGE_KEYS:
-            self._large_keys.clear()
-        self._large_keys.add(hash(key))
+        if len(self._large_records) >= _MAX_LARGE_RECORDS:
+            self._large_records.clear()
+        self._large_records.add(identity)
         return False
