@@ -156,7 +156,8 @@ class SharedConnectionState:
             with suppress(ImportError):  # it needs one of the server's packages
                 from kvorum.client.shared_records import SharedRecords
 
-                path = os.path.abspath(self.settings.urls[0].socket_path)
+                name = os.path.basename(self.settings.urls[0].socket_path)
+                path = os.path.join(self.settings.run_dir, name)
                 records = self._shared_records = SharedRecords(path)
                 return records
         self.may_share = False
