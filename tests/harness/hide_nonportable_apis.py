@@ -102,10 +102,11 @@ def hide_nonportable_apis() -> None:
     # Allow `_pytest`, because pytest inserts that import when it rewrites a module's assertions.
     allowed = (_ALLOWED_PACKAGES - {*_UNIX_MODULES.split()}) | {"_pytest"}
     builtins.__import__ = _make_import_guard(is_client, allowed)
+    optional = "tracing", "lease_holder", "shared_records"
     for package in ("kvorum.client", "kvorum._toolkit", "kvorum.recipes"):
         for module_info in walk_packages(import_module(package).__path__, f"{package}."):
             # Importing the first turns tracing on. Only `embed.local` imports the second.
-            if module_info.name not in ("kvorum.client.tracing", "kvorum.client.lease_holder"):
+            if module_info.name.removeprefix("kvorum.client.") not in optional:
                 import_module(module_info.name)
     loaded = {name for name in set(sys.modules) - before if name.startswith("kvorum.")}
     assert not any(_is_server_module(name) for name in loaded), loaded
