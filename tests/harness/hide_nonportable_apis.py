@@ -105,7 +105,7 @@ def hide_nonportable_apis() -> None:
     optional = "tracing", "lease_holder", "shared_records"
     for package in ("kvorum.client", "kvorum._toolkit", "kvorum.recipes"):
         for module_info in walk_packages(import_module(package).__path__, f"{package}."):
-            # Importing the first turns tracing on. Only `embed.local` imports the second.
+            # Importing the first turns tracing on. Only `embed.local` imports the others.
             if module_info.name.removeprefix("kvorum.client.") not in optional:
                 import_module(module_info.name)
     loaded = {name for name in set(sys.modules) - before if name.startswith("kvorum.")}
