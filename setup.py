@@ -62,7 +62,7 @@ EXTRAS = {
 COMPILED_MODULES = {
     "bolt": "layout trees",
     "cli/ctl": "quoted_bytes",
-    "common": "fair_queue key_ranges sorting step_timer",
+    "common": "fair_queue key_ranges record_memory sorting step_timer",
     "common/metrics": "definitions types",
     "http2/client": "connection",
     "http2/core": (
@@ -74,6 +74,7 @@ COMPILED_MODULES = {
         " http_stream inprocess_call input_scheduler memory_budget request_headers server"
         " server_context upload_admission"
     ),
+    "local_store": "record_publisher",
     "member/api/gateway": (
         "body_writer gateway incremental_decode incremental_encode jsonpb responses"
     ),
@@ -124,7 +125,8 @@ COMPILED_MODULES = {
     "pb": "canonical_reader field_count varint wire_encoding",
 }
 """The modules to compile, which are those on the hot path for requests. A module is left out if it
-defines a class that is subclassed elsewhere (``raft.storage``)."""
+defines a class that is subclassed elsewhere (``raft.storage``). Compiling the rest of the client
+would only make a request about 5% faster."""
 
 LENIENT_MYPY_FLAGS = (
     "--config-file=",

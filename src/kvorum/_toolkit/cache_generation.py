@@ -38,11 +38,11 @@ def read_without_request(db: Client, keys: Iterable[str]) -> list[tuple[bytes, i
     if (shared := read_shared(db, server_keys)) is None:
         return None
     cluster_id, _, (*records, generation, later_format) = shared
-    if later_format[3]:
+    if later_format.version:
         return None
-    if generation[0] != b"%x" % cluster_id:
+    if generation.value != b"%x" % cluster_id:
         return [(b"", 0)] * len(records)
-    return [(record[0], record[3]) for record in records]
+    return [(record.value, record.version) for record in records]
 
 
 class Generation:

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, Generic, Literal, TypeAlias
 if TYPE_CHECKING:
     from typing_extensions import TypeVar
 
-    from kvorum.client.shared_records import Record
+    from kvorum.common.record_memory import Record
     from kvorum.pb.mvccpb import KeyValue
 
     V = TypeVar("V", default=bytes)
@@ -96,11 +96,18 @@ def decode_entries(pairs: Iterable[KeyValue], prefix_length: int, model: Any) ->
 
 def decode_record(key: str, record: Record, model: Any) -> Entry[Any] | None:
     """Like `decode_entries`, for a record from shared memory."""
+    if not record.version:
+        return None
     entry: Any = _UnfrozenEntry()
-    entry.raw, entry.create_revision, entry.mod_revision, entry.version, entry.lease = record
-    entry.key, entry.model = key, model
+    entry.key = key
+    entry.raw = record.value
+    entry.create_revision = record.create_revision
+    entry.mod_revision = record.mod_revision
+    entry.version = record.version
+    entry.lease = record.lease
+    entry.model = model
     entry.__class__ = Entry
-    return entry if entry.version else None
+    return entry  # type: ignore[no-any-return]
 
 
 @dataclass(frozen=True, slots=True)

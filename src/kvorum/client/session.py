@@ -144,10 +144,14 @@ class SharedConnectionState:
     def plan_shared_read(self, keys: Sequence[bytes]) -> Plan[SharedRead | None]:
         if not self.may_share:
             return None
+        yield from self.pause_if_due()
+        return self.read_shared(keys)
+
+    def pause_if_due(self) -> Plan[None]:
+        """Call this before a read without a request."""
         if monotonic() > self.pause_at:
             yield PAUSE
             self.pause_at = monotonic() + _MAX_UNPAUSED_SECONDS
-        return self.read_shared(keys)
 
     def _open_shared_records(self) -> SharedRecords | None:
         if not self.may_share:

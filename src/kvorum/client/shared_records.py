@@ -13,36 +13,24 @@ from _socket import AF_UNIX, CMSG_SPACE, MSG_CMSG_CLOEXEC, socket  # gevent does
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
-from struct import Struct, calcsize
+from struct import calcsize
 from time import monotonic
 from typing import Any, Final, TypeAlias
 from weakref import WeakSet
 
-from google_crc32c import extend as extend_crc32c
-from google_crc32c import value as crc32c
-
 from kvorum.client.timeline import Timeline
 from kvorum.common.clocks import boottime
 from kvorum.common.record_memory import (
-    CHECKSUM,
     CLUSTER_ID,
-    FIELDS,
-    FLOOR,
     MEMORY_BYTES,
-    REORDERS_ACCESSES,
-    REVISION,
-    RING_BYTES,
-    RING_START,
     VALID_UNTIL,
+    Record,
     RecordMemory,
     get_memory_socket,
     make_greeting,
-    order_accesses,
 )
 from kvorum.net.unix_sockets import shorten_socket_path
 
-Record: TypeAlias = tuple[bytes, int, int, int, int]
-"""The fields of an `Entry` from ``raw`` to ``lease``. The version is 0 if there is no such key."""
 SharedRead: TypeAlias = tuple[int, int, list[Record]]
 """The cluster's ID, its current revision, and the record of each key at that revision."""
 
@@ -50,9 +38,6 @@ _RETRY_SECONDS: Final = 1.0
 _MAX_GREETING_BYTES: Final = 256
 _DESCRIPTORS: Final = 2
 """The memory and the pipe."""
-_HEAD: Final = Struct(CHECKSUM.format + FIELDS.format[1:])
-_HEAD_BYTES: Final = _HEAD.size
-_CHECKSUM_BYTES: Final = CHECKSUM.size
 
 _readers: Final[WeakSet[SharedRecords]] = WeakSet()
 
@@ -65,13 +50,15 @@ def _make_poll(fd: int) -> Callable[[], object]:
     return partial(poller.poll, 0)
 
 
-class _Mapping(RecordMemory):
+class _Mapping:
     """It is never closed, only dropped, because another thread may be reading."""
 
     def __init__(self, memory_fd: int, pipe: int) -> None:
         self.pipe = -1
-        super().__init__(mmap.mmap(memory_fd, MEMORY_BYTES, prot=mmap.PROT_READ))
-        self.memory.madvise(mmap.MADV_DONTDUMP)
+        memory = mmap.mmap(memory_fd, MEMORY_BYTES, prot=mmap.PROT_READ)
+        memory.madvise(mmap.MADV_DONTDUMP)
+        self.memory = RecordMemory(memory)
+        self.cluster_id = self.memory.words[CLUSTER_ID]
         self.pipe = os.dup(pipe)
         self.has_ended = _make_poll(self.pipe)
         self.recorded_revision = 0
@@ -106,50 +93,22 @@ class SharedRecords:
         mapping = self._mapping or self._open()
         if mapping is None:
             return None
-        memory, positions, words = mapping.memory, mapping.positions, mapping.words
-        records, slots = [], []
-        for key in keys:
-            slot = mapping.find_slot(crc32c(key))
-            if slot < 0 or (position := positions[slot]) < words[FLOOR]:
-                break
-            start = RING_START + position % RING_BYTES
-            checksum, written_at, key_size, size, created, modified, version, lease = (
-                _HEAD.unpack_from(memory, start)
-            )
-            if written_at != position or key_size != len(key):
-                break
-            middle = start + _HEAD_BYTES + key_size
-            head, value = memory[start + _CHECKSUM_BYTES : middle], memory[middle : middle + size]
-            if extend_crc32c(crc32c(head), value) != checksum or not head.endswith(key):
-                break
-            records.append((value, created, modified, version, lease))
-            slots.append((slot, position))
-        else:
-            if revision := self._confirm(mapping, slots, timeline):
-                return words[CLUSTER_ID], revision, records
-        if boottime() >= mapping.times[VALID_UNTIL]:
-            self._is_alive(mapping)  # so that a successor's memory is found
-        return None
-
-    def _confirm(self, mapping: _Mapping, slots: list[tuple[int, int]], timeline: Timeline) -> int:
-        """Return a revision at which all of these records were published, or 0. Positions are never
-        used twice, so a record that is still there has been there since it was read."""
+        memory = mapping.memory
+        if (records := memory.find(keys)) is None:
+            if boottime() >= memory.times[VALID_UNTIL]:
+                self._is_alive(mapping)  # so that a successor's memory is found
+            return None
         # The system call also keeps the loads before it and after it in order.
-        if not self._is_alive(mapping) or boottime() >= mapping.times[VALID_UNTIL]:
-            return 0
-        revision = mapping.words[REVISION]
-        if REORDERS_ACCESSES:
-            order_accesses()
-        floor, positions = mapping.words[FLOOR], mapping.positions
-        for slot, position in slots:
-            if positions[slot] != position or position < floor:
-                return 0
+        if not self._is_alive(mapping) or boottime() >= memory.times[VALID_UNTIL]:
+            return None
+        if not (revision := memory.confirm(records)):
+            return None
         if revision != mapping.recorded_revision:
             if revision < timeline.revision:
-                return 0  # only a request can tell whether the store was restored
+                return None  # only a request can tell whether the store was restored
             timeline.record(revision)
             mapping.recorded_revision = revision
-        return revision
+        return mapping.cluster_id, revision, records
 
     def _is_alive(self, mapping: _Mapping) -> bool:
         try:

@@ -14,13 +14,20 @@ from __future__ import annotations
 import os
 import struct
 from _thread import allocate_lock
+from collections.abc import Iterable
 from contextlib import suppress
 from mmap import mmap
 from typing import Final
 
+from google_crc32c import extend as extend_crc32c
+from google_crc32c import value as crc32c
+
 _VERSION: Final = 1
 """Of this layout. Processes with another one send requests."""
-FLOOR, REVISION, CLUSTER_ID, VALID_UNTIL = range(4)
+FLOOR: Final = 0
+REVISION: Final = 1
+CLUSTER_ID: Final = 2
+VALID_UNTIL: Final = 3
 """The words. The last is in seconds of `boottime`."""
 SLOT_MASK: Final = (1 << 18) - 1
 SLOTS_PER_KEY: Final = 8
@@ -37,11 +44,22 @@ does not exist, the version is 0."""
 REORDERS_ACCESSES: Final = os.uname().machine != "x86_64"
 """Whether the processor may swap two loads, or two stores."""
 
+_HEAD: Final = struct.Struct(CHECKSUM.format + FIELDS.format[1:])
+_HEAD_BYTES: Final[int] = _HEAD.size
+_CHECKSUM_BYTES: Final[int] = CHECKSUM.size
 _SLOTS: Final = SLOT_MASK + 1 + SLOTS_PER_KEY
 _POSITIONS_START: Final = 64
 _HASHES_START: Final = _POSITIONS_START + 8 * _SLOTS
 RING_START: Final = _HASHES_START + 4 * _SLOTS
 MEMORY_BYTES: Final = RING_START + RING_BYTES + MAX_RECORD_BYTES
+
+
+class Record:
+    """A copy of a key's record, and where it was. The version is 0 if there is no such key."""
+
+    def __init__(self, slot: int, position: int, value: bytes, numbers: tuple[int, ...]) -> None:
+        self.slot, self.position, self.value = slot, position, value
+        self.create_revision, self.mod_revision, self.version, self.lease = numbers
 
 
 class RecordMemory:
@@ -64,6 +82,42 @@ class RecordMemory:
             if hashes[slot] == key_hash:
                 return slot
         return -1
+
+    def find(self, keys: Iterable[bytes]) -> list[Record] | None:
+        """Return None unless each key has an intact record. They can be of different revisions."""
+        records = []
+        for key in keys:
+            if (record := self._find_record(key)) is None:
+                return None
+            records.append(record)
+        return records
+
+    def _find_record(self, key: bytes) -> Record | None:
+        slot, memory = self.find_slot(crc32c(key)), self.memory
+        if slot < 0 or (position := self.positions[slot]) < self.words[FLOOR]:
+            return None
+        start = RING_START + position % RING_BYTES
+        fields = _HEAD.unpack_from(memory, start)
+        checksum, written_at, key_size, size = fields[:4]
+        if written_at != position or key_size != len(key):
+            return None
+        middle = start + _HEAD_BYTES + len(key)
+        head, value = memory[start + _CHECKSUM_BYTES : middle], memory[middle : middle + size]
+        if extend_crc32c(crc32c(head), value) != checksum or not head.endswith(key):
+            return None
+        return Record(slot, position, value, fields[4:])
+
+    def confirm(self, records: list[Record]) -> int:
+        """Return a revision at which all of these records were published, or 0. Positions are never
+        used twice, so a record that is still there has been there since it was found."""
+        revision = self.words[REVISION]
+        if REORDERS_ACCESSES:
+            order_accesses()
+        floor = self.words[FLOOR]
+        for record in records:
+            if self.positions[record.slot] != record.position or record.position < floor:
+                return 0
+        return revision
 
 
 def order_accesses() -> None:

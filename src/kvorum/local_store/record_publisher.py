@@ -39,17 +39,24 @@ from kvorum.common.record_memory import (
     order_accesses,
 )
 from kvorum.member.backend import BackendError
+from kvorum.member.mvcc.kv_codec import (
+    decode_key,
+    decode_lease_id,
+    decode_revisions_and_version,
+    decode_value,
+    encode_tombstone,
+)
 from kvorum.member.server.consensus.applied_feed import AppliedBatch
 from kvorum.member.server.repair.health import HealthState
 from kvorum.member.server.server import Server
 from kvorum.net.unix_sockets import shorten_socket_path
-from kvorum.pb.mvccpb import KeyValue
 
 _MAX_WRITTEN_RECORDS: Final = 8
 _MAX_SMALL_BYTES: Final = 16 << 10
 """Only so many records of a batch, each up to this size, are published before the responses. More
 would slow down writes. The others follow when they are read."""
 _MAX_LARGE_RECORDS: Final = 4 * RING_BYTES // _MAX_SMALL_BYTES
+"""How many first reads are remembered: several times as many as the ring could keep."""
 _REVISIONS_BYTES: Final = 32
 """Without its key, so much of the start of a record includes its revisions."""
 _MAX_READ_BYTES: Final = 4 << 20
@@ -102,11 +109,13 @@ class RecordWriter(RecordMemory):
         self.words[REVISION] = revision
         order_accesses()
 
-    def publish(self, pair: KeyValue) -> None:
-        """Do nothing if the record is too large, or there is no memory for it."""
-        key, value, position = pair.key, pair.value, self._next_position
-        numbers = pair.create_revision, pair.mod_revision, pair.version, pair.lease
-        head = FIELDS.pack(position, len(key), len(value), *numbers) + key
+    def publish(self, record: bytes) -> None:
+        """Take a record of the database, or a tombstone for a key that does not exist. Do nothing
+        if it is too large, or there is no memory for it."""
+        key, value, position = decode_key(record), decode_value(record), self._next_position
+        created, modified, version = decode_revisions_and_version(record)
+        lease = decode_lease_id(record)
+        head = FIELDS.pack(position, len(key), len(value), created, modified, version, lease) + key
         head = CHECKSUM.pack(extend_crc32c(crc32c(head), value)) + head
         size, start = len(head) + len(value), RING_START + position % RING_BYTES
         if size > MAX_RECORD_BYTES:
@@ -198,7 +207,7 @@ class RecordPublisher:
         try:
             self._create_memory()
         except OSError as error:
-            if error.errno not in (*SHORTAGE_ERRNOS, errno.ENOSPC):
+            if error.errno not in SHORTAGE_ERRNOS and error.errno != errno.ENOSPC:
                 raise
             self._cleanup.close()
         return bool(self._descriptors)
@@ -232,7 +241,7 @@ class RecordPublisher:
                 newest = {key: record for _, key, record, _ in changes[-_MAX_WRITTEN_RECORDS:]}
                 for record in newest.values():
                     if len(record) <= _MAX_SMALL_BYTES:
-                        writer.publish(KeyValue.FromString(record))
+                        writer.publish(record)
 
     def reload_state(self) -> None:
         self._writer.withdraw_all()
@@ -250,15 +259,16 @@ class RecordPublisher:
         keys, self._read_keys, size = self._read_keys, set(), 0
         if self._server.health.state is not HealthState.HEALTHY or not self._descriptors:
             return
-        with suppress(BackendError):  # the read itself has reported it
-            for key in keys:
-                if size < _MAX_READ_BYTES and not self._writer.is_published(key):
-                    record = self._store.get(key)
-                    size += len(record or key)
-                    if record is None:
-                        self._writer.publish(KeyValue(key=key))
-                    elif len(record) <= _MAX_SMALL_BYTES or self._is_read_again(key, record):
-                        self._writer.publish(KeyValue.FromString(record))
+        for key in keys:
+            if size >= _MAX_READ_BYTES or self._writer.is_published(key):
+                continue
+            try:
+                record = self._store.get(key) or encode_tombstone(key)
+            except BackendError:  # the read itself has reported it
+                return
+            size += len(record)
+            if len(record) <= _MAX_SMALL_BYTES or self._is_read_again(key, record):
+                self._writer.publish(record)
 
     def _is_read_again(self, key: bytes, record: bytes) -> bool:
         """Copying a large record delays the next request, and many are only read once."""

@@ -254,6 +254,7 @@ def test_reads_are_linearizable(machine, pytestconfig):
 )
 def test_planted_bug_is_found(machine, bug, steps, message):
     machine.env["TEST_MEMORY_BUG"] = bug
+    machine.env["KVORUM_NO_EXTENSIONS"] = "1"  # compiled methods cannot be replaced
     run = Run(machine)
     with run.open_round(), pytest.raises(AssertionError, match=message):
         run.repeat_and_check(steps.split())

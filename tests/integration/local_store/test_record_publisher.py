@@ -36,8 +36,8 @@ class Store:
     def peek(self, key):
         """Return the published value, `MISSING`, or None."""
         if result := self._reader.read([key.encode()], Timeline()):
-            value, _, _, version, _ = result[2][0]
-            return value if version else MISSING
+            _, _, (record,) = result
+            return record.value if record.version else MISSING
         return None
 
     async def settle(self):

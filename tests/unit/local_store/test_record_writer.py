@@ -15,8 +15,8 @@ from kvorum.client.shared_records import SharedRecords
 from kvorum.client.timeline import Timeline
 from kvorum.common import record_memory as layout
 from kvorum.local_store.record_publisher import RecordWriter
+from kvorum.member.mvcc.kv_codec import encode_key_value, encode_tombstone
 from kvorum.net.unix_sockets import shorten_socket_path
-from kvorum.pb.mvccpb import KeyValue
 from tests.harness.random_seeds import make_rng
 
 pytestmark = [
@@ -48,12 +48,12 @@ class Memory:
         os.close(pipe)
 
     def put(self, key, value):
-        self.writer.publish(KeyValue(key=key, value=value, version=1))
+        self.writer.publish(encode_key_value(key, 1, 1, 1, value, 0))
 
     def get(self, key):
         """Return the value, or None if it needs a request."""
         result = self.reader.read([key], self.timeline)
-        return result and result[2][0][0]
+        return result and result[2][0].value
 
     def close(self):
         self.member_end.close()
@@ -76,13 +76,27 @@ def make_key(key_hash, start=b"key"):
     return key
 
 
-def test_record_keeps_all_fields(memory):
-    fields = {"create_revision": 2, "mod_revision": 4, "version": 3, "lease": -(2**63)}
-    memory.writer.publish(KeyValue(key=b"key", value=b"value", **fields))
-    memory.writer.publish(KeyValue(key=b"missing"))
-    _, revision, records = memory.reader.read([b"key", b"missing"], memory.timeline)
+@pytest.mark.parametrize("key", [b"key", b"long" * 100])
+@pytest.mark.parametrize(
+    "fields",
+    [
+        {"create_revision": 2, "mod_revision": 4, "version": 3, "value": b"", "lease": 0},
+        {
+            "create_revision": 2**40,
+            "mod_revision": 2**63 - 1,
+            "version": 300,
+            "value": b"0" * 200,
+            "lease": -(2**63),
+        },
+    ],
+)
+def test_record_keeps_all_fields(memory, key, fields):
+    memory.writer.publish(encode_key_value(key, *fields.values()))
+    memory.writer.publish(encode_tombstone(key + b"?"))
+    _, revision, (found, missing) = memory.reader.read([key, key + b"?"], memory.timeline)
     assert revision == memory.timeline.revision == 5
-    assert list(map(tuple, records)) == [(b"value", *fields.values()), (b"", 0, 0, 0, 0)]
+    assert {name: getattr(found, name) for name in fields} == fields
+    assert not any(getattr(missing, name) for name in fields)
 
 
 def test_withdrawn_records_are_not_served(memory):
@@ -182,20 +196,19 @@ def test_slot_that_is_ahead_of_its_record_is_not_served(memory):
 
 
 def test_transaction_between_two_keys_is_not_seen_in_part(memory):
-    class InterruptedKeys(list):
-        def __iter__(self):
-            yield self[0]
-            for key in self[:]:
-                memory.writer.withdraw(key)
-            memory.writer.set_revision(6)
-            for key in self[:]:
-                memory.put(key, b"new")
-            yield self[1]
+    def interrupt(keys):
+        yield keys[0]
+        for key in keys:
+            memory.writer.withdraw(key)
+        memory.writer.set_revision(6)
+        for key in keys:
+            memory.put(key, b"new")
+        yield keys[1]
 
     memory.put(b"a", b"old")
     memory.put(b"b", b"old")
-    result = memory.reader.read(InterruptedKeys([b"a", b"b"]), memory.timeline)
-    assert result is None or [record[0] for record in result[2]] == [b"new", b"new"]
+    result = memory.reader.read(interrupt([b"a", b"b"]), memory.timeline)
+    assert result is None or [record.value for record in result[2]] == [b"new", b"new"]
 
 
 def test_new_deadline_does_not_cover_a_record_from_before_it(memory, monkeypatch):

@@ -271,8 +271,9 @@ class AsyncClient(Form, Generic[V]):
         longer has that revision."""
         if revision is None and self._transport.can_read_at_once():
             entry: Any = kv.get_at_once(self._view, key, default)
-            if entry is not MISSING:
-                return entry  # type: ignore[no-any-return]
+            if entry is MISSING:
+                return await self._transport.run(kv.fetch(self._view, key, default, None))
+            return entry  # type: ignore[no-any-return]
         return await self._transport.run(kv.get(self._view, key, default, revision))
 
     async def put(

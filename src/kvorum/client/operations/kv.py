@@ -34,7 +34,7 @@ if TYPE_CHECKING:
     from google.protobuf.message import Message
 
     from kvorum.client.lease import Lease
-    from kvorum.client.shared_records import Record
+    from kvorum.common.record_memory import Record
 
 M = TypeVar("M")
 
@@ -188,24 +188,40 @@ class SessionWithOptions:
 # --- one key ------------------------------------------------------------------------------------
 
 
-def get_at_once(view: SessionWithOptions, key: StrOrBytes, default: object) -> Any:
-    """Do the same as `get` in half the time if the key is in shared memory. Else return MISSING."""
-    raw_key = view.namespace.to_server_key(key)
-    if (shared := view.session.read_shared((raw_key,))) is None:
-        return MISSING
-    default_entry = None if default is None else view.make_unstored_entry(key, default)
-    return view.to_shared_entry(raw_key, shared[2][0]) or default_entry
-
-
 def get(
     view: SessionWithOptions, key: StrOrBytes, default: object, revision: int | None
 ) -> Plan[Entry[Any] | None]:
+    if revision is None and view.session.may_share:
+        return _get_shared_or_fetch(view, key, default)
+    return fetch(view, key, default, revision)
+
+
+def _get_shared_or_fetch(
+    view: SessionWithOptions, key: StrOrBytes, default: object
+) -> Plan[Entry[Any] | None]:
+    yield from view.session.pause_if_due()
+    entry = get_at_once(view, key, default)
+    return (yield from fetch(view, key, default, None)) if entry is MISSING else entry
+
+
+def get_at_once(view: SessionWithOptions, key: StrOrBytes, default: object) -> Any:
+    """Return the result of `get` if the key is in shared memory, or else MISSING. A plan would take
+    twice as long."""
     raw_key = view.namespace.to_server_key(key)
+    if (shared := view.session.read_shared((raw_key,))) is None:
+        return MISSING
+    _, _, (record,) = shared
+    default_entry = None if default is None else view.make_unstored_entry(key, default)
+    return view.to_shared_entry(raw_key, record) or default_entry
+
+
+def fetch(
+    view: SessionWithOptions, key: StrOrBytes, default: object, revision: int | None
+) -> Plan[Entry[Any] | None]:
+    """Like `get`, always with a request."""
+    request = pb.RangeRequest(key=view.namespace.to_server_key(key))
     # Created even if it is not needed, so that an invalid default always raises an error.
     default_entry = None if default is None else view.make_unstored_entry(key, default)
-    if revision is None and (shared := (yield from view.session.plan_shared_read((raw_key,)))):
-        return view.to_shared_entry(raw_key, shared[2][0]) or default_entry
-    request = pb.RangeRequest(key=raw_key)
     if revision is not None:
         request.revision = check_int("revision", revision)
     if request.revision or view.serializable:

@@ -103,6 +103,16 @@ def decode_create_rev_and_version(record: bytes) -> tuple[int, int]:
     return create, version
 
 
+def decode_revisions_and_version(record: bytes) -> tuple[int, int, int]:
+    """Return the create revision, the mod revision and the version, which a tombstone has as 0."""
+    length, offset = read_varint(record, 1)
+    if offset + length == len(record):
+        return 0, 0, 0
+    create, offset = read_varint(record, offset + length + 1)
+    mod, offset = read_varint(record, offset + 1)
+    return create, mod, read_varint(record, offset + 1)[0]
+
+
 def strip_value(record: bytes) -> bytes:
     """Return the record without its value, as in a keys-only range.
 

@@ -39,7 +39,7 @@ def plant_in_reader(name):
 def plant_in_member(name):
     from kvorum.local_store import lease_monitor
     from kvorum.local_store.record_publisher import RecordPublisher
-    from kvorum.pb.mvccpb import KeyValue
+    from kvorum.member.mvcc.kv_codec import encode_tombstone
 
     on_applied, vouch_until = RecordPublisher.on_applied, RecordPublisher.vouch_until
 
@@ -49,9 +49,8 @@ def plant_in_member(name):
         batch.bulk_deletes = bulk_deletes
 
     def publish_what_was_read(self, key):
-        record = self._store.get(key)
-        pair = KeyValue.FromString(record) if record else KeyValue(key=key)
-        self._server.loop.call_later(0.1, self._writer.publish, pair)
+        record = self._store.get(key) or encode_tombstone(key)
+        self._server.loop.call_later(0.1, self._writer.publish, record)
 
     match name:
         case "the response comes first":
