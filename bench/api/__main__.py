@@ -17,15 +17,17 @@ from statistics import geometric_mean, median
 from time import perf_counter
 from typing import Any, Final, NamedTuple
 
-from bench.api.features import FURTHER, HEADLINE, Feature
+from bench.api.features import GROUPS, Feature
 from bench.local_store import REDIS, run_server
 from bench.process_usage import read_cpu_usage, wait_until_idle
-from bench.report import collect_machine_info, write_json
-from kvorum.compiled_modules import is_compiled
+from bench.run_series import append_run, collect_context
 from tests.harness.etcd37_build import ensure_etcd37
 from tests.harness.member_process import MemberFactory
 
 ROOT: Final = Path(__file__).resolve().parents[2]
+_GROUPS_WITH_MEAN: Final = ("headline", "paced")
+_PACED_ROUND_FACTOR: Final = 2
+"""A paced round is this much longer, because it mostly waits."""
 
 
 class Cost(NamedTuple):
@@ -43,19 +45,19 @@ class Store:
         self._servers = [server] if server else []
         self._apps: list[Any] = []
 
-    def measure(self, feature: Feature, seconds: float, pause: float) -> Cost:
+    def measure(self, feature: Feature, seconds: float) -> Cost:
         while len(self._apps) < feature.processes:
             pipes: Any = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
             app = subprocess.Popen(self._command, cwd=ROOT, bufsize=1, **pipes)
             self._apps.append(self._stack.enter_context(app))
         apps = self._apps[: feature.processes]
         pids = [*self._servers, *(app.pid for app in self._apps)]
-        _ask(apps, json.dumps([feature, pause]))
+        _ask(apps, json.dumps(feature))
         wait_until_idle(pids)
         cpu_before, started_at = _sum_cpu_seconds(pids), perf_counter()
         counts, medians = zip(*map(json.loads, _ask(apps, str(seconds))), strict=True)
         calls = sum(counts)
-        wall = median(medians) if pause else (perf_counter() - started_at) / calls
+        wall = median(medians) if feature.pause else (perf_counter() - started_at) / calls
         wait_until_idle(pids)
         return Cost(wall * 1e6, (_sum_cpu_seconds(pids) - cpu_before) / calls * 1e6)
 
@@ -92,41 +94,61 @@ def _open_store(kind: str, python: str, directory: Path) -> Iterator[Store]:
 
 def _compare(stores: list[Store], feature: Feature, options: argparse.Namespace) -> list[Cost]:
     """Return the medians of each store."""
+    seconds = options.seconds * (_PACED_ROUND_FACTOR if feature.pause else 1)
+    feature = feature.scale(options.scale)._replace(pause=options.pause or feature.pause)
     costs: dict[Store, list[Cost]] = {store: [] for store in stores}
     for number in range(options.rounds):
         for store in stores[:: -1 if number % 2 else 1]:
-            costs[store].append(store.measure(feature, options.seconds, options.pause))
+            costs[store].append(store.measure(feature, seconds))
     return [Cost(*map(median, zip(*costs[store], strict=True))) for store in stores]
 
 
-def _build_report(options: argparse.Namespace, results: dict[str, list[Cost]]) -> dict[str, Any]:
+def _measure_group(
+    stores: list[Store], group: str, options: argparse.Namespace
+) -> list[dict[str, Any]]:
+    """Print each row as soon as it is known."""
+    rows: list[dict[str, Any]] = []
+    for feature in GROUPS[group]:
+        if not any(fnmatch(feature.name, pattern) for pattern in options.only):
+            continue
+        own, peer = _compare(stores, feature, options)
+        ratios = f"{own.wall / peer.wall:8.2f}{own.cpu / peer.cpu:11.2f}"
+        print(f"{feature.name:28}{own.wall:10.0f}{peer.wall:10.0f}{ratios}", flush=True)
+        rows.append({"name": feature.name, "group": group} | _describe_costs(own, peer))
+    if rows and group in _GROUPS_WITH_MEAN:
+        mean = geometric_mean(row["ratio"] for row in rows)
+        print(f"geometric mean of {len(rows)} {group} features: {mean:.2f}\n")
+    return rows
+
+
+def _describe_costs(own: Cost, peer: Cost) -> dict[str, float]:
+    return {
+        "kvorum_us": own.wall,
+        "peer_us": peer.wall,
+        "ratio": own.wall / peer.wall,
+        "kvorum_cpu_us": own.cpu,
+        "peer_cpu_us": peer.cpu,
+    }
+
+
+def _collect_context(options: argparse.Namespace) -> dict[str, Any]:
     names = "rounds", "seconds", "pause", "scale", "etcd"
     settings = {name: getattr(options, name) for name in names}
-    context = {"settings": settings, "versions": {}, "compiled": is_compiled()}
-    features = [
-        {
-            "name": name,
-            "is_headline": any(name == feature.name for feature in HEADLINE),
-            "kvorum_us": own._asdict(),
-            "peer_us": peer._asdict(),
-        }
-        for name, (own, peer) in results.items()
-    ]
-    return {"context": collect_machine_info(ROOT / "build") | context, "features": features}
+    return collect_context(ROOT / "build", settings | {"baseline": bool(options.baseline)})
 
 
 def _parse_options() -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="python -m bench.api", description=__doc__)
     add = parser.add_argument
     add("--only", nargs="+", default=["*"], metavar="PATTERN", help="features, such as 'async *'")
-    add("--headline", action="store_true", help="only the features of the geometric mean")
+    add("--groups", nargs="+", choices=GROUPS, default=list(GROUPS), help="which features (all)")
     add("--rounds", type=int, default=5)
-    add("--seconds", type=float, default=0.5, help="for each round (0.5)")
+    add("--seconds", type=float, default=0.25, help="for each round (0.25), twice if paced")
     add("--pause", type=float, default=0.0, help="seconds before each call, which are not counted")
     add("--scale", type=float, default=1.0, help="factor for the sizes of values and ranges")
     add("--baseline", metavar="PYTHON", help="compare with the Kvorum of this Python, not Redis")
     add("--etcd", action="store_true", help="use Kvorum's client with etcd, not embed.local")
-    add("--json", type=Path, metavar="FILE")
+    add("--append", type=Path, metavar="FILE", help="add this run to a result file")
     return parser.parse_args()
 
 
@@ -138,26 +160,17 @@ def main() -> None:
     sides = [(kind, sys.executable), (kind, options.baseline)]
     if not options.baseline:
         sides[1] = "redis", sys.executable
-    results: dict[str, list[Cost]] = {}
     print(f"{'us per call':28}{'Kvorum':>10}{'peer':>10}{'ratio':>8}{'CPU ratio':>11}")
     (ROOT / "build").mkdir(exist_ok=True)
+    context = _collect_context(options)
     with tempfile.TemporaryDirectory(dir=ROOT / "build") as root, ExitStack() as stack:
         stores = [
             stack.enter_context(_open_store(*side, Path(root, str(number))))
             for number, side in enumerate(sides)
         ]
-        for feature in HEADLINE if options.headline else HEADLINE + FURTHER:
-            if any(fnmatch(feature.name, pattern) for pattern in options.only):
-                scaled = feature.scale(options.scale)
-                own, peer = _compare(stores, scaled, options)
-                results[feature.name] = [own, peer]
-                ratios = f"{own.wall / peer.wall:8.2f}{own.cpu / peer.cpu:11.2f}"
-                print(f"{feature.name:28}{own.wall:10.0f}{peer.wall:10.0f}{ratios}", flush=True)
-    if headline := [results[one.name] for one in HEADLINE if one.name in results]:
-        mean = geometric_mean(own.wall / peer.wall for own, peer in headline)
-        print(f"geometric mean of {len(headline)} headline features: {mean:.2f}")
-    if options.json:
-        write_json(options.json, _build_report(options, results))
+        rows = [row for group in options.groups for row in _measure_group(stores, group, options)]
+    if options.append:
+        append_run(options.append, context, rows)
 
 
 if __name__ == "__main__":

@@ -14,6 +14,8 @@ class Feature(NamedTuple):
     tasks: int = 0
     """If this is above 0, the call is that of the async client."""
     processes: int = 1
+    pause: float = 0.0
+    """The seconds before each call, which are not counted."""
 
     def scale(self, factor: float) -> Feature:
         """Return the feature with more or less data."""
@@ -42,7 +44,16 @@ HEADLINE: Final = (
     Feature("async get, 50 tasks", "get", tasks=50),
     Feature("async put, 50 tasks", "put", tasks=50),
 )
-"""The features of the geometric mean."""
+"""The features of the geometric mean. Each needs a request."""
+
+_PAUSE_SECONDS: Final = 0.15
+"""After this long, shortcuts for tight loops no longer apply."""
+
+PACED: Final = tuple(
+    Feature(f"paced {call}", call, pause=_PAUSE_SECONDS)
+    for call in ("get", "put", "transact", "lock", "counter", "queue")
+)
+"""These have their own mean."""
 
 _RECIPES: Final = ("lock", "counter", "rate_limiter", "queue")
 
@@ -66,3 +77,5 @@ FURTHER: Final = (
         for call in ("get", "put", *_RECIPES)
     ),
 )
+
+GROUPS: Final = {"headline": HEADLINE, "paced": PACED, "further": FURTHER}

@@ -1,8 +1,8 @@
 """An application that uses one store: ``python -m bench.api.worker KIND LOCATION``.
 
-It reads a feature and the pause before each call from a line of its input, and says when it is
-prepared. The next line has the seconds for which to repeat the call. The response is the number of
-calls, and after a pause, the median of their seconds.
+It reads a feature from a line of its input, and says when it is prepared. The next line has the
+seconds for which to repeat the call. The response is the number of calls, and for a paced feature,
+the median of their seconds.
 """
 
 from __future__ import annotations
@@ -12,15 +12,19 @@ import json
 import sys
 from collections.abc import Awaitable, Callable
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import AsyncExitStack, ExitStack
+from contextlib import AsyncExitStack, ExitStack, suppress
 from functools import partial
+from pathlib import Path
 from statistics import median
 from time import monotonic, perf_counter, sleep
-from typing import Any
+from typing import Any, Final
 
 from bench.api import kvorum_calls, redis_calls
 from bench.api.features import Feature
 from bench.api.workload import Call, Workload
+
+_SHARED_CALLS: Final = ("get", "typed_get")
+"""The client of ``embed.local`` would serve these from shared memory."""
 
 
 def _repeat(call: Call, ends_at: float) -> int:
@@ -85,21 +89,43 @@ def _connect(kind: str, location: str) -> tuple[Any, Any]:
     return Client(location), AsyncClient(location)
 
 
+def link_socket(data_dir: Path) -> str:
+    """Return an endpoint at which a client takes the member of ``embed.local`` for any server.
+
+    A client that finds the socket inside the store's directory reads from shared memory.
+    """
+    link = data_dir.with_name("member.sock")
+    with suppress(FileExistsError):  # another application has made it
+        link.symlink_to(data_dir / "run" / "kvorum.sock")
+    return f"unix://{link}"
+
+
+def _open_clients(
+    kind: str, location: str, runner: asyncio.Runner, stack: ExitStack
+) -> tuple[Any, Any]:
+    """Return a blocking client and an async one."""
+    db, async_context = _connect(kind, location)
+    stack.enter_context(db)
+    async_stack = AsyncExitStack()
+    stack.callback(lambda: runner.run(async_stack.aclose()))
+    return db, runner.run(async_stack.enter_async_context(async_context))
+
+
 def main(kind: str, location: str) -> None:
     module = redis_calls if kind == "redis" else kvorum_calls
-    db, async_context = _connect(kind, location)
-    with db, asyncio.Runner() as runner, ThreadPoolExecutor(8) as pool:
-        async_stack = AsyncExitStack()
-        async_db = runner.run(async_stack.enter_async_context(async_context))
+    with asyncio.Runner() as runner, ExitStack() as connections, ThreadPoolExecutor(8) as pool:
+        clients = readers = _open_clients(kind, location, runner, connections)
+        if kind == "local":
+            readers = _open_clients("server", link_socket(Path(location)), runner, connections)
         for line in sys.stdin:
-            fields, pause = json.loads(line)
-            feature, durations = Feature(*fields), list[float]()
+            feature, durations = Feature(*json.loads(line)), list[float]()
+            db, async_db = readers if feature.call in _SHARED_CALLS else clients
             workload = Workload.of(feature)
             with ExitStack() as stack:
                 call = getattr(module.Calls(db, workload, stack), feature.call)()
                 if feature.tasks:
                     call = getattr(module.AsyncCalls(async_db, workload), feature.call)
-                call = _add_pause(call, pause, durations, is_async=bool(feature.tasks))
+                call = _add_pause(call, feature.pause, durations, is_async=bool(feature.tasks))
                 run = partial(_run_threads, call, feature.threads, pool)
                 if feature.tasks:
                     run = partial(_run_tasks, call, feature.tasks, runner)
@@ -109,7 +135,6 @@ def main(kind: str, location: str) -> None:
                 seconds = float(sys.stdin.readline())
                 calls = run(monotonic() + seconds)
                 print(json.dumps([calls, median(durations or [0.0])]), flush=True)
-        runner.run(async_stack.aclose())
 
 
 if __name__ == "__main__":

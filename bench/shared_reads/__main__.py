@@ -21,6 +21,7 @@ from typing import Any, Final, NamedTuple
 from bench import shared_reads
 from bench.local_store import LOCAL, REDIS, run_server
 from bench.process_usage import get_process_cpu_seconds, list_descendants, wait_until_idle
+from bench.run_series import append_run, collect_context
 from bench.shared_reads.rows import DISKCACHE, IDLE, KEYS, MIXED, ROWS, Row
 
 _ROOT: Final = Path(__file__).parents[2]
@@ -142,12 +143,20 @@ def _format_result(result: Result) -> str:
     )
 
 
-def _save(results: Sequence[Result], options: argparse.Namespace) -> None:
-    rows = [
-        one.row._asdict() | {"ratio": median(one.ratios), "own_us": one.own, "other_us": one.other}
-        for one in results
-    ]
-    Path(options.json).write_text(json.dumps({"options": vars(options), "rows": rows}, indent=1))
+def _describe_result(result: Result) -> dict[str, Any]:
+    return {
+        "name": result.row.name,
+        "group": result.row.group,
+        "kvorum_us": median(result.own),
+        "peer_us": median(result.other),
+        "ratio": median(result.ratios),
+    }
+
+
+def _collect_context(options: argparse.Namespace) -> dict[str, Any]:
+    settings = {name: getattr(options, name) for name in ("pairs", "seconds", "keys")}
+    settings["baseline"] = bool(options.baseline)
+    return collect_context(Path(options.data_root or tempfile.gettempdir()), settings)
 
 
 def _select_rows(options: argparse.Namespace) -> list[Row]:
@@ -156,6 +165,7 @@ def _select_rows(options: argparse.Namespace) -> list[Row]:
         row._replace(keys=options.keys) if row.keys == KEYS else row
         for row in ROWS
         if any(fnmatchcase(row.name, pattern) for pattern in options.only or ["*"])
+        and (row.is_published or not options.published)
         and (has_diskcache or row.api != DISKCACHE)
     ]
 
@@ -175,13 +185,14 @@ def main() -> None:
     )
     add = parser.add_argument
     add("--only", action="append", metavar="PATTERN", help="select rows, as in 'cache.get*'")
+    add("--published", action="store_true", help="only the rows of the Performance page")
     add("--baseline", type=_find_program, metavar="PYTHON", help="compare with its Kvorum")
     add("--pairs", type=int, default=15, help="slices for each row and side (15)")
     add("--seconds", type=float, default=0.05, help="the length of a slice (0.05)")
     add("--idle-seconds", type=float, default=5.0, help="how long the servers idle (5)")
     add("--keys", type=int, default=KEYS, help=f"for uniform reads and the mixes ({KEYS})")
     add("--data-root", metavar="DIR", help="where the stores go (the temporary directory)")
-    add("--json", metavar="FILE", help="save the times of all slices")
+    add("--append", type=Path, metavar="FILE", help="add this run to a result file")
     options = parser.parse_args()
     if min(options.pairs, options.seconds, options.idle_seconds, options.keys) <= 0:
         parser.error("counts and times must be positive")
@@ -189,9 +200,10 @@ def main() -> None:
         parser.error(f"no row is selected among: {'; '.join(row.name for row in ROWS)}")
     if not options.baseline and not shutil.which("redis-server"):
         parser.error("this needs redis-server, or --baseline")
+    context = _collect_context(options)
     results = compare(rows, options)
-    if options.json:
-        _save(results, options)
+    if options.append:
+        append_run(options.append, context, list(map(_describe_result, results)))
 
 
 if __name__ == "__main__":

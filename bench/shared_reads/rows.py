@@ -19,10 +19,12 @@ class Row(NamedTuple):
     size: int = 1000
     keys: int = 1
     writes: float = 0.0
+    is_published: bool = True
+    """The other rows are for comparisons with a baseline."""
 
 
 ROWS: Final = (
-    Row("idle server, CPU per second", IDLE, ""),
+    Row("idle server, CPU per second", IDLE, "", is_published=False),
     Row("get, 10 B", SHARED, "get", size=10),
     Row("get, 1 KB", SHARED, "get"),
     Row("get, 100 KB", SHARED, "get", size=100_000),
@@ -41,8 +43,8 @@ ROWS: Final = (
     Row("mix, 1% writes", MIXED, "mix", keys=KEYS, writes=0.01),
     Row("mix, 10% writes", MIXED, "mix", keys=KEYS, writes=0.1),
     # These come last, because they push the keys of the others out of the shared memory.
-    Row("put, 1 KB", REQUEST, "put"),
-    Row("put, 100 KB", REQUEST, "put", size=100_000),
+    Row("put, 1 KB", REQUEST, "put", is_published=False),
+    Row("put, 100 KB", REQUEST, "put", size=100_000, is_published=False),
     Row("cache.set, 1 KB", REQUEST, "put", "django"),
     Row("cache.set, 100 KB", REQUEST, "put", "django", size=100_000),
     Row("first read, 1 KB", REQUEST, "first_read"),

@@ -9,7 +9,10 @@ import sys
 
 import pytest
 
-from bench.api.features import FURTHER, HEADLINE
+from bench.api.features import GROUPS
+from bench.api.worker import link_socket
+from kvorum import Client, embed
+from kvorum.client.internal import get_view
 from tests.harness.user_project import ROOT
 
 
@@ -17,8 +20,18 @@ from tests.harness.user_project import ROOT
 @pytest.mark.skipif(not shutil.which("redis-server"), reason="needs redis-server")
 @pytest.mark.timeout(300)
 def test_all_features_run_on_both_stores(tmp_path):
-    options = ["--rounds=1", "--seconds=0", "--scale=0.05", f"--json={tmp_path}/report.json"]
+    options = ["--rounds=1", "--seconds=0", "--scale=0.05", f"--append={tmp_path}/report.json"]
     subprocess.run([sys.executable, "-m", "bench.api", *options], cwd=ROOT, check=True)
-    features = json.loads((tmp_path / "report.json").read_text())["features"]
-    assert [one["name"] for one in features] == [one.name for one in HEADLINE + FURTHER]
-    assert all(one[side]["wall"] > 0 for one in features for side in ("kvorum_us", "peer_us"))
+    (run,) = json.loads((tmp_path / "report.json").read_text())["runs"]
+    expected = [(group, one.name) for group, features in GROUPS.items() for one in features]
+    assert [(row["group"], row["name"]) for row in run["rows"]] == expected
+    assert all(row["ratio"] > 0 for row in run["rows"])
+
+
+@pytest.mark.slow
+def test_client_of_the_get_rows_has_no_shared_memory(tmp_path):
+    with embed.local(tmp_path / "data") as db, Client(link_socket(tmp_path / "data")) as reader:
+        db.put("key", "value")
+        assert [reader.get("key").text for _ in range(3)] == ["value"] * 3
+        assert get_view(db).session.may_share
+        assert not get_view(reader).session.may_share
