@@ -4,11 +4,16 @@ from __future__ import annotations
 
 import re
 import statistics
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator
 from typing import Any, Final
 
 from scripts.markdown_blocks import format_table
+from scripts.python_results import (
+    render_further_features,
+    render_python_blocks,
+    render_python_headline,
+)
 from scripts.ratio_chart import draw_chart
 
 Workload = dict[str, Any]
@@ -17,7 +22,6 @@ Reports = dict[str, dict[str, Any]]
 
 SERVERS: Final = {"etcd": "etcd", "kvorum": "Kvorum"}
 THROUGHPUT_REPORTS: Final = ("etcd-benchmark", "kubernetes-requests")
-HEADLINE_REPORTS: Final = ("etcd-benchmark", "python-api")
 TOOL_LABELS: Final = {
     "tool-put-1": "put, 1 client",
     "tool-put-leader": "put to the leader, 1,000 clients",
@@ -116,11 +120,10 @@ def get_processor(context: dict[str, Any]) -> str:
 def render_headline(reports: Reports) -> str:
     workloads = select_workloads(reports, "tool-")
     contexts = [reports[name]["context"] for name in THROUGHPUT_REPORTS]
-    machine = join_distinct(reports[name]["context"]["machine"] for name in HEADLINE_REPORTS)
+    machine = reports["etcd-benchmark"]["context"]["machine"]
     return (
-        f"On one machine ({machine}), a Python call takes"
-        f" **{get_mean_python_ratio(reports):.2f} times as long** on average\n"
-        "as with a Redis that syncs every write. With etcd's own `benchmark` tool, Kvorum has\n"
+        f"{render_python_headline(reports)}\n\n"
+        f"With etcd's own `benchmark` tool ({machine}), Kvorum has\n"
         f"**{format_ratio_range(workloads, 'rate')} times the throughput** of"
         f" etcd {join_distinct(map(get_etcd_version, contexts))}, and needs"
         f" **{format_ratio_range(workloads, 'anonymous_mib')} times the memory**.\n"
@@ -280,31 +283,6 @@ def render_failover(reports: Reports) -> str:
     return FAILOVER_SECTION.format(table=format_table(["", *SERVERS.values()], rows, numeric=2))
 
 
-def select_python_features(reports: Reports, *, is_headline: bool) -> list[Workload]:
-    return [one for one in reports["python-api"]["features"] if one["is_headline"] == is_headline]
-
-
-def get_python_ratio(feature: Workload) -> float:
-    return float(feature["kvorum_us"]["wall"] / feature["peer_us"]["wall"])
-
-
-def get_mean_python_ratio(reports: Reports) -> float:
-    features = select_python_features(reports, is_headline=True)
-    return statistics.geometric_mean(map(get_python_ratio, features))
-
-
-def render_python_features(reports: Reports, *, is_headline: bool) -> str:
-    rows = [
-        [
-            feature["name"],
-            f"{feature['kvorum_us']['wall']:,.0f}",
-            f"{get_python_ratio(feature):.2f}",
-        ]
-        for feature in select_python_features(reports, is_headline=is_headline)
-    ]
-    return format_table(["call", "µs", "Kvorum ÷ Redis"], rows, numeric=2)
-
-
 def render_commands(reports: Reports) -> str:
     """Summarize the commands on the first and smallest store, and tabulate those on the others."""
     stores: dict[str, dict[str, Workload]] = defaultdict(dict)
@@ -338,12 +316,19 @@ def describe_run(context: dict[str, Any]) -> str:
     return f"{context['date']}, commit `{context['commit']}`, {get_processor(context)}{warning}"
 
 
+def list_contexts(report: dict[str, Any]) -> list[dict[str, Any]]:
+    """A report is either one run, or a series of them."""
+    return [run["context"] for run in report.get("runs", [report])]
+
+
 def render_sources(reports: Reports) -> str:
-    contexts = [report["context"] for report in reports.values()]
+    contexts = [context for report in reports.values() for context in list_contexts(report)]
     syncs = [context["fdatasync_ms"] for context in contexts]
     links: dict[str, list[str]] = defaultdict(list)
     for name, report in reports.items():
-        links[describe_run(report["context"])].append(f"[{name}](../results/bench/{name}.json)")
+        for run, count in Counter(map(describe_run, list_contexts(report))).items():
+            suffix = f" ({count} runs)" if count > 1 else ""
+            links[run].append(f"[{name}](../results/bench/{name}.json){suffix}")
     return (
         f"Measured on {join_distinct(map(describe_machine, contexts))}, with disk syncs of"
         f" {min(syncs):.2f} to {max(syncs):.2f} ms, against"
@@ -357,13 +342,13 @@ def render_performance_blocks(reports: Reports) -> dict[str, str]:
         "overview": render_overview(reports),
         "ordinary-rates": render_ordinary_rates(reports),
         "etcd-wins": render_etcd_wins(reports),
-        "python": render_python_features(reports, is_headline=True),
+        **render_python_blocks(reports),
     }
 
 
 def render_reference_blocks(reports: Reports) -> dict[str, str]:
     return {
-        "python-further": render_python_features(reports, is_headline=False),
+        "python-further": render_further_features(reports),
         "commands": render_commands(reports),
         "tool": render_workloads(select_workloads(reports, "tool-")),
         "kubernetes-requests": render_workloads(select_workloads(reports, "k8s-")),

@@ -168,7 +168,11 @@ def render_files() -> dict[Path, str]:
 
 def main() -> None:
     copy_results(ROOT / "build" / "results", PUBLISHED_DIR)
-    for path, text in render_files().items():
+    try:
+        files = render_files()
+    except ValueError as error:
+        raise SystemExit(f"no page was changed: {error}") from None
+    for path, text in files.items():
         path.write_text(text)
         print(f"Wrote {path.relative_to(ROOT)}")
 
