@@ -7,7 +7,10 @@ files differ in size, and the first to reach the quota stops all writes, so the 
 A server reports its size with a delay, and other processes write too. So a process uses only a
 part of the free space at a time, and near a limit it pauses until the size includes its writes.
 If a few simultaneous writes could reach the quota, their writers first count each other, by the
-version of the key ``space/writers``. This module is not public.
+version of the key ``space/writers``.
+
+A web request cannot afford those pauses, so the cache may write a little more whenever the size has
+changed. With Kvorum, each such write changes it. This module is not public.
 """
 
 from __future__ import annotations
@@ -63,8 +66,13 @@ _SILENCE_FACTOR: Final = 20
 """A member that fails to respond is left out for this many times as long as that took."""
 _WRITERS_KEY: Final = "space/writers"
 _WRITERS_TTL: Final = 60
-_MAX_PAUSES: Final = 2
+_MAX_PAUSED_SECONDS: Final = 2 * _LAG_SECONDS
 """Per call, so that a thread gets its answer even if other threads keep writing."""
+_CACHE_BYTES_PER_CHANGE: Final = 64 << 10
+"""Kvorum's size shows writes at once, in steps of this many bytes. etcd's only changes when it
+commits, and what all processes add until then fits between the cache's levels and that of tasks."""
+_CACHE_PAUSE_SECONDS: Final = 0.005
+"""About how long it takes until another thread's write changes the size."""
 
 
 class Level(float, Enum):
@@ -81,6 +89,10 @@ class Level(float, Enum):
     """Workers stop taking more tasks."""
     RESERVE = 0.9
     """Results and messages of tasks that are already running."""
+
+    @property
+    def is_for_cache(self) -> bool:
+        return self < Level.NEW_WORK
 
 
 class Usage(NamedTuple):
@@ -142,6 +154,8 @@ class Gauge:
         self._lock = threading.RLock()
         self._writes: deque[tuple[float, int]] = deque()
         self._unreported = 0
+        self._since_change = 0
+        """The part of ``_unreported`` that was written since a reading showed another size."""
 
     def is_valid(self, level: Level) -> bool:
         usage = self.usage
@@ -151,9 +165,11 @@ class Gauge:
         with self._lock:
             if usage.read_at < self.usage.read_at:
                 return  # another thread has asked later
+            has_changed = usage.used != self.usage.used
             self.usage = usage
             while self._writes and self._writes[0][0] < usage.read_at - _LAG_SECONDS:
                 self._unreported -= self._writes.popleft()[1]
+            self._since_change = 0 if has_changed else min(self._since_change, self._unreported)
 
     def take(self, level: Level, size: int, *, must_decide: bool = False) -> Verdict:
         """Count a write if it fits. With ``must_decide``, assume that nobody else is writing."""
@@ -161,6 +177,8 @@ class Gauge:
             room = self.usage.get_room(level)
             if must_decide:
                 verdict = judge(room - self._unreported, size, 0)
+            elif level.is_for_cache and self._since_change < _CACHE_BYTES_PER_CHANGE:
+                verdict = judge(room, size, 0)
             else:
                 verdict = judge(room, size, self._unreported)
             if verdict is Verdict.FITS and size:
@@ -171,6 +189,7 @@ class Gauge:
         with self._lock:
             self._writes.append((monotonic(), size))
             self._unreported += size
+            self._since_change += size
 
 
 _gauges: Final[WeakKeyDictionary[object, Gauge]] = WeakKeyDictionary()
@@ -255,13 +274,14 @@ def plan_has_room(view: SessionWithOptions, level: Level, size: int) -> Plan[boo
     gauge = _get_gauge(view)
     if not gauge.is_valid(level):
         yield from _read(view, gauge)
+    pause = _CACHE_PAUSE_SECONDS if level.is_for_cache else _LAG_SECONDS
     pauses = 0
     while not is_risky(gauge.usage, level, size):
-        verdict = gauge.take(level, size, must_decide=pauses > _MAX_PAUSES)
+        verdict = gauge.take(level, size, must_decide=pauses * pause > _MAX_PAUSED_SECONDS)
         if verdict is not Verdict.UNCERTAIN:
             return verdict is Verdict.FITS
         if pauses:  # the first time, a new reading may be enough
-            yield SleepStep(_LAG_SECONDS)
+            yield SleepStep(pause)
         yield from _read(view, gauge)
         pauses += 1
     return (yield from _take_among_writers(view, gauge, level, size))

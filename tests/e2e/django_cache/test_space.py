@@ -4,15 +4,20 @@ from __future__ import annotations
 
 import random
 from concurrent.futures import ThreadPoolExecutor
+from itertools import count
 
 import pytest
 
 from kvorum import Client, QuotaExceeded
+from kvorum._toolkit import space
 from kvorum._toolkit.space import Level, has_room
+from kvorum.integrations.django.cache import KvorumCache
 from tests.e2e.celery.workers import SiteFactory
+from tests.e2e.django_cache.visits import QUOTA
 from tests.harness.django_caches import CacheFactory, make_url
-from tests.harness.member_process import MemberProcess
+from tests.harness.member_process import MemberFactory, MemberProcess
 from tests.harness.polling import HANG_SECONDS, wait_for
+from tests.harness.server_binaries import EtcdBinaries
 
 
 def test_overwriting_leaves_locks_and_tasks_working(
@@ -46,6 +51,33 @@ def test_overwriting_leaves_locks_and_tasks_working(
 
     db.cluster.compact(db.revision())
     wait_for(lambda: cache.add("large", bytes(2_000_000)), "the history to be freed")
+
+
+def write_pages_until_dropped(cache: KvorumCache) -> int:
+    """Return how many were stored."""
+    return next(one for one in count() if cache.set_many({one % 10: random.randbytes(100_000)}))
+
+
+def test_pages_fill_the_store_without_a_pause(
+    member: MemberProcess, make_cache: CacheFactory, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(space, "SleepStep", lambda _: pytest.fail("a write has paused"))
+    stored = write_pages_until_dropped(make_cache(make_url(member.endpoint)))
+    assert stored * 100_000 > 0.65 * QUOTA
+
+
+def test_many_writers_leave_room_for_tasks_on_etcd(
+    members: MemberFactory, etcd35: EtcdBinaries, make_cache: CacheFactory
+) -> None:
+    """It reports its size late. Each writer has its own connections."""
+    option = f"quota-backend-bytes={QUOTA}"
+    member = members(etcd35.etcd, flags=[f"--{option}", "--unsafe-no-fsync"]).start()
+    caches = [make_cache(f"{make_url(member.endpoint)}&{option}") for _ in range(16)]
+    with ThreadPoolExecutor(len(caches)) as pool:
+        list(pool.map(write_pages_until_dropped, caches))
+    with Client(member.endpoint, timeout=HANG_SECONDS) as db:
+        db.cluster.compact(1)  # this commits all writes
+        assert space.get_usage(db).used < Level.NEW_WORK * QUOTA
 
 
 def test_full_store(member: MemberProcess, db: Client, make_cache: CacheFactory) -> None:
