@@ -5,9 +5,14 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from hashlib import blake2b
 from typing import Any, NamedTuple
+from unittest.mock import patch
 
 from asgiref.sync import ThreadSensitiveContext
 
+from kvorum._toolkit import cache_eviction
+from kvorum._toolkit.cache_space import Kind
+from kvorum._toolkit.layouts.cache import get_size_key
+from kvorum._toolkit.space import get_usage
 from kvorum.integrations.django.cache import KvorumCache
 from tests.harness.faults import Bug, Call, Feature, Model, Scenario, me, other
 
@@ -309,3 +314,80 @@ class Cache(Feature):
         return [one.key for one in sizes if one.key.replace("sizes", "entries") not in entries] + [
             one.key for one in parts if one.key.rpartition("/")[0].encode() not in heads
         ]
+
+
+PAGE = "." * 2000
+"""Makes a value count as large, although it has no parts."""
+OLD = {"a": "LARGE old", "b": f"old page{PAGE}"}
+"""One request evicts both, because the key of the second follows that of the first."""
+
+
+class EvictionModel(CacheModel):
+    """After a fault, the old values may go at any time, but no other value may."""
+
+    def _evict(self, state: State, keys: str) -> State:
+        return state.without([key for key, item in state if key in keys and item.value == OLD[key]])
+
+    def get_many(self, state: State, call: Call) -> Outcomes:
+        for keys in ("", "a", "b", "ab"):
+            yield from super().get_many(self._evict(state, keys), call)
+
+    def inflate(self, state: State, call: Call, key: str) -> Outcomes:
+        yield state, None
+
+    def set_and_evict(self, state: State, call: Call, key: str, value: Any) -> Outcomes:
+        return self.set(state if call.fault else self._evict(state, "ab"), call, key, value)
+
+
+class Eviction(Cache):
+    model = EvictionModel()
+    forms = ("blocking",)  # the async form runs the same code in a thread
+    scenarios = tuple(
+        Scenario(
+            f"evict while {key} changes",
+            me.set_and_evict("c", 1),
+            [other.set("b", OLD["b"]), other.set("a", OLD["a"]), other.inflate("a")],
+            rival=[other.set(key, OLD[key].replace("old", "new"))],
+        )
+        for key in OLD
+    )
+    bugs = (
+        Bug(
+            "an eviction deletes an entry that has changed",
+            "kvorum._toolkit.cache_eviction",
+            "one.key.mod_revision == one.revision",
+            "one.key.exists",
+            found_by="//blocking//rival",
+        ),
+        Bug(
+            "a late eviction deletes an entry that was written again",
+            "kvorum._toolkit.cache_eviction",
+            "ops, when, (), method=RETRYABLE_TXN",
+            "ops, (), (), method=RETRYABLE_TXN",
+            found_by="//blocking//late-after-1-steps",
+        ),
+        Bug(
+            "an eviction leaves the size",
+            "kvorum._toolkit.cache_eviction",
+            "if victim.key in self._sampled:",
+            "if False:",
+            found_by="//blocking/0",
+        ),
+        Bug(
+            "an eviction leaves the parts",
+            "kvorum._toolkit.cache_eviction",
+            "if victim.footprint.size > MAX_SMALL_BYTES:",
+            "if False:",
+            found_by="//blocking/0",
+        ),
+    )
+
+    async def inflate(self, key: str) -> None:
+        """Let an entry stand for a whole quota in the sample, which saves filling the cache."""
+        size_key = get_size_key(self.cache._store._make_key(self.cache.make_key(key)))
+        self.store.put(size_key, f"{Kind.LARGE.value}{get_usage(self.store).quota}")
+
+    async def set_and_evict(self, key: str, value: Any) -> None:
+        """Each trial must send the same requests, so the round does not start at a random key."""
+        with patch.object(cache_eviction, "randbelow", return_value=0):
+            await self.set(key, value)
