@@ -123,10 +123,17 @@ class CacheStore:
         values = {}
         for name, (raw, version) in zip(names_by_key.values(), records, strict=True):
             if version and (body := entries.get_current_body(raw, version)):
-                if large_values.is_head(body):
+                if large_values.is_head(body) and not (body := self._join_shared_parts(body)):
                     return self._request_many(names_by_key)
                 values[name] = body
         return values
+
+    def _join_shared_parts(self, head: bytes) -> bytes | None:
+        """Parts never change, so those that still exist are as they were when the head was read."""
+        parts = read_without_request(self._db, large_values.Head.parse(head).list_part_keys())
+        if parts is None or not all(version for _, version in parts):
+            return None
+        return b"".join(raw for raw, _ in parts)
 
     def _request_many(self, names_by_key: Mapping[str, str]) -> dict[str, bytes]:
         values = {}
