@@ -1,11 +1,14 @@
 from __future__ import annotations
 
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
 
 from tests.e2e.upgrade.releases import InstalledRelease, install_release
 from tests.harness.prerequisites import skip_unless
+from tests.harness.simulated_hosts import BASE_ENV
 
 
 @pytest.fixture(scope="session")
@@ -22,3 +25,15 @@ def releases(
         "both directories contain the same code"
     )
     return old, new
+
+
+@pytest.fixture(scope="module")
+def old_env(pytestconfig: pytest.Config) -> dict[str, str]:
+    """The environment in which Python imports the earlier release."""
+    option = pytestconfig.getoption("upgrade_sources")
+    skip_unless(option is not None, "the upgrade tests need an earlier release: make upgrade")
+    sources = Path(option).resolve()
+    env = BASE_ENV | {"PYTHONPATH": str(sources)}
+    command = [sys.executable, "-c", "import kvorum; print(kvorum.__file__)"]
+    assert subprocess.check_output(command, env=env, text=True).startswith(str(sources))
+    return env

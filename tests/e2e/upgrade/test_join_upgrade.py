@@ -6,12 +6,7 @@ the earlier release with ``--upgrade-sources``.
 
 from __future__ import annotations
 
-import subprocess
-import sys
 import time
-from pathlib import Path
-
-import pytest
 
 from tests.e2e.join.moves import assign_addresses, create_on_loopback, wait_for_members
 from tests.e2e.up import conftest as up_fixtures
@@ -25,23 +20,10 @@ from tests.e2e.up.writer_processes import (
     longest_write_gap,
     start_all,
 )
-from tests.harness.prerequisites import skip_unless
 from tests.harness.simulated_hosts import BASE_ENV
 
 archive_settings = up_fixtures.archive_settings
 writer_factory = up_fixtures.writer_factory
-
-
-@pytest.fixture(scope="module")
-def old_env(pytestconfig: pytest.Config) -> dict[str, str]:
-    """The environment in which Python imports the earlier release."""
-    option = pytestconfig.getoption("upgrade_sources")
-    skip_unless(option is not None, "the upgrade tests need an earlier release: make upgrade")
-    sources = Path(option).resolve()
-    env = BASE_ENV | {"PYTHONPATH": str(sources)}
-    command = [sys.executable, "-c", "import kvorum; print(kvorum.__file__)"]
-    assert subprocess.check_output(command, env=env, text=True).startswith(str(sources))
-    return env
 
 
 def start_release(writers: list[WriterAppProcess], env: dict[str, str]) -> None:
