@@ -41,7 +41,7 @@ FIELDS: Final = struct.Struct("<QIIqqqq")
 version and the lease. A record is a CRC-32C, these fields, the key and the value. For a key that
 does not exist, the version is 0."""
 
-REORDERS_ACCESSES: Final = os.uname().machine != "x86_64"
+_REORDERS_ACCESSES: Final = os.uname().machine != "x86_64"
 """Whether the processor may swap two loads, or two stores."""
 
 _HEAD: Final = struct.Struct(CHECKSUM.format + FIELDS.format[1:])
@@ -111,8 +111,7 @@ class RecordMemory:
         """Return a revision at which all of these records were published, or 0. Positions are never
         used twice, so a record that is still there has been there since it was found."""
         revision = self.words[REVISION]
-        if REORDERS_ACCESSES:
-            order_accesses()
+        order_accesses()
         floor = self.words[FLOOR]
         for record in records:
             if self.positions[record.slot] != record.position or record.position < floor:
@@ -123,10 +122,11 @@ class RecordMemory:
 def order_accesses() -> None:
     """Keep the processor from swapping earlier and later accesses to memory, as ARM may. Python has
     no barrier, but a release that is followed by an acquisition works as one."""
-    lock = allocate_lock()
-    lock.acquire()
-    lock.release()
-    lock.acquire()
+    if _REORDERS_ACCESSES:
+        lock = allocate_lock()
+        lock.acquire()
+        lock.release()
+        lock.acquire()
 
 
 def get_memory_socket(client_socket: str) -> str:

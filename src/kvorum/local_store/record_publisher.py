@@ -250,8 +250,10 @@ class RecordPublisher:
     # Reads
 
     def _on_key_read(self, key: bytes) -> None:
-        if not self._read_keys:  # later, so that the response does not wait for it
-            self._server.loop.call_soon(self._publish_read_keys)
+        if not self._read_keys:
+            # The response is sent in the next iteration of the loop, and should not wait for this.
+            call_soon = self._server.loop.call_soon
+            call_soon(call_soon, self._publish_read_keys)
         self._read_keys.add(key)
 
     def _publish_read_keys(self) -> None:
