@@ -116,9 +116,6 @@ class KVService:
                 self._guard_read("range", request, call, partial(_read_range_at_revision, request)),
                 on_done=partial(self._observer.on_range_done, request, call, started_at, waited),
             )
-        on_key_read = self._events.on_key_read
-        if on_key_read is not None and request.revision <= 0 and is_simple_get(request):
-            on_key_read(request.key)
 
     def _try_at_once(self, request: pb.RangeRequest, call: Caller) -> bytes:
         """Return the response for a single key or a short list. Return b"" to leave it to the
@@ -127,6 +124,8 @@ class KVService:
         try:
             if is_simple_get(request):
                 response = execute_get(store, request, self._header.encode(store.rev))
+                if (on_key_read := self._events.on_key_read) is not None and request.revision <= 0:
+                    on_key_read(request.key)
             elif is_short_list(request):
                 response = try_short_list(store, request, self._header.encode(store.rev))
             else:
