@@ -46,8 +46,9 @@ class Footprint(NamedTuple):
     size: int
 
     @classmethod
-    def of(cls, size: int, *, is_page: bool = False) -> Footprint:
-        return cls(Kind.LARGE if is_page or size > _MAX_SMALL_BYTES else Kind.SMALL, size)
+    def of(cls, size: int, kind: Kind | None = None) -> Footprint:
+        """Unless the class is given, it depends on the size."""
+        return cls(kind or (Kind.LARGE if size > _MAX_SMALL_BYTES else Kind.SMALL), size)
 
     @property
     def stored_bytes(self) -> int:

@@ -226,3 +226,16 @@ def test_tiny_entries_of_pages_count_as_large(cache: KvorumCache) -> None:
     assert all(map(cache.touch, keys))
     fill(cache, range(count_for(1.5, 100_000)), 100_000)
     assert cache.get_many([*keys, "other"]) == {"other": ""}
+
+
+def test_long_throttles_count_as_small(cache: KvorumCache) -> None:
+    """The pages first fill the cache, and then the history."""
+    keys, times = ["throttle_user_1", "allauth:rl:login:ip:a"], [0.5] * 1000
+    cache.set_many(dict.fromkeys([*keys, "other"], times))
+    assert cache.touch(keys[0])
+    number = 0
+    while not cache.set_many({number: random.randbytes(100_000)}):
+        number += 1
+    assert list(cache.get_many([*keys, "other"])) == keys
+    cache.set(keys[0], [*times, 1.5])
+    assert cache.get(keys[0]) == [*times, 1.5]

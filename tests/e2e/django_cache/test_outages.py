@@ -49,6 +49,22 @@ def test_writes_log_an_outage(
     member.resume()
 
 
+def test_pages_and_new_sessions_do_not_wait_again(
+    member: MemberProcess, make_cache: CacheFactory, caplog: pytest.LogCaptureFixture
+) -> None:
+    page = "views.decorators.cache.cache_page.a"
+    cache = make_cache(make_url(member.endpoint, timeout=0.1), OPTIONS=OPTIONS)
+    member.pause()
+    assert cache.get(page) is None
+    cache.set(page, "page")
+    assert not any(cache.add("session", 1) for _ in range(100))
+    assert "cache.set" not in caplog.text
+    assert 0 < caplog.text.count("cache.add") < 50
+    member.resume()
+    wait_for(lambda: cache.get(page) or cache.set(page, "page"), "the page to be cached")
+    wait_for(lambda: cache.add("other", 1) or cache.get("other"), "an entry to be added")
+
+
 def test_other_errors_are_raised(member: MemberProcess, make_cache: CacheFactory) -> None:
     cache = make_cache(make_url(member.endpoint), OPTIONS=OPTIONS)
     with pytest.raises(ValueError, match="not found"):

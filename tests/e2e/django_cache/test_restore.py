@@ -11,6 +11,7 @@ import pytest
 from kvorum import Client, embed
 from kvorum.integrations.django.cache import KvorumCache
 from kvorum.provisioning.member_dir import MemberDir
+from tests.e2e.local.stores import Machine
 from tests.e2e.up.bad_year import run_ctl
 from tests.e2e.up.writer_processes import CLUSTER_SECRET, allocate_addresses
 from tests.harness.django_caches import CacheFactory, get_client, make_url
@@ -102,6 +103,19 @@ def test_restore_into_a_new_cluster(make_cache: CacheFactory, tmp_path: Path, so
         make_cache(db.with_options(timeout=HANG_SECONDS)).set_many(ENTRIES, None)
         run_ctl(old, f"kvorumctl snapshot save {backups['snapshot']}")
     run(f"kvorumutl restore-local {backups[source]} --data-dir {new}")
+    with embed.local(new) as db:
+        assert db.count(prefix="django/cache/entries/") == len(ENTRIES)
+        check_starts_empty(make_cache(db.with_options(timeout=HANG_SECONDS)))
+
+
+def test_documented_backup_of_a_stopped_store(machine: Machine, make_cache: CacheFactory) -> None:
+    page = (Path(__file__).parents[3] / "docs/guide/running.md").read_text()
+    (program,) = re.findall(r'python -c "(.*snapshot.*)"', page)
+    with embed.local(machine.data_dir) as db:
+        make_cache(db.with_options(timeout=HANG_SECONDS)).set_many(ENTRIES, None)
+    machine.run(program)
+    new = machine.directory / "new"
+    run(f"kvorumutl restore-local {machine.directory / 'backup.db'} --data-dir {new}")
     with embed.local(new) as db:
         assert db.count(prefix="django/cache/entries/") == len(ENTRIES)
         check_starts_empty(make_cache(db.with_options(timeout=HANG_SECONDS)))

@@ -373,6 +373,7 @@ def test_stored_format(cache: KvorumCache) -> None:
         ([], {}, "LOCATION"),
         (["kvorum://a.invalid/1/", "kvorum://b.invalid/2/"], {}, "one cluster"),
         (["redis://:secret@a.invalid", "redis://b.invalid"], {}, "^(?!.*secret).*Redis"),
+        ("unix:///run/redis.sock?db=1", {}, "Redis"),
         ("kvorum://./data", {}, "LOCATION"),
         ("kvorum://cache.invalid:1/?timeuot=1", {}, "timeuot"),
         ("redis://:secret@cache.invalid/0", {}, "LOCATION(?!.*secret)"),
@@ -398,6 +399,8 @@ def test_settings_of_redis_are_accepted(
         "CONNECTION_POOL_KWARGS": {"max_connections": 100, "retry_on_timeout": True},
         "SOCKET_CONNECT_TIMEOUT": 5,
         "PASSWORD": None,
+        "serializer": None,
+        "decode_responses": False,
     }
     make_cache(separator.join(urls) if separator else urls, OPTIONS=options).set("key", 1)
     assert make_cache([url]).get("key") == 1

@@ -25,7 +25,7 @@ from django.core.exceptions import ImproperlyConfigured
 from kvorum._toolkit.layouts.cache import make_scope
 from kvorum.client import OutcomeUnknown, Unavailable
 from kvorum.integrations import stores
-from kvorum.integrations.django.cache_entries import decode_value, encode_value
+from kvorum.integrations.django.cache_entries import choose_mark, decode_value, encode_value
 from kvorum.integrations.django.cache_options import (
     IGNORE_EXCEPTIONS,
     check_options,
@@ -36,9 +36,6 @@ from kvorum.integrations.django.cache_outages import OutageFilter
 from kvorum.integrations.django.cache_store import CacheStore
 
 _PREFIX: Final = "django/cache/"
-_PAGE_KEYS: Final = ("views.decorators.cache.", "template.cache.")
-"""Django stores a tiny entry for each cached URL. If those counted as small, any visitor could use
-up the space that is reserved for rate limits."""
 
 _failed_at: Final[dict[stores.ResolvedStore, float]] = {}
 """When an async call last found each store unreachable, on the monotonic clock."""
@@ -50,10 +47,6 @@ def _resolve(location: stores.Store) -> stores.ResolvedStore:
     store = stores.resolve_store(location)
     stores.check_name(store)
     return store
-
-
-def _is_page(key: object) -> bool:
-    return isinstance(key, str) and key.startswith(_PAGE_KEYS)
 
 
 def _make_async(name: str) -> Callable[..., Coroutine[Any, Any, Any]]:
@@ -77,22 +70,25 @@ class KvorumCache(BaseCache):
     seconds. To change that, add ``?timeout=1`` to a cluster's URL. A value of more than 32 MiB
     raises InvalidRequest.
 
+    The first call of a process waits until a directory's member has started, without a limit.
+
     ``OPTIONS`` for Redis's pools and sockets are ignored. With django-redis's
-    ``IGNORE_EXCEPTIONS``, a read in an outage is a miss after half a second at most, and a write
-    logs its error after the usual timeout. Other options raise ImproperlyConfigured.
+    ``IGNORE_EXCEPTIONS``, a read in an outage is a miss after half a second, and a write logs its
+    error after the usual timeout. Other options raise ImproperlyConfigured.
 
     A call takes effect once, even if a response is lost. Only after OutcomeUnknown can it still do
     so later. Timeouts are as exact as the machines' clocks. `clear` deletes only the entries with
     the same ``KEY_PREFIX``.
 
     Entries may take 23% of the store's quota, and beyond that, each write evicts the oldest writes.
-    Small entries (up to 1,800 bytes) and large ones, which include all cached pages and fragments,
-    are each sure of half of that. While the whole store with its history is 73% full, large writes
-    are dropped, and from 78% small ones too.
+    Small entries (up to 1,800 bytes, and the throttles of Django REST framework and allauth) and
+    large ones (which include all cached pages and fragments) are each sure of half of that. While
+    the whole store with its history is 73% full, large writes are dropped, and from 78% small ones.
 
     Any entry can be evicted, with any ``KEY_PREFIX`` or timeout, so use `Client.lock` for locks.
-    A dropped `set` or `touch` deletes the key, `add` returns False, and `incr` raises
-    QuotaExceeded. That ends when the autopilot compacts history that is five minutes old.
+    Each prefix in ``LOCATION`` has its own 23%. A dropped `set` or `touch` deletes the key, `add`
+    returns False, and `incr` raises QuotaExceeded. Unless other data fills the store, that ends
+    when the autopilot compacts history that is five minutes old.
 
     After a restore or a recovery, the cache starts empty, so invalidated entries stay invalid. Call
     `clear` yourself only if you copy files back, or use etcdutl with the old cluster token.
@@ -150,17 +146,18 @@ class KvorumCache(BaseCache):
     ) -> None:
         """Store a value for `timeout` seconds. If space is short, delete the key instead."""
         name = self.make_and_validate_key(key, version)
-        pages = (name,) if _is_page(key) else ()
-        self._store.set_many({name: encode_value(value)}, self._get_deadline(timeout), pages)
+        marks = {name: choose_mark(key)}
+        self._store.set_many({name: encode_value(value)}, self._get_deadline(timeout), marks)
 
     def set_many(
         self, data: Mapping[Any, Any], timeout: Any = DEFAULT_TIMEOUT, version: int | None = None
     ) -> list[Any]:
-        """Like `set`, and return the keys for which there was no space."""
+        """Like `set`, and return the keys for which there was no space. More than about 40 keys or
+        1 MiB take several transactions, so a reader may see only some of them."""
         names = {key: self.make_and_validate_key(key, version) for key in data or ()}
         values = {name: encode_value(data[key]) for key, name in names.items()}
-        pages = {name for key, name in names.items() if _is_page(key)}
-        dropped = self._store.set_many(values, self._get_deadline(timeout), pages)
+        marks = {name: choose_mark(key) for key, name in names.items()}
+        dropped = self._store.set_many(values, self._get_deadline(timeout), marks)
         return [key for key, name in names.items() if name in dropped]
 
     def add(
@@ -168,7 +165,7 @@ class KvorumCache(BaseCache):
     ) -> bool:
         """Store a value unless the key exists or space is short. Return whether it was stored."""
         name, deadline = self.make_and_validate_key(key, version), self._get_deadline(timeout)
-        return self._store.add(name, encode_value(value), deadline, is_page=_is_page(key))
+        return self._store.add(name, encode_value(value), deadline, choose_mark(key))
 
     def incr(self, key: Any, delta: Any = 1, version: int | None = None) -> Any:
         """Add `delta` exactly once, keep the key's timeout, and return the new value.

@@ -10,7 +10,7 @@ from secrets import token_bytes
 from typing import Any, Final, NamedTuple
 
 from kvorum._toolkit import large_values
-from kvorum._toolkit.cache_space import Footprint
+from kvorum._toolkit.cache_space import Footprint, Kind
 from kvorum._toolkit.lowlevel import LaterFormat
 from kvorum.client import InvalidValue
 from kvorum.common.stored_formats import DJANGO_CACHE
@@ -23,7 +23,14 @@ _PICKLE_PROTOCOL: Final = 5
 """Fixed, so that processes with different versions of Python can share a cache."""
 _MAX_STEP: Final = (1 << 63) - 1
 PAGE: Final = -1
-"""As ``since``, marks an entry that counts as large whatever its size."""
+THROTTLE: Final = -2
+"""As ``since``, these *marks* give an entry its class whatever its size."""
+_KINDS_BY_MARK: Final = {PAGE: Kind.LARGE, THROTTLE: Kind.SMALL}
+_PAGE_KEYS: Final = ("views.decorators.cache.", "template.cache.")
+"""Django stores a tiny entry for each cached URL. If those counted as small, any visitor could use
+up the space that is reserved for rate limits."""
+_THROTTLE_KEYS: Final = ("throttle_", "allauth:rl:")
+"""Django REST framework and allauth store the time of each request, so these entries grow."""
 _MIN_LEASE_SECONDS: Final = 4
 _MAX_LEASE_SECONDS: Final = 1 << 31
 """An entry that lives for longer than these 68 years gets no lease."""
@@ -41,7 +48,7 @@ class Record(NamedTuple):
     """Unless this is 0, the entry is a counter, and each write of its key after the version
     ``since`` adds this much. Such writes keep the record, so they do not conflict."""
     since: int
-    """Without a step, this is either `PAGE` or means nothing."""
+    """Without a step, this is either a mark or means nothing."""
     body: bytes
     """The pickled value, or the head of a large one."""
 
@@ -61,7 +68,11 @@ class Record(NamedTuple):
 
     @property
     def footprint(self) -> Footprint:
-        return Footprint.of(large_values.get_size(self.body), is_page=self.since == PAGE)
+        return Footprint.of(large_values.get_size(self.body), _KINDS_BY_MARK.get(self.since))
+
+    @property
+    def mark(self) -> int:
+        return self.since if self.since in _KINDS_BY_MARK else 0
 
     def encode(self) -> bytes:
         header = _HEADER.pack(_VERSION, self.deadline, self.write_id, self.step, self.since)
@@ -72,6 +83,15 @@ class Record(NamedTuple):
         if not self.step:
             return self.body
         return encode_value(decode_value(self.body) + self.step * (version - self.since))
+
+
+def choose_mark(key: object) -> int:
+    """Return the mark for an application's key, or 0."""
+    if not isinstance(key, str):
+        return 0
+    if key.startswith(_PAGE_KEYS):
+        return PAGE
+    return THROTTLE if key.startswith(_THROTTLE_KEYS) else 0
 
 
 def get_current_body(raw: bytes, version: int) -> bytes | None:

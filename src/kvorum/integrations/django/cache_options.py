@@ -14,14 +14,15 @@ IGNORE_EXCEPTIONS: Final = "IGNORE_EXCEPTIONS"
 _IGNORED: Final = re.compile(
     r"socket_\w+|retry(_on_\w+)?|(connection_pool|pool|parser|queue|connection|redis_client)_class"
     r"|max_connections|timeout|health_check_interval|connection_factory|close_connection"
-    r"|client_name|lib_name|lib_version|protocol"
+    r"|client_name|lib_name|lib_version|driver_info|protocol|single_connection_client"
+    r"|maint_notifications_config"
 )
 """Options for pools and sockets. django-redis spells its own in capitals."""
 _NESTED: Final = ("connection_pool_kwargs", "redis_client_kwargs")
 _DEFAULT_CLIENT: Final = re.compile(r"django_redis\.client\.(default\.)?DefaultClient")
 _LOGIN: Final = re.compile(r"username|password|credential_provider")
 _ADVICE: Final = {
-    "db": "A store has no numbered databases, so use a KEY_PREFIX, or a prefix in LOCATION",
+    "db": "A store has no numbered databases, so use a KEY_PREFIX",
     r"serializer\w*|compressor\w*|pickle_version": "Values are always pickled",
     _LOGIN.pattern: "The login is part of LOCATION, as in kvorum://user:password@host/",
     r"ssl\w*": "TLS is part of LOCATION, as in kvorums://host/?cacert=ca.crt",
@@ -29,6 +30,7 @@ _ADVICE: Final = {
     r"client_class|sentinel\w*": "For several servers, list a cluster's members in LOCATION",
 }
 _OTHER_ADVICE: Final = "Settings such as the timeout are part of the URL in LOCATION"
+_REDIS_URL: Final = re.compile(r"rediss?:|unix:.*[?&]db=")
 _URL_SEPARATOR: Final = re.compile(r"[;,]\s*(?=\w+://)")
 _CLUSTER_URL: Final = re.compile(r"((?:kvorum|etcd)s?://(?:[^/?]*@)?)([^/?]+)/?(.*)")
 
@@ -48,6 +50,8 @@ def _list_refused(options: Mapping[str, Any]) -> Iterator[str]:
 
 
 def _is_harmless(name: str, value: object) -> bool:
+    if value is None or value is False:
+        return True
     if name == "client_class":
         return bool(_DEFAULT_CLIENT.fullmatch(str(value)))
     if name == "ssl" or _LOGIN.fullmatch(name):
@@ -71,7 +75,7 @@ def join_locations(location: Any) -> Any:
     names = _URL_SEPARATOR.split(location) if isinstance(location, str) else location
     if not isinstance(names, list | tuple):
         return location
-    if any(str(name).strip().startswith(("redis:", "rediss:")) for name in names):
+    if any(_REDIS_URL.match(str(name).strip()) for name in names):
         raise ValueError("it still names a Redis server")
     if len(names) == 1:
         return names[0]

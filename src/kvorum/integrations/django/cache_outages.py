@@ -1,7 +1,8 @@
 """django-redis's ``IGNORE_EXCEPTIONS``: the application carries on while the store is unreachable.
 
 A read gives up quickly, because the application can compute the value. A write keeps its timeout,
-so that a logout survives an election. Caches without the option never run this code.
+so that a logout survives an election, unless waiting would hold up every request. Caches without
+the option never run this code.
 """
 
 from __future__ import annotations
@@ -19,6 +20,7 @@ from django.core.cache.backends.base import BaseCache
 from kvorum._toolkit.lowlevel import get_view
 from kvorum.client import Client, OutcomeUnknown, Unavailable
 from kvorum.integrations import stores
+from kvorum.integrations.django.cache_entries import PAGE, choose_mark
 
 log: Final = logging.getLogger("kvorum.django")
 
@@ -41,6 +43,9 @@ _RESULTS: Final[dict[str, Callable[..., Any]]] = {
 
 _paused_until: Final[dict[stores.ResolvedStore, float]] = {}
 """For each store whose last call has failed, when to read again, on the monotonic clock."""
+_add_paused_until: Final[dict[stores.ResolvedStore, float]] = {}
+"""The same for `add`, once it has used up its own timeout. To create a session, Django tries it
+10,000 times."""
 
 
 @cache
@@ -66,14 +71,14 @@ class OutageFilter:
             setattr(backend, f"a{name}", partial(self._call_async, name))
 
     def _call(self, name: str, /, *args: Any, **kwargs: Any) -> Any:
-        if self._may_try(name):
+        if self._may_try(name, *args[:1]):
             with self._log_outage(name):
                 backend = self._backends.get(name in _READS) or self._open(name)
                 return getattr(backend, name)(*args, **kwargs)
         return _RESULTS[name](*args, **kwargs)
 
     async def _call_async(self, name: str, /, *args: Any, **kwargs: Any) -> Any:
-        if self._may_try(name):
+        if self._may_try(name, *args[:1]):
             with self._log_outage(name):
                 # The first connection may start a member, which must not block the event loop.
                 backend = self._backends.get(name in _READS) or await sync_to_async(self._open)(
@@ -86,7 +91,11 @@ class OutageFilter:
         store = _connect_for_reads(self._store) if name in _READS else self._store
         return self._backends.setdefault(name in _READS, self._make_backend(store))
 
-    def _may_try(self, name: str) -> bool:
+    def _may_try(self, name: str, key: object = None) -> bool:
+        if name == "set" and choose_mark(key) == PAGE:  # it only follows a miss
+            return self._store not in _paused_until
+        if name == "add":
+            return monotonic() >= _add_paused_until.get(self._store, 0.0)
         if name not in _READS or (paused_until := _paused_until.get(self._store)) is None:
             return True
         if monotonic() < paused_until:
@@ -102,5 +111,8 @@ class OutageFilter:
             if name not in _READS or self._store not in _paused_until:
                 log.warning("cache.%s has failed, and IGNORE_EXCEPTIONS is set: %s", name, error)
             _paused_until[self._store] = monotonic() + _PAUSE_SECONDS
+            if name == "add":
+                _add_paused_until[self._store] = monotonic() + _PAUSE_SECONDS
         else:
             _paused_until.pop(self._store, None)
+            _add_paused_until.pop(self._store, None)

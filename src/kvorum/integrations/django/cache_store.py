@@ -6,7 +6,7 @@ first one that fails ends the call, so no call waits through an outage for longe
 
 from __future__ import annotations
 
-from collections.abc import Callable, Container, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from typing import Any, Final, NamedTuple
@@ -46,7 +46,6 @@ from kvorum.client import (
 )
 from kvorum.integrations.django import cache_entries as entries
 from kvorum.integrations.django.cache_entries import (
-    PAGE,
     Record,
     choose_lease_ttl,
     has_passed,
@@ -84,8 +83,8 @@ class Current(NamedTuple):
         return is_step(delta) and delta == self.record.step != 0
 
     def make_successor(self, deadline: float, body: bytes, step: int) -> Record:
-        is_page = self.record.since == PAGE and not step
-        return Record.create(deadline, body, step, PAGE if is_page else self.entry.version + 1)
+        mark = 0 if step else self.record.mark
+        return Record.create(deadline, body, step, mark or self.entry.version + 1)
 
     def make_guard(self, step: int) -> TxnGuard:
         """Return the condition for a write that leaves a record with this step. If the step stays
@@ -163,10 +162,9 @@ class CacheStore:
     # Unconditional writes
 
     def set_many(
-        self, values: Mapping[str, bytes], deadline: float, pages: Container[str] = ()
+        self, values: Mapping[str, bytes], deadline: float, marks: Mapping[str, int]
     ) -> set[str]:
-        """Return the names that were deleted instead, because there was no space. The names in
-        ``pages`` count as large entries."""
+        """Return the names that were deleted instead, because there was no space."""
         if has_passed(deadline):
             self.delete_many(values)
             return set()
@@ -179,7 +177,9 @@ class CacheStore:
         batches = Batches(values, ops_per_item=_OPS_PER_ENTRY, size_of=lambda one: len(values[one]))
         for names in batches:
             with batches.shrink_if_refused(names):
-                records = {one: _create(values[one], deadline, one in pages) for one in names}
+                records = {
+                    one: Record.create(deadline, values[one], since=marks[one]) for one in names
+                }
                 if not self._set({self._make_key(name): one for name, one in records.items()}):
                     large = [one for one in names if records[one].footprint.kind is Kind.LARGE]
                     self.delete_many(large or names)
@@ -274,9 +274,9 @@ class CacheStore:
 
     # Writes that depend on the entry
 
-    def add(self, name: str, value: bytes, deadline: float, *, is_page: bool = False) -> bool:
+    def add(self, name: str, value: bytes, deadline: float, mark: int) -> bool:
         large_values.check_size(len(value))
-        key, record = self._make_key(name), _create(value, deadline, is_page)
+        key, record = self._make_key(name), Record.create(deadline, value, since=mark)
         context, has_conflicted = self._start_call(), False
         while Current.parse(entry := self._read(self._db, key)) is None:
             if has_passed(deadline):
@@ -373,10 +373,6 @@ class CacheStore:
 
     def _start_call(self) -> RecipeCallContext:
         return RecipeCallContext.without_waiting(self._db, "an entry of the cache", None)
-
-
-def _create(value: bytes, deadline: float, is_page: bool) -> Record:
-    return Record.create(deadline, value, since=PAGE if is_page else 0)
 
 
 def _get_total(counter: Entry) -> bytes:
